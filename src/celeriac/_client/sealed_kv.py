@@ -75,6 +75,20 @@ class SealedKv(AtomicKvStore):
             return self._kv.compare_and_set(key, stored, stored, ttl_s)
         return self._kv.compare_and_set(key, stored, None if new is None else self._sealed(key, new), ttl_s)
 
+    def renew_lease(self, key: str, value: bytes, ttl_s: float) -> bool:
+        """See `AtomicKvStore.renew_lease`."""
+        if not key.startswith(SEALED_FAMILIES):
+            return self._kv.renew_lease(key, value, ttl_s)
+        (stored,) = self._kv.get_many([key])
+        return stored is not None and self._opened(key, stored) == value and self._kv.renew_lease(key, stored, ttl_s)
+
+    def confirm(self, key: str, value: bytes | None) -> bool:
+        """See `AtomicKvStore.confirm`."""
+        if not key.startswith(SEALED_FAMILIES):
+            return self._kv.confirm(key, value)
+        (stored,) = self._kv.get_many([key])
+        return self._opened(key, stored) == value and self._kv.confirm(key, stored)
+
     def renew_many(self, keys: Sequence[str], ttl_s: float) -> None:
         """See `KvStore.renew_many`."""
         self._kv.renew_many(keys, ttl_s)

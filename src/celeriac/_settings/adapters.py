@@ -15,7 +15,7 @@ from celeriac._core.model.failures import FailureLimits
 from celeriac._core.model.ports import Backend, Broker, ImplicitTransactions, StateBackend
 from celeriac._core.model.state_keys import schedule_prefix
 from celeriac._core.model.tls import find_tls_options
-from celeriac._core.model.urls import mask_url, parse_url
+from celeriac._core.model.urls import mask_url, parse_url, parse_urls
 from celeriac._core.wire.result_formats import ResultFormats
 from celeriac._core.wire.serialization.registry import find_serializer
 from celeriac._settings import Settings
@@ -404,6 +404,7 @@ def make_store(conf: Settings, url: Any) -> Backend | None:
         **_options(conf),
         **_row_settings(conf, backend_row(url)),
         **_inherited_tls(conf, url),
+        **_inherited_replicas(conf, url, {}),
         "bucket_in_url": True,
     }
     store = open_backend_class(url, options, conf["override_backends"] or {}, conf.owner)
@@ -533,6 +534,52 @@ def _inherited_tls(conf: Settings, url: Any) -> dict[str, Any]:
     return {}
 
 
+class _RedisServer(NamedTuple):
+    """What the settings say about one Redis, which may have several nodes or sentinels."""
+
+    endpoints: frozenset[tuple[str, int]]
+    master_name: str
+    replicas: Any
+    """The option ``publish_replicas``, or None."""
+
+
+def _redis_server(url: Any, options: Mapping[str, Any]) -> _RedisServer | None:
+    """Return the Redis that a URL and its transport options name, or None if they name none."""
+    if backend_row(url).name != "redis":
+        return None
+    try:
+        urls = parse_urls(url)
+    except ImproperlyConfigured:  # the adapter reports it
+        return None
+
+    merged = {**options, **{name: value for each in urls for name, value in each.query.items()}}
+    scheme = urls[0].scheme
+    if scheme in ("redis+socket", "unix", "socket"):
+        endpoints = {(f"{urls[0].host or ''}/{urls[0].path}", 0)}
+    else:
+        default_port = 26379 if scheme == "sentinel" else 6379
+        endpoints = {(each.host or "localhost", each.port or default_port) for each in urls}
+    master_name = str(merged.get("master_name")) if scheme == "sentinel" else ""
+    return _RedisServer(frozenset(endpoints), master_name, merged.get("publish_replicas"))
+
+
+def _inherited_replicas(conf: Settings, url: Any, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return ``publish_replicas`` of the broker or the result backend on the same Redis, in whichever database."""
+    own = _redis_server(url, options)
+    if own is None:
+        return {}
+
+    for other in (
+        _redis_server(broker_url(conf, for_writing=True), conf["broker_transport_options"]),
+        _redis_server(broker_url(conf), conf["broker_transport_options"]),
+        _redis_server(backend_url(conf), conf["result_backend_transport_options"]),
+    ):
+        is_same = other is not None and other.master_name == own.master_name and other.endpoints & own.endpoints
+        if other is not None and is_same and other.replicas is not None:
+            return {"publish_replicas": other.replicas}
+    return {}
+
+
 def is_same_server(*urls: Any) -> bool:
     """Return whether two URLs name the same host and port."""
     if not all(backend_row(url).name and "://" in url for url in urls):
@@ -559,7 +606,7 @@ def _keeps_state(backend: Backend | None) -> TypeGuard[StateBackend]:
 
 _CONNECTION_OPTIONS = (
     "master_name", "sentinel_kwargs", "min_other_sentinels", "cluster", "username", "password", "credential_provider",
-    "socket_timeout", "socket_connect_timeout", "client_name",
+    "socket_timeout", "socket_connect_timeout", "client_name", "publish_replicas",
 )  # fmt: skip
 """The broker transport options that describe how to connect to the server."""
 
@@ -613,7 +660,8 @@ def _backend_options(conf: Settings, url: Any = None) -> dict[str, Any]:
     derived = _BACKEND_OPTIONS[row.name](conf) if row.name in _BACKEND_OPTIONS else {}
     options = {**_options(conf), "result_formats": result_formats(conf), **derived, **_row_settings(conf, row)}
     tls = _backend_tls(conf, url) or _inherited_tls(conf, url)
-    return {**options, **tls, **conf["result_backend_transport_options"]}
+    given = conf["result_backend_transport_options"]
+    return {**options, **tls, **_inherited_replicas(conf, url, {**options, **given}), **given}
 
 
 def _redis_backend_options(conf: Settings) -> dict[str, Any]:

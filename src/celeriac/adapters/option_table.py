@@ -58,11 +58,11 @@ COMMON_ADVICE = _advice(
 
 _REDIS_CONNECTION = _names("""
     global_keyprefix socket_timeout socket_connect_timeout timeout_s master_name sentinel_kwargs min_other_sentinels
-    credential_provider client_name db virtual_host default_db host port username password cluster
+    credential_provider client_name db virtual_host default_db host port username password cluster publish_replicas
 """)
 _REDIS_BROKER = _REDIS_CONNECTION | _names("""
     visibility_timeout priority_steps sep fanout_prefix fanout_patterns unacked_key unacked_index_key unacked_mutex_key
-    publish_replicas blocking_connections queue_order_strategy
+    blocking_connections queue_order_strategy
 """)
 _REDIS_BACKEND = _REDIS_CONNECTION | {"result_chord_ordered"}
 _REDIS_ADVICE = _advice(

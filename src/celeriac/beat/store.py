@@ -152,7 +152,9 @@ class BucketTable(Generic[_Row]):
                 else:
                     rows[name] = row
             new = msgspec.msgpack.encode(rows) if rows else None
-            if new == old or self._kv().compare_and_set(f"{self._prefix}{bucket}", old, new, None):
+            key = f"{self._prefix}{bucket}"
+            is_stored = self._kv().confirm(key, old) if new == old else self._kv().compare_and_set(key, old, new, None)
+            if is_stored:
                 return
             old = self.read_buckets([bucket])[bucket]
         raise BackendUnavailable(f"other processes keep changing the key {self._prefix}{bucket}; try again")

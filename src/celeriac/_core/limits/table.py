@@ -220,7 +220,7 @@ class LimitTable:
 
     def renew_lease(self, node: str, lease_s: float) -> bool:
         """Begin or extend a node's lease, and return whether it had one."""
-        had_lease = self._kv.compare_and_set(_lease_key(node), b"1", b"1", lease_s)
+        had_lease = self._kv.renew_lease(_lease_key(node), b"1", lease_s)
         if not had_lease:
             self._kv.add_if_absent(_lease_key(node), b"1", lease_s)
         return had_lease

@@ -155,7 +155,7 @@ class KeyRenewer:
                     return
             for store, key, value, ttl_s in leases:
                 with suppress(CeleriacError):  # a lease outlasts several attempts
-                    store.compare_and_set(key, value, value, ttl_s)
+                    store.renew_lease(key, value, ttl_s)
 
 
 key_renewer = KeyRenewer()

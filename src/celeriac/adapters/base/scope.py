@@ -134,6 +134,14 @@ class ScopedKv(AtomicKvStore):
         """See `AtomicKvStore.incr`."""
         return self._kv.incr(self._key(key), by, ttl_s)
 
+    def renew_lease(self, key: str, value: bytes, ttl_s: float) -> bool:
+        """See `AtomicKvStore.renew_lease`."""
+        return self._kv.renew_lease(self._key(key), value, ttl_s)
+
+    def confirm(self, key: str, value: bytes | None) -> bool:
+        """See `AtomicKvStore.confirm`."""
+        return self._kv.confirm(self._key(key), value)
+
     def compare_and_set(self, key: str, old: bytes | None, new: bytes | None, ttl_s: float | None) -> bool:
         """See `AtomicKvStore.compare_and_set`."""
         stored_key = self._key(key)

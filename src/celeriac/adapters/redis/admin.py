@@ -163,7 +163,7 @@ class RedisAdmin(BrokerAdmin):
         """Delete the ready and delayed messages of a queue and return their number."""
         keys = self._keys
         names = [keys.due(queue), *keys.lanes(queue), *keys.lists_of(queue), *keys.turns(queue), keys.high(queue)]
-        return int(self._shared.eval(script("purge"), names, [len(keys.steps), queue]))
+        return int(self._shared.eval_write(script("purge"), names, [len(keys.steps), queue]))
 
     def revive(
         self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = (), until_at: float | None = None
@@ -183,14 +183,14 @@ class RedisAdmin(BrokerAdmin):
         """Pause or resume deliveries from a queue, which need not exist yet."""
         keys = self._keys
         change = keys.even_when_full("SADD" if paused else "SREM", keys.paused, queue)
-        self._run([change, keys.even_when_full("SADD", keys.queues, queue)])
+        check_replies(self._shared.write([change, keys.even_when_full("SADD", keys.queues, queue)]))
         if self._on_pause is not None:
             self._on_pause()
 
     def cancel(self, ids: Sequence[str], keep_s: float = 86400.0) -> None:
         """Mark tasks as cancelled and requeue their parked letters."""
         for some in batched(ids, _IDS_MAX):
-            self._shared.eval(script("cancel"), [self._keys.cancelled, self._keys.cancelled_at], [keep_s, *some])
+            self._shared.eval_write(script("cancel"), [self._keys.cancelled, self._keys.cancelled_at], [keep_s, *some])
             self._dead_letters.remove("cancelled", some)
 
     def list_cancelled(self, limit: int) -> list[str]:

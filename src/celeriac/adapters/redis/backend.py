@@ -16,6 +16,7 @@ from celeriac._core.model.ports.adapter import Shortage
 from celeriac._core.model.ports.transfer import BackendTransfer
 from celeriac._core.model.states import READY_STATES, REVOKED
 from celeriac._core.runtime.batches import batched
+from celeriac._core.wire.records import SAVED_GROUP
 from celeriac.adapters.base.listener import MailboxWatch
 from celeriac.adapters.redis.chords import RedisChordStore
 from celeriac.adapters.redis.diagnostics import fetch_notices
@@ -33,7 +34,7 @@ class RedisBackend(StateBackend):
 
     Args:
         url: The backend URL.
-        options: Celery's transport options, plus ``connect_timeout_s`` and ``timeout_s``.
+        options: Celery's transport options, plus ``connect_timeout_s``, ``timeout_s`` and ``publish_replicas``.
     """
 
     handles_tls_options = True
@@ -99,7 +100,9 @@ class RedisBackend(StateBackend):
                 args += (value, expires_ms)
             if all(record.state == REVOKED for record in some):  # deleting tasks must work on a full server
                 args.append(keys[0] + b"\0")
-            unsure = shared.eval(self._layout.script("write_records"), keys, args)
+            is_progress = shared.address.replicas and all(map(_is_progress, some))
+            evaluate = shared.eval if is_progress else shared.eval_write
+            unsure = evaluate(self._layout.script("write_records"), keys, args)
             if unsure:
                 self._layout.store_over_compressed(shared, [some[index] for index in unsure])
 
@@ -115,9 +118,13 @@ class RedisBackend(StateBackend):
         """Delete records; unknown ids are ignored."""
         shared = self._connection.shared
         if ids:
-            run_repeatable(
-                shared, [(b"UNLINK", *map(self._layout.key, some)) for some in batched(ids, KEYS_PER_COMMAND)]
-            )
+            commands = [(b"UNLINK", *map(self._layout.key, some)) for some in batched(ids, KEYS_PER_COMMAND)]
+            run_repeatable(shared, commands, is_write=True)
+
+
+def _is_progress(record: Record) -> bool:
+    """Return whether a record only shows how far a task has got, so that a later one replaces it."""
+    return record.state not in READY_STATES and not record.id.startswith(SAVED_GROUP)
 
 
 class RedisResultWaits(ResultWaits):

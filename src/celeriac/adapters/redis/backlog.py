@@ -384,7 +384,7 @@ class RedisBacklog(Backlog):
         for target in {new.queue for _, new in chosen if new != "delete"} - {queue}:
             keys.check(target)
             self._run([keys.even_when_full(*command) for command in keys.declaration(target)])
-        positions = self._shared.eval(script("change_waiting"), [keys.own_prefix, source], arguments)
+        positions = self._shared.eval_write(script("change_waiting"), [keys.own_prefix, source], arguments)
         return [chosen[position][0].view for position in positions]
 
     def _rotate(self, queue: str, start: _Cursor, kept: Sequence[_Entry], changed: int, has_all: bool) -> str | None:

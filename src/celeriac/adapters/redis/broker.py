@@ -70,7 +70,6 @@ from celeriac.adapters.redis.options import (
     build_keys,
     colocated_result_layout,
     parse_blocking_connections,
-    parse_publish_replicas,
     parse_visibility_timeout,
 )
 from celeriac.adapters.redis.placeholders import WorkSearch
@@ -116,6 +115,8 @@ class RedisBroker(Broker):
         address = RedisAddress.parse(url, options)
         keys = build_keys(address, options)
         layout = colocated_result_layout(url, address, options)
+        if layout is not None and layout.address.replicas > address.replicas:  # a commit writes the results too
+            address = replace(address, replicas=layout.address.replicas, replica_wait_s=layout.address.replica_wait_s)
         shared = SharedRedisConnection(address, f"celeriac-{secrets.token_hex(6)}")
         # The thread that renews the lease also sweeps, so no reply may be awaited long enough for the lease to expire.
         bounded = replace(address, timeout_s=min(STEP_S, address.timeout_s))
@@ -127,7 +128,6 @@ class RedisBroker(Broker):
         self._shared = shared
         self._maintenance = maintenance
         self._lease_s = float(options.get("lease_s", DEFAULT_LEASE_S))
-        self._replicas = parse_publish_replicas(options)
         self._queue_order = QueueOrder(options.get("queue_order_strategy"))
         self._consumed: set[str] = set()
         self._surveyed_queues: SurveyedQueues | None = None
@@ -143,7 +143,7 @@ class RedisBroker(Broker):
         self.backlog = RedisBacklog(shared, keys)
         self.failures = RedisFailures(shared, keys)
         self.lanes = RedisLanes(shared, keys)
-        self._publisher = RedisPublisher(shared, self._bulk, keys, self.topology, self._replicas)
+        self._publisher = RedisPublisher(shared, self._bulk, keys, self.topology)
         result_db = address.db if layout is None else layout.db
         scripts = LeaseScripts(
             keys,
@@ -152,9 +152,7 @@ class RedisBroker(Broker):
             is_cluster=address.is_cluster,
             ordered_priority=ordered_priority(options),
         )
-        self._claims = RedisClaims(
-            shared, keys, scripts, publisher=self._publisher, lanes=self.lanes, layout=layout, replicas=self._replicas
-        )
+        self._claims = RedisClaims(shared, keys, scripts, publisher=self._publisher, lanes=self.lanes, layout=layout)
         self._leases = RedisLeases(self._claims, maintenance)
         self._listeners = ListenerPool(
             partial(
@@ -273,7 +271,7 @@ class RedisBroker(Broker):
 
     def notices(self) -> Sequence[str]:
         """Return warnings about the server's durability and topology."""
-        return fetch_notices(self._maintenance, self._replicas)
+        return fetch_notices(self._maintenance)
 
     # ---------------------------------------------------------------- messages
 

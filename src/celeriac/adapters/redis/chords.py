@@ -74,13 +74,13 @@ class RedisChordStore(ChordStore):
                 commands.append(set_command(base, header.saved, *expiry))
             commands.append(set_command(f"{base}.s", b"%d" % header.size, *expiry))
         if commands:
-            run_repeatable(self._connection.shared, commands)
+            run_repeatable(self._connection.shared, commands, is_write=True)
 
     def add_header_task(self, group_id: str, task_id: str, expires_s: float | None) -> None:
         """Increase a chord's size by one task. Idempotent per task."""
         base = self._layout.group_key(group_id)
         keys = [f"{base}.t", base + _ADDED]
-        self._connection.shared.eval(
+        self._connection.shared.eval_write(
             script("chord_add_task"), keys, [task_id, _seconds(expires_s), int(COMPLETED_CHORD_TTL_S)]
         )
 
@@ -103,7 +103,7 @@ class RedisChordStore(ChordStore):
             limits.count_max,
             limits.bytes_max,
         ]
-        status, *rest = self._connection.shared.eval(script("chord_add_result"), keys, args)
+        status, *rest = self._connection.shared.eval_write(script("chord_add_result"), keys, args)
         if status != 1:
             return None
         entries, *others = rest
@@ -125,7 +125,7 @@ class RedisChordStore(ChordStore):
                 base + _COMPLETED_BY,
                 *[part.entry for part in some],
             ]
-            refused += self._connection.shared.eval(script("chord_add_results"), keys, args)
+            refused += self._connection.shared.eval_write(script("chord_add_results"), keys, args)
         return [task_id.decode() for task_id in refused]
 
     def progress(self, group_id: str) -> Progress | None:
@@ -140,9 +140,9 @@ class RedisChordStore(ChordStore):
         """Make a chord wait again for these failed tasks, and return its earlier state."""
         keys = self._keys(self._layout.group_key(group_id))
         members = [f"{task_id}:{_score(index)}" for task_id, index in tasks.items()]
-        reply = self._connection.shared.eval(
-            script("chord_withdraw"), keys, [int(dry_run), int(REOPENED_CHORD_TTL_S), *members]
-        )
+        shared = self._connection.shared
+        evaluate = shared.eval if dry_run else shared.eval_write
+        reply = evaluate(script("chord_withdraw"), keys, [int(dry_run), int(REOPENED_CHORD_TTL_S), *members])
         if not reply:
             return None
         total, has_failed, states = reply

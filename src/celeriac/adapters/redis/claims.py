@@ -50,7 +50,7 @@ from celeriac._core.model.message import (
 from celeriac._core.wire.envelope import priority_step
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.lanes import is_retry_in_lane
-from celeriac.adapters.redis.client.errors import ServerError, check_replies, connection_error, translate_error
+from celeriac.adapters.redis.client.errors import ServerError, check_replies, translate_error
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Command
 from celeriac.adapters.redis.dead_letters import index_arguments
@@ -82,7 +82,6 @@ from celeriac.adapters.redis.lease_scripts import (
     parse_step_reply,
 )
 from celeriac.adapters.redis.publish import RedisPublisher
-from celeriac.adapters.redis.replicas import await_replicas
 from celeriac.adapters.redis.results import RecordLayout
 
 STEP_S = 2.0
@@ -123,7 +122,6 @@ class RedisClaims:
     Args:
         shared: The connection that runs the steps.
         layout: The result layout on this server, or None if results are stored elsewhere.
-        replicas: How many replicas must have a claim before it is delivered, and a commit before it counts as done.
     """
 
     def __init__(
@@ -135,7 +133,6 @@ class RedisClaims:
         publisher: RedisPublisher,
         lanes: RedisLanes,
         layout: RecordLayout | None,
-        replicas: int,
     ) -> None:
         self._shared = shared
         self._keys = keys
@@ -157,7 +154,6 @@ class RedisClaims:
         self._numbers = 0
         self._slots = 0
         self.scripts = scripts
-        self.replicas = replicas
         self.owner = self._new_owner(0.0)
         self.error_epoch = 0
         """Incremented on every server error or reconnect, after which blocked connections may be dead too."""
@@ -335,10 +331,9 @@ class RedisClaims:
             demand = demand._replace(skipped=_skipped_change(owner, skipped, number))
         declare = self._publisher.declare(batch.queues) if batch.queues else ()
         command = self.scripts.step_command(owner, batch, demand, slot=0, number=number)
+        needs_wait = _has_run if settlements else _has_claimed
         try:
-            reply = self._shared.run((*declare, command), self.step_timeout_s)[-1]
-            if self.replicas and isinstance(reply, list) and (settlements or parse_step_reply(reply).envelopes):
-                self._await_replicas()
+            reply = self._shared.write((*declare, command), self.step_timeout_s, needs_wait=needs_wait)[-1]
         except StoreUnavailable as exc:
             self.error_epoch += 1
             if exc.maybe_done:
@@ -359,20 +354,15 @@ class RedisClaims:
         owner.is_registered = True
         return parse_step_reply(reply)
 
-    def _await_replicas(self) -> None:
-        """Wait for the replicas to confirm the last request. Raises `StoreUnavailable`, with `maybe_done` set."""
-        generation = self._shared.generation
-        await_replicas(self._shared, self.replicas, self.step_timeout_s)
-        if self._shared.generation != generation:  # WAIT knows only the writes of its own connection
-            raise connection_error("the connection to Redis was lost before the replicas had answered", maybe_done=True)
-
     def _resolve(self, unsure: _UnconfirmedStep) -> None:
         """Find out whether an unconfirmed step ran, and return the messages that it claimed to their queues."""
-        reply = self.run(self._shared, self.scripts.recover_command(unsure.owner, 0, unsure.number))
-        was_done, stale_positions = reply
+        command = self.scripts.recover_command(unsure.owner, 0, unsure.number)
+        was_done, stale_positions = self.run(self._shared, command)  # without a wait, so that the messages return now
+        if was_done and self._shared.address.replicas:
+            # The answer counts only if the next master would give it too.
+            was_done, stale_positions = self._shared.call_write(*command, timeout_s=self.step_timeout_s)
+
         if was_done:
-            if self.replicas:
-                self._await_replicas()  # otherwise the next master may have to be asked
             stale = {int(at) - 1 for at in stale_positions.split()}
             for at, receipt in enumerate(unsure.receipts):
                 self._done[receipt] = at in stale
@@ -602,6 +592,16 @@ class RedisClaims:
                     self._unprocessed[one.receipt.key] = claim
             with suppress(*STORE_ERRORS):
                 self.step((), NO_DEMAND)
+
+
+def _has_run(replies: list[Any]) -> bool:
+    """Return whether the step that ends a request has run."""
+    return isinstance(replies[-1], list)
+
+
+def _has_claimed(replies: list[Any]) -> bool:
+    """Return whether the step that ends a request has claimed a message."""
+    return _has_run(replies) and bool(parse_step_reply(replies[-1]).envelopes)
 
 
 def _skipped_change(owner: RedisLeaseOwner, skipped: frozenset[str], number: int) -> SkippedChange:

@@ -25,6 +25,7 @@ from celeriac.adapters.base.priorities import QueueOrder
 from celeriac.adapters.redis.claims import RedisClaims, UnconfirmedClaim
 from celeriac.adapters.redis.client.connection import RedisConnection
 from celeriac.adapters.redis.client.errors import ServerError, translate_error
+from celeriac.adapters.redis.client.replicas import ReplicaWait
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import NOTHING
@@ -43,7 +44,6 @@ from celeriac.adapters.redis.lease_scripts import (
     RedisLeaseOwner,
     parse_step_reply,
 )
-from celeriac.adapters.redis.replicas import await_replicas
 from celeriac.adapters.redis.wakeups import RedisWakeupSubscriber
 
 _NO_UNBLOCK = "%s does not allow CLIENT UNBLOCK, so this process waits for wakeups and polls its queues every %g s"
@@ -369,9 +369,9 @@ class RedisQueueListener:
             self._claims.replace_owner(owner)
             return []
         answer = parse_step_reply(response)
-        if self._claims.replicas and answer.envelopes:
+        if conn.address.replicas and answer.envelopes:
             try:
-                await_replicas(conn, self._claims.replicas, self._claims.step_timeout_s)
+                ReplicaWait(conn).wait(conn.run, self._claims.step_timeout_s)
             except STORE_ERRORS:
                 self._claims.error_epoch += 1
                 self._drop(waiter)

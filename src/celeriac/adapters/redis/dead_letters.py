@@ -127,14 +127,14 @@ class RedisDeadLetters:
         broker_db = self._shared.address.db
         result_prefix = "" if failures is None else failures.prefix
         result_db = broker_db if failures is None else failures.db
-        moved, more, *unsure = self._shared.eval(
+        moved, more, *unsure = self._shared.eval_write(
             script("remove_dead_letters"),
             [keys.own_prefix, keys.prefix],
             [what, keys.sep, result_prefix, result_db, broker_db, until, len(ids), *ids, *tasks],
         )
         for key, value in zip(unsure[::2], unsure[1::2], strict=True):
             if failures is not None and record_of("", value, failures.formats).state != SUCCESS:
-                self._shared.eval(script("delete_if_equal"), [key], [value, result_db, broker_db])
+                self._shared.eval_write(script("delete_if_equal"), [key], [value, result_db, broker_db])
         return int(moved), int(more)
 
 

@@ -20,7 +20,7 @@ from celeriac.adapters.redis.client.url import RedisAddress
 _NO_EVICTION = "noeviction"
 
 
-def fetch_notices(shared: SharedRedisConnection, publish_replicas: int = 0, *, has_tasks: bool = True) -> list[str]:
+def fetch_notices(shared: SharedRedisConnection, *, has_tasks: bool = True) -> list[str]:
     """Return one warning, naming the setting, per way in which this server can lose tasks or results.
 
     `has_tasks` is False for a server that is not the broker. Takes one round trip. Raises `StoreUnavailable` or
@@ -33,7 +33,7 @@ def fetch_notices(shared: SharedRedisConnection, publish_replicas: int = 0, *, h
         # ACL rules may forbid INFO, or the section may not exist. There is nothing to report then.
         if not isinstance(reply, ServerError):
             facts |= parse_info(reply)
-    return build_notices(facts, shared.address, publish_replicas, has_tasks)
+    return build_notices(facts, shared.address, has_tasks)
 
 
 def parse_info(reply: bytes) -> dict[str, str]:
@@ -42,7 +42,7 @@ def parse_info(reply: bytes) -> dict[str, str]:
     return {name: value for name, colon, value in pairs if colon}
 
 
-def build_notices(facts: Mapping[str, str], address: RedisAddress, publish_replicas: int, has_tasks: bool) -> list[str]:
+def build_notices(facts: Mapping[str, str], address: RedisAddress, has_tasks: bool) -> list[str]:
     """Return the warnings that follow from the server's INFO fields."""
     notices: list[str] = []
     if facts.get("aof_enabled") == "0":
@@ -57,6 +57,7 @@ def build_notices(facts: Mapping[str, str], address: RedisAddress, publish_repli
             f"the Redis server has maxmemory-policy {policy}: when memory is low it silently evicts {what} and the "
             f"journals of durable tasks; set maxmemory-policy {_NO_EVICTION}"
         )
+    notices += _replica_notices(facts, address, has_tasks)
     if not has_tasks:
         return notices
     if address.db and "kvrocks_version" in facts:
@@ -64,25 +65,38 @@ def build_notices(facts: Mapping[str, str], address: RedisAddress, publish_repli
             f"Kvrocks ignores the database number {address.db}: apps that differ only in it take each other's tasks; "
             "give each app its own global_keyprefix"
         )
-    replicas = int(facts.get("connected_slaves") or 0)
-    is_cluster = facts.get("cluster_enabled") == "1"
-    if not publish_replicas and (address.master_name or (is_cluster and replicas)):
-        notices.append(
-            "publish_replicas is 0: tasks that the master accepted but has not yet replicated are lost in a failover, "
-            "and those that it has just handed out run again without a warning; "
-            "set publish_replicas to 1 in broker_transport_options"
-        )
-    if publish_replicas > replicas:
-        notices.append(
-            f"publish_replicas is {publish_replicas}, and {replicas} replicas are connected: tasks are neither sent "
-            "nor started until there are enough"
-        )
-    if is_cluster:
+    if facts.get("cluster_enabled") == "1":
         notices.append(
             f"all keys of this app begin with {address.prefix} and so are on one node of the cluster: it carries the "
             "whole load of the app; give each app its own global_keyprefix to spread the load"
         )
     return notices
+
+
+def _replica_notices(facts: Mapping[str, str], address: RedisAddress, has_tasks: bool) -> list[str]:
+    """Return the warning if ``publish_replicas`` does not fit the server's replicas."""
+    connected = int(facts.get("connected_slaves") or 0)
+    if address.replicas > connected:
+        effect = "tasks are neither sent nor started" if has_tasks else "neither results nor state can be written"
+        return [
+            f"publish_replicas is {address.replicas}, and {connected} replicas are connected: {effect} until there are enough"
+        ]
+
+    has_successor = bool(address.master_name) or (facts.get("cluster_enabled") == "1" and connected > 0)
+    if address.replicas or not has_successor:
+        return []
+    if has_tasks:
+        loss = (
+            "tasks that the master accepted but has not yet replicated are lost in a failover, "
+            "and those that it has just handed out run again without a warning; "
+            "set publish_replicas to 1 in broker_transport_options"
+        )
+    else:
+        loss = (
+            "results and state that the master has not yet replicated are lost in a failover, "
+            "so chords and durable tasks may never finish; add publish_replicas=1 to the URL of this store"
+        )
+    return [f"publish_replicas is 0: {loss}"]
 
 
 log = logging.getLogger("celeriac.redis")

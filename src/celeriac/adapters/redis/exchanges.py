@@ -252,6 +252,9 @@ class RedisExchanges(Topology):
         self._check_lists(queue)
         self._entities().bind(queue, exchange, routing_key)
         self._serve(queue)
+        if self._shared.address.replicas:  # `_serve` does not wait, so that a worker can start without them
+            entries = self._bind(exchange, routing_key, queue)
+            self._shared.write([self._keys.even_when_full("SADD", key, member) for key, member in entries])
 
     def list_bindings(self) -> list[tuple[str, str, str]]:
         """Return (queue, exchange, routing key) for each binding of a task queue, sorted. Scans all keys."""

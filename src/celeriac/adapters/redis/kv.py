@@ -2,19 +2,24 @@
 
 The conditional writes succeed even at ``maxmemory``. Workers take permits and locks with them, and could not drain a
 full server otherwise.
+
+With ``publish_replicas``, each write waits for the replicas, also one that finds nothing to change. The exceptions are
+`renew_lease` and the keys that only report on workers and tasks.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from celeriac._core.model.ports import AtomicKvStore
+from celeriac._core.model.state_keys import REPORTING_FAMILIES
 from celeriac._core.runtime.batches import batched
 from celeriac.adapters.base.errors import StoreRejected
 from celeriac.adapters.base.kv import add_to_counter, check_entries, check_entry, check_key, check_swap, check_ttl
 from celeriac.adapters.redis.client.errors import check_replies
 from celeriac.adapters.redis.client.scripts import script
+from celeriac.adapters.redis.client.transport import Command
 from celeriac.adapters.redis.keys import escape_glob
 from celeriac.adapters.redis.result_connections import BackendConnection
 from celeriac.adapters.redis.results import milliseconds, set_command
@@ -38,21 +43,31 @@ class RedisKv(AtomicKvStore):
 
     def get_many(self, keys: Sequence[str]) -> list[bytes | None]:
         """Return the values of `keys` in order, with None for missing ones."""
-        return [value for values in self._run_for_keys(b"MGET", keys) for value in values]
+        if not keys:
+            return []
+        replies = check_replies(self._connection.shared.run(self._in_chunks(b"MGET", keys)))
+        return [value for values in replies for value in values]
 
     def set(self, key: str, value: bytes, ttl_s: float | None) -> None:
         """Set the value and lifetime of `key`, replacing any previous ones."""
         check_entry(key, value, ttl_s)
-        self._connection.shared.call(*set_command(self._key(key), value, *expiry_arguments(ttl_s)))
+        self._write((key,), [set_command(self._key(key), value, *expiry_arguments(ttl_s))])
 
     def delete_many(self, keys: Sequence[str]) -> None:
         """Delete `keys`."""
-        self._run_for_keys(b"UNLINK", keys)
+        self._write(keys, self._in_chunks(b"UNLINK", keys))
 
-    def _run_for_keys(self, command: bytes, keys: Sequence[str]) -> list[Any]:
-        """Run a command on each chunk of `keys`, in one round trip, and return the replies."""
-        commands = [(command, *map(self._key, some)) for some in batched(keys, _CHUNK)]
-        return check_replies(self._connection.shared.run(commands)) if commands else []
+    def _in_chunks(self, command: bytes, keys: Sequence[str]) -> list[Command]:
+        """Return a command for each chunk of `keys`."""
+        return [(command, *map(self._key, some)) for some in batched(keys, _CHUNK)]
+
+    def _write(self, keys: Iterable[str], commands: Sequence[Command]) -> list[Any]:
+        """Run the commands that write `keys`, in one round trip, and return the replies."""
+        if not commands:
+            return []
+        shared = self._connection.shared
+        must_wait = shared.address.replicas and not all(key.startswith(REPORTING_FAMILIES) for key in keys)
+        return check_replies(shared.write(commands) if must_wait else shared.run(commands), shared.conn.where)
 
     def scan(self, prefix: str) -> Iterator[str]:
         """Yield each key that starts with `prefix`, in the server's order, reading in chunks."""
@@ -74,18 +89,15 @@ class RedisKv(AtomicKvStore):
         """Set the value and lifetime of each key, in one round trip."""
         check_entries(entries, ttl_s)
         expiry = expiry_arguments(ttl_s)
-        if entries:
-            check_replies(
-                self._connection.shared.run([set_command(self._key(key), value, *expiry) for key, value in entries])
-            )
+        commands = [set_command(self._key(key), value, *expiry) for key, value in entries]
+        self._write((key for key, _ in entries), commands)
 
     def renew_many(self, keys: Sequence[str], ttl_s: float) -> None:
         """Give keys a new lifetime in one round trip, without writing their values again."""
         for key in keys:
             check_ttl(key, ttl_s)
         commands = [(b"PEXPIRE", self._key(key), milliseconds(ttl_s)) for key in keys]
-        if commands:
-            check_replies(self._connection.shared.run(commands))
+        self._write(keys, commands)
 
     def add_many(self, entries: Sequence[tuple[str, bytes]], ttl_s: float) -> list[bool]:
         """Set each key that does not exist, and return whether each one was set."""
@@ -93,7 +105,8 @@ class RedisKv(AtomicKvStore):
         added: list[int] = []
         for some in batched(entries, _CHUNK):
             args: list[bytes | int] = [milliseconds(ttl_s), self._key("\0"), *(value for _, value in some)]
-            added += self._connection.shared.eval(script("add_many"), [self._key(key) for key, _ in some], args)
+            keys = [key for key, _ in some]
+            added += self._write(keys, [script("add_many").command([*map(self._key, keys)], args)])[0]
         return list(map(bool, added))
 
     def incr(self, key: str, by: int, ttl_s: float | None) -> int:
@@ -102,7 +115,7 @@ class RedisKv(AtomicKvStore):
         check_ttl(key, ttl_s)
         if not -_INT64_MAX - 1 <= by <= _INT64_MAX:
             raise StoreRejected(f"by={by} of {key!r} does not fit in 64 bits")
-        done, value = self._connection.shared.eval(script("incr"), [self._key(key)], [by, milliseconds(ttl_s)])
+        done, value = self._write((key,), [script("incr").command([self._key(key)], [by, milliseconds(ttl_s)])])[0]
         if not done:
             add_to_counter(key, value, by)  # raises a more specific error if it can
             raise StoreRejected(f"the value of {key!r} is not an integer in Redis format: {value!r}")
@@ -110,6 +123,20 @@ class RedisKv(AtomicKvStore):
 
     def compare_and_set(self, key: str, old: bytes | None, new: bytes | None, ttl_s: float | None) -> bool:
         """Set `key` to `new` if its value is `old`, and return whether it was. None means that the key is absent."""
+        return bool(self._write((key,), [self._swap_command(key, old, new, ttl_s)])[0])
+
+    def renew_lease(self, key: str, value: bytes, ttl_s: float) -> bool:
+        """Give `key` a new lifetime if it has this value, without waiting for replicas."""
+        return bool(self._connection.shared.call(*self._swap_command(key, value, value, ttl_s)))
+
+    def confirm(self, key: str, value: bytes | None) -> bool:
+        """With ``publish_replicas``, read `key` again, wait for the replicas, and return whether it has this value."""
+        if not self._connection.shared.address.replicas:
+            return True
+        stored: bytes | None = self._write((key,), [(b"GET", self._key(key))])[0]
+        return stored == value
+
+    def _swap_command(self, key: str, old: bytes | None, new: bytes | None, ttl_s: float | None) -> Command:
         check_swap(key, new, ttl_s)
         args: list[bytes | int] = [
             b"" if old is None else b"=" + old,
@@ -117,7 +144,7 @@ class RedisKv(AtomicKvStore):
             milliseconds(ttl_s),
             self._key("\0"),
         ]
-        return bool(self._connection.shared.eval(script("compare_and_set"), [self._key(key)], args))
+        return script("compare_and_set").command([self._key(key)], args)
 
 
 def expiry_arguments(ttl_s: float | None) -> tuple[bytes | int, ...]:

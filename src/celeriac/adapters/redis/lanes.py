@@ -124,7 +124,7 @@ class RedisLanes(Lanes):
 
     def _change_pauses(self, queue: str, action: str, names: Sequence[str], label: str) -> None:
         arguments = [queue, action, label, "".join(self._keys.lane_steps), *stored_names(names)]
-        self._shared.eval(script("pause_lanes"), [self._keys.own_prefix], arguments)
+        self._shared.eval_write(script("pause_lanes"), [self._keys.own_prefix], arguments)
 
     def _describe(self, queue: str, limit: int, only: str) -> list[Lane]:
         keys = [self._keys.own_prefix, self._keys.unacked, self._keys.lists_of(queue)[0]]

@@ -7,7 +7,7 @@ from typing import Any
 
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.redis.client.cluster import key_slot
-from celeriac.adapters.redis.client.url import SCHEMES, RedisAddress
+from celeriac.adapters.redis.client.url import SCHEMES, RedisAddress, parse_count
 from celeriac.adapters.redis.keys import DEFAULT_SEP, DEFAULT_STEPS, RedisKeys
 from celeriac.adapters.redis.results import RecordLayout
 
@@ -54,15 +54,6 @@ def parse_visibility_timeout(options: Mapping[str, Any]) -> float:
         raise StoreMisconfigured(f"visibility_timeout={given!r} is not a number of seconds") from exc
 
 
-def parse_publish_replicas(options: Mapping[str, Any]) -> int:
-    """Return how many replicas must confirm a batch before it counts as stored.
-
-    Raises:
-        StoreMisconfigured: `publish_replicas` is not a non-negative integer.
-    """
-    return _parse_count("publish_replicas", options.get("publish_replicas") or 0, "replicas")
-
-
 def parse_blocking_connections(options: Mapping[str, Any]) -> int:
     """Return the maximum number of connections on which a consumer blocks.
 
@@ -70,13 +61,7 @@ def parse_blocking_connections(options: Mapping[str, Any]) -> int:
         StoreMisconfigured: `blocking_connections` is not a non-negative integer.
     """
     given = options.get("blocking_connections", _BLOCKING_CONNECTIONS)
-    return _parse_count("blocking_connections", given, "connections")
-
-
-def _parse_count(name: str, given: Any, unit: str) -> int:
-    if not str(given).isdecimal():
-        raise StoreMisconfigured(f"{name}={given!r} is not a number of {unit}")
-    return int(given)
+    return parse_count("blocking_connections", given, "connections")
 
 
 def colocated_result_layout(url: str, address: RedisAddress, options: Mapping[str, Any]) -> RecordLayout | None:

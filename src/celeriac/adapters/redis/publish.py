@@ -26,7 +26,6 @@ class RedisPublisher:
     Args:
         bulk: The connection for large batches, which would delay the others, or end their connection if too large.
         exchanges: Knows which queues belong to a single worker.
-        replicas: The number of replicas that must confirm a batch before it counts as stored.
     """
 
     def __init__(
@@ -35,12 +34,11 @@ class RedisPublisher:
         bulk: SharedRedisConnection,
         keys: RedisKeys,
         exchanges: RedisExchanges,
-        replicas: int = 0,
     ) -> None:
         self._keys = keys
         self.exchanges = exchanges
-        self._writer = MessageWriter(shared, keys, exchanges, replicas)
-        self._bulk_writer = MessageWriter(bulk, keys, exchanges, replicas)
+        self._writer = MessageWriter(shared, keys, exchanges)
+        self._bulk_writer = MessageWriter(bulk, keys, exchanges)
         self._number = 0
         self.due_times: dict[str, float] = {}
         """By queue, the earliest known due time (wall clock)."""

@@ -110,7 +110,7 @@ class RecordLayout(Struct, frozen=True):
             old = shared.call(b"GET", key)
             if old is not None and record_of(record.id, old, self.formats).state in kept_states:
                 return
-            if shared.eval(self.script("replace_record"), [key], [old or b"", value, expires_ms]):
+            if shared.eval_write(self.script("replace_record"), [key], [old or b"", value, expires_ms]):
                 return
         raise StoreUnavailable(f"the record of {record.id} changed {_SWAPS_MAX} times while it was written")
 
@@ -134,13 +134,17 @@ def set_command(key: str | bytes, value: bytes, *options: Argument) -> Command:
     return script("run_at_maxmemory").command([key], [prefix, "SET", value, *options])
 
 
-def run_repeatable(shared: SharedRedisConnection, commands: Sequence[Command]) -> list[Any]:
-    """Run idempotent commands, retrying once if the connection breaks. An error reply raises a store exception."""
+def run_repeatable(shared: SharedRedisConnection, commands: Sequence[Command], *, is_write: bool = False) -> list[Any]:
+    """Run idempotent commands, retrying once if the connection breaks. An error reply raises a store exception.
+
+    With `is_write`, it waits for the replicas as `SharedRedisConnection.write` does.
+    """
+    run = shared.write if is_write else shared.run
     began = time.monotonic()
     try:
-        replies = shared.run(commands)
+        replies = run(commands)
     except StoreUnavailable as exc:
         if not exc.maybe_done or time.monotonic() - began > shared.address.timeout_s / 2:
             raise
-        replies = shared.run(commands)  # retry on a new connection
+        replies = run(commands)  # retry on a new connection
     return [shared.conn.check(reply) for reply in replies]

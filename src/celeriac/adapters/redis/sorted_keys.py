@@ -1,4 +1,8 @@
-"""The `SortedStore` on Redis: a sorted set of the keys, all with score 0, and a hash of the values that are not empty."""
+"""The `SortedStore` on Redis: a sorted set of the keys, all with score 0, and a hash of the values that are not empty.
+
+Its writes never wait for replicas. They are the history, and the index of durable tasks. An entry of that index is
+followed by a write of the task's journal, and a replica that confirms that write has the entry too.
+"""
 
 from __future__ import annotations
 

@@ -76,7 +76,9 @@ class _RedisTransfer(Transfer):
         return list(self._shared.call("MGET", *map(self._key, keys)))
 
     def write_keys(self, entries: Sequence[StoredKey]) -> None:
-        self._run([("SET", self._key(key), value, *expiry_arguments(ttl_s)) for key, value, ttl_s in entries])
+        commands = [("SET", self._key(key), value, *expiry_arguments(ttl_s)) for key, value, ttl_s in entries]
+        if commands:
+            check_replies(self._shared.write(commands))
 
     def _own_prefixes(self, role: Role) -> list[str]:
         """Return the beginnings of the keys to clear. Our prefix alone may also begin the keys of other programs."""
@@ -229,7 +231,7 @@ class RedisBrokerTransfer(_RedisTransfer, SharedBrokerTransfer):
             raw = with_counters(raw, each.attempt, each.crashes, each.history)
             buried_at = "" if each.burial is None else repr(each.buried_at)
             arguments += (self._key(key), list_key, raw, msgspec.json.encode(fields), buried_at)
-        self._shared.eval(script("load_messages"), [self._keys.own_prefix], arguments)
+        self._shared.eval_write(script("load_messages"), [self._keys.own_prefix], arguments)
 
     def cancellations(self) -> Iterator[tuple[str, float]]:
         """Yield all cancellations."""

@@ -8,7 +8,8 @@ If the connection fails before the reply arrives, the messages may or may not be
 run the tasks twice. Each request therefore also writes its number to the writer's *marker*, a key that soon expires.
 After a lost reply, the writer connects again and has the server close the old connection, so that the request cannot
 still arrive. It then reads the marker, and repeats the request only if the number is not there. On a server that
-forbids closing connections, a message may still be stored twice.
+forbids closing connections, a message may still be stored twice. A request that too few replicas have confirmed is
+treated like one whose reply was lost.
 
 A request has two further duties:
 
@@ -63,16 +64,12 @@ class MessageWriter:
 
     Args:
         exchanges: Knows which queues belong to a single worker.
-        replicas: The number of replicas that must confirm a request before it counts as stored.
     """
 
-    def __init__(
-        self, shared: SharedRedisConnection, keys: RedisKeys, exchanges: RedisExchanges, replicas: int
-    ) -> None:
+    def __init__(self, shared: SharedRedisConnection, keys: RedisKeys, exchanges: RedisExchanges) -> None:
         self._shared = shared
         self._keys = keys
         self._exchanges = exchanges
-        self._replicas = replicas
         self._marker_s = int(shared.address.timeout_s) + _MARKER_EXTRA_S
         self._generation = -1
         self._polled_lists: frozenset[bytes] = frozenset()
@@ -191,12 +188,10 @@ class MessageWriter:
         if time.monotonic() - self._polled_lists_at > _POLLED_REFRESH_S:
             refresh_at = len(commands)
             commands.append(("SMEMBERS", self._keys.polled_lists))
-        if self._replicas:
-            commands.append(("WAIT", self._replicas, int(timeout_s * 800)))
         if data and len(commands) > storing_count:
             data += pack(commands[storing_count:])
         errors = shared.conn.errors_seen
-        replies = shared.run(commands, timeout_s, data)
+        replies = shared.write(commands, timeout_s, data)
         try:
             if shared.conn.errors_seen != errors:
                 self._check(replies, push_at)
@@ -208,9 +203,6 @@ class MessageWriter:
             self._fail_refused(request.sends, replies[push_at])
         if refresh_at is not None:
             self._refresh_polled_lists(replies[refresh_at], pushes)
-        if self._replicas:
-            request.is_in_doubt = True
-            self._check_replicas(replies[-1])
 
     def _declare_apart(self, declarations: Callable[[], Sequence[Command]], timeout_s: float) -> None:
         """Declare queues in a request of their own, so that nothing is stored if that fails."""
@@ -271,37 +263,15 @@ class MessageWriter:
         store = script("publish").command([self._keys.own_prefix, self._marker], arguments)
         self._declare_apart(partial(self.declare, {queue for queue, _, _ in rows}), timeout_s)
         try:
-            shared.call(*store, timeout_s=max(deadline - time.monotonic(), 0.001))
+            shared.call_write(*store, timeout_s=max(deadline - time.monotonic(), 0.001))
         except STORE_ERRORS:
             self._generation = -1
             raise
-        if self._replicas:  # in a later request, because a script that the server must load first runs last
-            request.is_in_doubt = True
-            self._await_replicas(number, max(deadline - time.monotonic(), 0.001))
-
-    def _await_replicas(self, number: int, left_s: float) -> None:
-        # A replica that confirms this write also has all earlier writes.
-        mark = ("SET", self._marker, number, "EX", self._marker_s)
-        try:
-            replies = self._shared.run((mark, ("WAIT", self._replicas, max(1, int(left_s * 800)))), left_s)
-        except StoreUnavailable as exc:
-            exc.maybe_done = True  # the batch is stored
-            raise
-        self._check_replicas(replies[-1])
 
     def _pack_single(self, list_key: str, envelope: bytes, number: int, is_transaction: bool) -> bytes:
         """Return the RESP encoding of one push and its marker, in a fifth of the time that `pack` takes."""
         before, between, after = _single_frame(list_key, self._marker, self._marker_s, is_transaction)
         return b"%b%d\r\n%b%b%d\r\n%d%b" % (before, len(envelope), envelope, between, len(str(number)), number, after)
-
-    def _check_replicas(self, response: Any) -> None:
-        check_replies([response], self._shared.conn.where)
-        if response < self._replicas:
-            raise connection_error(
-                f"{self._shared.conn.where} stored the messages, but only {response} of {self._replicas} replicas "
-                "(publish_replicas) confirmed them in time",
-                maybe_done=True,
-            )
 
     def _undeclared(self, pushes: Sequence[Command]) -> list[Command]:
         """Return the commands that declare the queues of a batch, or none if all its lists are declared."""
@@ -344,10 +314,8 @@ class MessageWriter:
                 # A request still in transit on the abandoned connection must not arrive after the check.
                 self._kill_connection(old_id, left_s)
                 left_s = max(deadline - time.monotonic(), 0.001)
-                marker = self._shared.call("GET", self._marker, timeout_s=left_s)
+                marker = self._shared.call_write("GET", self._marker, timeout_s=left_s)  # the replicas may lack it
                 if marker is not None and int(marker) == number:
-                    if self._replicas:
-                        self._await_replicas(number, left_s)
                     return
                 request.is_in_doubt = False
                 self._send(request, max(deadline - time.monotonic(), 0.001))

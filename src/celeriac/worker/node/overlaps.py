@@ -85,7 +85,7 @@ class OverlapRenewer:
 
     def _renew(self, key: str, value: bytes, hold: _Hold) -> None:
         kv = self._kv()
-        hold.is_owner = kv.compare_and_set(key, value, value, OVERLAP_LEASE_S) or (
+        hold.is_owner = kv.renew_lease(key, value, OVERLAP_LEASE_S) or (
             hold.may_have_lapsed and kv.add_if_absent(key, value, OVERLAP_LEASE_S)
         )
         hold.may_have_lapsed = False

@@ -305,11 +305,14 @@ def test_sentinels_and_their_master_may_have_passwords_of_their_own(make_redis, 
 
 @pytest.mark.never_rerun
 def test_a_notice_about_failover_loss_names_publish_replicas(sentinels):
-    line = SharedRedisConnection(RedisAddress.parse(sentinels.url(), {}))
+    def notices(replicas, has_tasks):
+        address = RedisAddress.parse(sentinels.url(), {"publish_replicas": replicas})
+        return fetch_notices(SharedRedisConnection(address), has_tasks=has_tasks)
 
-    assert any("publish_replicas is 0" in said for said in fetch_notices(line))
-    assert not any("publish_replicas" in said for said in fetch_notices(line, publish_replicas=1))
-    assert any("publish_replicas is 2, and 1 replicas" in said for said in fetch_notices(line, publish_replicas=2))
+    for has_tasks in (True, False):
+        assert any("publish_replicas is 0" in said for said in notices(0, has_tasks))
+        assert not any("publish_replicas" in said for said in notices(1, has_tasks))
+        assert any("publish_replicas is 2, and 1 replicas" in said for said in notices(2, has_tasks))
 
 
 def tried(work, times=50):

@@ -116,7 +116,7 @@ class AtomicKvStore(KvStore):
     def compare_and_set(self, key: str, old: bytes | None, new: bytes | None, ttl_s: float | None) -> bool:
         """Replace a key's value only if it equals `old`.
 
-        Passing the same value as `old` and `new` renews the lifetime. The owner of a lock releases it with
+        Passing the same value as `old` and `new` renews the lifetime; see also `renew_lease`. The owner of a lock releases it with
         ``new=None``.
 
         Args:
@@ -132,6 +132,27 @@ class AtomicKvStore(KvStore):
     def add_many(self, entries: Sequence[tuple[str, bytes]], ttl_s: float) -> Sequence[bool]:
         """Do as `set_many`, but as `add_if_absent` does for each entry, and return whether each one was set."""
         return [self.add_if_absent(key, value, ttl_s) for key, value in entries]
+
+    def renew_lease(self, key: str, value: bytes, ttl_s: float) -> bool:
+        """Give a key a new lifetime if it has this value, and return whether it has.
+
+        It is for a holder that renews the key again and again. A store whose writes wait for replicas overrides it
+        and does not wait, so that the holder keeps the key while a replica is absent.
+        """
+        return self.compare_and_set(key, value, value, ttl_s)
+
+    def confirm(self, key: str, value: bytes | None) -> bool:
+        """Make a value that was read as safe as if the caller had written it.
+
+        A caller that finds its change already made may be seeing a write that has raised, and that a failover could
+        still undo. It calls this in place of writing. Only a store in which such a write is visible overrides it; the
+        default makes no request.
+
+        Returns:
+            False if the key was found to have another value, in which case the caller reads it again.
+        """
+        del key, value
+        return True
 
     def unscoped(self) -> AtomicKvStore:
         """Return the keys of all brokers, if this object shows only those of one. Adapters do not override it."""

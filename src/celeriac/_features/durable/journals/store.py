@@ -223,7 +223,7 @@ class StoredJournal:
         for _ in range(_CONFLICTS_MAX):
             journal = transition(self.journal)
             if journal is None:
-                if self._is_read:
+                if self._is_read and self._store.confirm(self._key, self._data):
                     return
             elif self._write(journal):
                 return

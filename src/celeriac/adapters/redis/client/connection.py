@@ -12,7 +12,7 @@ from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable, 
 from celeriac.adapters.redis.client.cluster import parse_slots, prefix_slot
 from celeriac.adapters.redis.client.errors import ServerError, check_replies, connection_error, translate_error
 from celeriac.adapters.redis.client.nodes import Endpoint, NodeSearch, RedisNode, known_nodes, server_in_use
-from celeriac.adapters.redis.client.sentinel import find_master, is_master_confirmed
+from celeriac.adapters.redis.client.sentinel import find_master, is_master_confirmed, sentinel_connections
 from celeriac.adapters.redis.client.transport import (
     Argument,
     Command,
@@ -64,6 +64,8 @@ class RedisConnection(RedisTransport):
         self._version: tuple[int, int] | None = None
         self._nodes = known_nodes(address)
         self._in_use = server_in_use(address)
+        self._sentinels = sentinel_connections(address) if address.master_name else None
+        """This reference keeps the process's connections to the sentinels open."""
         self._master: RedisNode | None = None
         """The server that this connection has found, or None if no other can take its place."""
         _connections.add(self)

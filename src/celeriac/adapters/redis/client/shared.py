@@ -16,6 +16,7 @@ from celeriac.adapters.base.locks import ConnectionLock
 from celeriac.adapters.redis.client.cluster import parse_redirect
 from celeriac.adapters.redis.client.connection import NOT_SERVING, SLOW_S, RedisConnection
 from celeriac.adapters.redis.client.errors import ServerError, check_replies, connection_error
+from celeriac.adapters.redis.client.replicas import ReplicaWait
 from celeriac.adapters.redis.client.scripts import Script, script_by_sha
 from celeriac.adapters.redis.client.transport import Argument, Command, pack
 from celeriac.adapters.redis.client.url import RedisAddress
@@ -30,8 +31,10 @@ _MASTER_CHECK_S = 3.0
 _SENTINEL_BACKOFF_S = 30.0
 _REDIRECTED = frozenset({"MOVED", "ASK"})
 _NOT_MASTER = ("READONLY", "MASTERDOWN", "CLUSTERDOWN")
+_REFUSED_AS_A_WHOLE = frozenset({"EXECABORT", "NOREPLICAS", "READONLY"})
 
 Hook = Callable[[RedisConnection], None]
+ReplyTest = Callable[[list[Any]], bool]
 
 
 class SharedRedisConnection:
@@ -39,11 +42,16 @@ class SharedRedisConnection:
 
     It connects on first use and after each disconnect. A request that could not be sent at all is retried once on a new
     connection. If a request was sent but not answered, the exception has `maybe_done` set and the caller decides.
+
+    A write that a job or a caller relies on goes through `write`, `call_write` or `eval_write`, which wait for the
+    replicas of ``publish_replicas``. `run`, `call` and `eval` never wait. They are for reads, and for writes that are
+    repeated anyway or may be lost: renewals of leases, maintenance, statistics and progress.
     """
 
     def __init__(self, address: RedisAddress, name: str = "") -> None:
         self.address = address
         self.conn = RedisConnection(address, name)
+        self._replica_wait = ReplicaWait(self.conn)
         self.generation = 0
         """Incremented on every connect, so that callers can invalidate per-connection caches."""
         self.is_enabled = True
@@ -95,6 +103,14 @@ class SharedRedisConnection:
         """Run a script, loading it if necessary, and return its reply. An error reply raises a store exception."""
         return self.call(*script.command(keys, args), timeout_s=timeout_s)
 
+    def call_write(self, *args: Argument, timeout_s: float | None = None) -> Any:
+        """Do as `call`, and wait for the replicas as `write` does."""
+        return check_replies(self.write((args,), timeout_s), self.conn.where)[0]
+
+    def eval_write(self, script: Script, keys: Sequence[Argument], args: Sequence[Argument]) -> Any:
+        """Do as `eval`, and wait for the replicas as `write` does."""
+        return self.call_write(*script.command(keys, args))
+
     def scan(self, pattern: str | bytes, count: int, *options: Argument) -> Iterator[list[bytes]]:
         """Yield the keys that match a glob pattern, one list per SCAN of `count` keys. A key may appear twice."""
         cursor = b"0"
@@ -122,6 +138,34 @@ class SharedRedisConnection:
         bound_s = timeout_s or self.address.timeout_s
         data = data or pack(commands)  # before the clock starts: packing a huge batch is not the server's time
         return self._lock.run(bound_s, self._exchange, commands, data, time.monotonic(), bound_s)
+
+    @shielded
+    def write(
+        self,
+        commands: Sequence[Command],
+        timeout_s: float | None = None,
+        data: bytes = b"",
+        needs_wait: ReplyTest | None = None,
+    ) -> list[Any]:
+        """Do as `run`, and return when the replicas have all that the commands have written or read.
+
+        Without ``publish_replicas``, this is the same as `run`.
+
+        Args:
+            commands: As for `run`.
+            timeout_s: As for `run`.
+            data: As for `run`.
+            needs_wait: Tells from the replies whether anyone relies on them. The wait is then a request of its own.
+
+        Raises:
+            StoreUnavailable: As for `run`, or too few replicas have answered. `maybe_done` is set if the commands were sent.
+        """
+        bound_s = timeout_s or self.address.timeout_s
+        data = data or pack(commands)
+        if not self.address.replicas:
+            return self._lock.run(bound_s, self._exchange, commands, data, time.monotonic(), bound_s)
+        deadline = time.monotonic() + bound_s
+        return self._lock.run(bound_s, self._exchange_and_wait, commands, data, deadline, needs_wait)
 
     @shielded
     def close(self) -> None:
@@ -163,6 +207,39 @@ class SharedRedisConnection:
         if done_at - now > SLOW_S:
             self._suspect_until = done_at + _SUSPECT_FOR_S
             self._check_at = 0.0
+        return replies
+
+    def _exchange_and_wait(
+        self, commands: Sequence[Command], data: bytes, deadline: float, needs_wait: ReplyTest | None
+    ) -> list[Any]:
+        """Do the work of `write` while holding the lock, so that no other thread can reconnect before the wait."""
+        replica_wait = self._replica_wait
+        if replica_wait.has_failed:
+            self._ensure_connected(deadline)
+            replica_wait.check_recovered(self._run_on_same_server, _time_left(deadline))
+
+        left_s = _time_left(deadline)
+        wait_commands = [] if needs_wait else replica_wait.commands(left_s, len(data))
+        errors = self.conn.errors_seen
+        all_replies = self._exchange([*commands, *wait_commands], data + pack(wait_commands), time.monotonic(), left_s)
+        replies = all_replies[: len(commands)]
+
+        has_seen_errors = self.conn.errors_seen != errors
+        if needs_wait is None and not has_seen_errors:
+            replica_wait.check(all_replies[len(commands) :])
+            return replies
+
+        # After an error, a command may have been loaded or redirected, and so have run after the wait.
+        if (needs_wait or _is_accepted)(replies):
+            replica_wait.wait(self._run_on_same_server, left_s)
+        return replies
+
+    def _run_on_same_server(self, commands: Sequence[Command], timeout_s: float) -> list[Any]:
+        """Run commands while holding the lock, and raise if that took a new connection, which may lead to another master."""
+        generation = self.generation
+        replies = self._exchange(commands, pack(commands), time.monotonic(), timeout_s)
+        if self.generation != generation:
+            raise connection_error("the connection to Redis was lost before the replicas had answered", maybe_done=True)
         return replies
 
     def _ensure_connected(self, deadline: float) -> bool:
@@ -255,6 +332,12 @@ class SharedRedisConnection:
 
 def _in_use_error(conn: RedisConnection, by: str) -> Exception:
     return connection_error(f"the connection to {conn.where or 'Redis'} is in use by {by}; try again", maybe_done=False)
+
+
+def _is_accepted(replies: Sequence[Any]) -> bool:
+    """Return False if the server has refused a whole request, so that the caller needs the error and no wait."""
+    codes = [reply.code for reply in replies if type(reply) is ServerError]
+    return len(codes) < len(replies) and _REFUSED_AS_A_WHOLE.isdisjoint(codes)
 
 
 def _time_left(deadline: float) -> float:

@@ -19,6 +19,7 @@ from celeriac._core.model.urls import Url, mask_url, parse_urls
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.base.options import (
     DEFAULT_CONNECT_TIMEOUT_S,
+    DEFAULT_LEASE_S,
     load_credential_provider,
     parse_flag,
     parse_seconds_option,
@@ -32,6 +33,9 @@ SENTINEL_PORT = 26379
 DEFAULT_TIMEOUT_S = 5.0
 CLUSTER_PREFIX = "{celeriac}:"
 """Default key prefix on a cluster. Its hash tag keeps all keys on one node."""
+_REPLICA_WAIT_MAX_S = 1.6
+_REPLICA_WAITS_PER_LEASE = 4
+"""A thread that renews a lease may have to wait for replicas in between, and must still be in time."""
 
 _TLS_SCHEMES = frozenset({"rediss", "valkeys"})
 _SOCKET_SCHEMES = frozenset({"redis+socket", "unix", "socket"})
@@ -70,6 +74,10 @@ class RedisAddress(Struct, frozen=True, kw_only=True):
     connect_timeout_s: float = DEFAULT_CONNECT_TIMEOUT_S
     timeout_s: float = DEFAULT_TIMEOUT_S
     """Default timeout of one operation. Longer operations pass their own."""
+    replicas: int = 0
+    """How many replicas must have a write before it counts as done (`publish_replicas`)."""
+    replica_wait_s: float = 0.0
+    """How long one wait for them may take."""
 
     @staticmethod
     def parse(url: str, options: Mapping[str, Any]) -> RedisAddress:
@@ -159,6 +167,7 @@ def _parse(url: str, options: Mapping[str, Any]) -> RedisAddress:
 
 def _connection_settings(urls: list[Url], merged: Mapping[str, Any], tls: TlsOptions | None) -> RedisAddress:
     """Return an address with everything but the server's location and the database."""
+    replicas = parse_count("publish_replicas", merged.get("publish_replicas") or 0, "replicas")
     return RedisAddress(
         user=_first(urls, "user") or str(merged.get("username") or ""),
         password=_first(urls, "password") or str(merged.get("password") or ""),
@@ -172,7 +181,21 @@ def _connection_settings(urls: list[Url], merged: Mapping[str, Any], tls: TlsOpt
         timeout_s=parse_seconds_option(merged, ("socket_timeout", "timeout_s", "connect_timeout_s"), DEFAULT_TIMEOUT_S),
         is_cluster=parse_flag("cluster", merged.get("cluster")),
         prefix=_prefix(merged),
+        replicas=replicas,
+        replica_wait_s=_replica_wait_s(merged) if replicas else 0.0,
     )
+
+
+def _replica_wait_s(merged: Mapping[str, Any]) -> float:
+    lease_s = float(merged.get("lease_s") or DEFAULT_LEASE_S)
+    return min(_REPLICA_WAIT_MAX_S, lease_s / _REPLICA_WAITS_PER_LEASE)
+
+
+def parse_count(name: str, given: Any, unit: str) -> int:
+    """Return the value of an option as a non-negative integer. Raises `StoreMisconfigured`."""
+    if not str(given).isdecimal():
+        raise StoreMisconfigured(f"{name}={given!r} is not a number of {unit}")
+    return int(given)
 
 
 def _socket_path(parsed: Url, merged: Mapping[str, Any], url: str) -> str:
