@@ -155,6 +155,20 @@ class KvAtomicTests(KvTestBase):
         assert kv.compare_and_set("a", None, None, None), "it is absent already"
         assert list(self.scan("")) == []
 
+    def test_only_its_holder_renews_a_lease(self) -> None:
+        kv = self.atomic
+        assert not kv.renew_lease("a", b"mine", 3600.0), "a lease that has ended does not begin again"
+        kv.set("a", b"mine", 3600.0)
+        assert not kv.renew_lease("a", b"yours", 0.05)
+        assert kv.renew_lease("a", b"mine", 0.05)
+        self.until_absent("a")
+
+    def test_a_value_that_was_read_is_confirmed(self) -> None:
+        kv = self.atomic
+        assert kv.confirm("a", None)
+        kv.set("a", b"1", None)
+        assert kv.confirm("a", b"1")
+
     def test_a_swap_begins_a_new_lifetime_and_a_refused_one_does_not(self) -> None:
         kv = self.atomic
         for life_s in growing_durations(_SHORT_LIFE_S, "a key is set and swapped"):

@@ -7,6 +7,13 @@ Celeriac's own Redis client (ADR 72).
 Read `keys.py` first, which lists the keys, and then `broker.py`. Leases, wakeups and failover are described in
 `adapters/__init__.py`.
 
+Replicas
+--------
+
+With ``publish_replicas``, a write that a job or a caller relies on must survive a failover. Make it with `write`,
+`call_write` or `eval_write` of `client/shared.py`, which return when the replicas have it (`client/replicas.py`). Such a
+write may have happened although it has raised, so it must be safe to repeat.
+
 Concurrent sends
 ----------------
 

@@ -109,7 +109,10 @@ class RecordLayout(Struct, frozen=True):
         for _ in range(_SWAPS_MAX):
             old = shared.call(b"GET", key)
             if old is not None and record_of(record.id, old, self.formats).state in kept_states:
-                return
+                # The record may come from a write that the replicas have not confirmed.
+                if not shared.address.replicas or shared.call_write(b"GET", key) == old:
+                    return
+                continue
             if shared.eval_write(self.script("replace_record"), [key], [old or b"", value, expires_ms]):
                 return
         raise StoreUnavailable(f"the record of {record.id} changed {_SWAPS_MAX} times while it was written")

@@ -25,8 +25,8 @@ from celeriac.adapters.redis.client.connection import RedisConnection
 from celeriac.adapters.redis.client.errors import ServerError, connection_error, translate_error
 from celeriac.adapters.redis.client.transport import Command
 
-_WAIT_SHARE = 0.8
-"""The greatest part of a request's timeout for which the server waits. The rest is for its reply."""
+_REPLY_S = 0.4
+"""The part of a request's timeout that is left for the reply to a WAIT, which the server may end 0.1 s late."""
 _SLOWEST_BYTES_PER_S = 10_000_000
 """The wait after a large request grows by its transfer time at this speed."""
 _PAUSE_S = 0.5
@@ -57,7 +57,8 @@ class ReplicaWait:
     def commands(self, timeout_s: float, size_bytes: int = 0) -> list[Command]:
         """Return the commands of a wait, for a request with this timeout and size. Pass their replies to `check`."""
         wait_s = self._address.replica_wait_s + size_bytes / _SLOWEST_BYTES_PER_S
-        wait_ms = int(1000 * min(wait_s, timeout_s * _WAIT_SHARE))
+        reply_s = min(_REPLY_S, timeout_s / 2)
+        wait_ms = int(1000 * min(wait_s, timeout_s - reply_s))
         return [self._touch, ("WAIT", self._address.replicas, max(1, wait_ms))]  # 0 would wait forever
 
     def check(self, replies: list[Any]) -> None:
@@ -102,7 +103,9 @@ class ReplicaWait:
 
     def check_recovered(self, run: Run, timeout_s: float) -> None:
         """After a failed wait, raise `StoreUnavailable` unless the replicas are back. `maybe_done` is not set."""
-        if time.monotonic() < self._failed_at + _PAUSE_S:
+        is_pausing = time.monotonic() < self._failed_at + _PAUSE_S
+        lacks_time = timeout_s < min(_REPLY_S, self._address.timeout_s / 2)  # a timeout would cost the connection
+        if is_pausing or lacks_time:
             raise connection_error(self._failure, maybe_done=False)
 
         try:

@@ -53,7 +53,7 @@ class SharedRedisConnection:
         self.conn = RedisConnection(address, name)
         self._replica_wait = ReplicaWait(self.conn)
         self.generation = 0
-        """Incremented on every connect, so that callers can invalidate per-connection caches."""
+        """Incremented on every connect and for each write after a failed wait, so that callers can invalidate per-connection caches."""
         self.is_enabled = True
         """Whether it may connect. A broker clears this while it is closed, so that every request fails."""
         self._lock = self._new_lock()
@@ -215,6 +215,7 @@ class SharedRedisConnection:
         """Do the work of `write` while holding the lock, so that no other thread can reconnect before the wait."""
         replica_wait = self._replica_wait
         if replica_wait.has_failed:
+            self.generation += 1  # the caller may have cached what these commands were to declare
             self._ensure_connected(deadline)
             replica_wait.check_recovered(self._run_on_same_server, _time_left(deadline))
 
