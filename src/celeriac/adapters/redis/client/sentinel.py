@@ -54,25 +54,32 @@ class _SentinelConnection:
         return self._lock.run(timeout_s, self._run, commands, time.monotonic() + timeout_s)
 
     def _run(self, commands: list[Command], deadline: float) -> list[Any]:
-        transport = self._transport
         try:
-            if transport.is_open:
-                try:
-                    self._skip_late_replies(deadline)
-                    return self._exchange(commands, deadline)
-                except StoreUnavailable:
-                    if transport.is_open or time.monotonic() >= deadline:
-                        raise
+            replies = self._run_if_connected(commands, deadline)
+            if replies is not None:
+                return replies
 
-            # It is the first question, or the connection has ended since the last, as in a restart of the sentinel.
             left_s = min(max(deadline - time.monotonic(), _LEAST_S), self._address.connect_timeout_s)
-            transport.open_socket(self._endpoint, left_s, self._address.sentinel_tls)
-            self._unread = 0
+            self._transport.open_socket(self._endpoint, left_s, self._address.sentinel_tls)
             return self._exchange(commands, deadline)
         except BaseException as exc:
             if not isinstance(exc, StoreUnavailable):  # after an interrupt, the count of unread replies may be wrong
-                transport.close()
+                self._transport.close()
             raise
+
+    def _run_if_connected(self, commands: list[Command], deadline: float) -> list[Any] | None:
+        """Return the replies, or None if there is no connection or it has ended, as in a restart of the sentinel."""
+        was_open = self._transport.is_open
+        if not was_open:
+            return None
+
+        try:
+            self._skip_late_replies(deadline)
+            return self._exchange(commands, deadline)
+        except StoreUnavailable:
+            if self._transport.is_open or time.monotonic() >= deadline:
+                raise
+            return None
 
     def _skip_late_replies(self, deadline: float) -> None:
         """Read the replies to an earlier question. Disconnect if they are so late that the connection may be dead."""
