@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 
@@ -14,7 +15,7 @@ from celeriac._core.model.message import Ack, Message, Record, Settlement
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.redis import bus, listener
 from celeriac.adapters.redis.backend import RedisBackend
-from celeriac.adapters.redis.client import connection
+from celeriac.adapters.redis.client import connection, replicas
 from celeriac.adapters.redis.client.cluster import key_slot
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.url import RedisAddress
@@ -170,6 +171,7 @@ def test_with_publish_replicas_a_master_that_is_cut_off_neither_delivers_nor_com
 
     ask(replica, "CONFIG", "SET", "masterauth", "")
     eventually(lambda: ask(master, "INFO", "replication").get("slave0", {}).get("state") == "online")
+    time.sleep(replicas._PAUSE_S)  # in which writes are refused without asking the server
     settled = busy.settle(done)
     assert not settled.stale
     assert [one.message.id for one in idle.take(["q"], 2, 0.0)] == ["waiting"]

@@ -306,7 +306,7 @@ def test_the_last_member_of_a_chord_gets_the_results_when_it_repeats_its_count(p
 @pytest.mark.never_rerun
 @pytest.mark.parametrize("lane", ["", "tenant"])
 def test_only_the_first_send_without_a_replica_is_in_doubt(pair, open_broker, lane):
-    broker = open_broker(pair.master.url(publish_replicas=1), lease_s=SHORT_LEASE_S, timeout_s=1.0)
+    broker = open_broker(pair.master.url(publish_replicas=1), lease_s=SHORT_LEASE_S, timeout_s=1.0 * SCALE)
     messages = [Message(id=name, task="t", queue="q", headers=b"{}", body=b"[]", lane=lane) for name in "abc"]
 
     in_doubt = []
