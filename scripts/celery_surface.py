@@ -2,6 +2,7 @@
 
     .venvs/celery/bin/python scripts/celery_surface.py list > surface.json
     .venvs/shim/bin/python scripts/celery_surface.py check surface.json
+    .venvs/celery/bin/python scripts/celery_surface.py imports > shim/src/celery/imported_names.json
 
 An entry is a module (``celery.beat``), a name in it (``celery.beat.Service``), an attribute of a class or of its instances
 (``celery.beat.Service.start``), or a parameter of a function or method (``celery.beat.Service.start(embedded_process)``).
@@ -9,11 +10,13 @@ Private names are included. Only names are recorded.
 
 Celery also hands out objects of kombu. Their public attributes are entries too (``kombu:Producer.batch``), and are checked
 on each class that stands in for them.
+
+The command ``imports`` prints the table from which the package resolves the names that a module of Celery only imports.
 """
 
 from __future__ import annotations
 
-import dis
+import ast
 import importlib
 import inspect
 import json
@@ -22,12 +25,13 @@ import runpy
 import sys
 import warnings
 from collections.abc import Iterator
+from importlib.util import resolve_name
 from pathlib import Path
 from types import FunctionType, ModuleType
 from typing import Any
 
 _ABSENT = object()
-_FAMILY = ("celery", "kombu", "billiard", "vine")
+_SHIM = Path(__file__).parents[1] / "shim" / "src"
 _CONNECTIONS = "celery._integrations.kombu_connections"
 _MESSAGES = "celeriac.worker.bootsteps.messages"
 _STAND_INS = {
@@ -40,25 +44,52 @@ _STAND_INS = {
     "kombu.transport.virtual:Channel": [f"{_CONNECTIONS}:AdapterConnection", f"{_MESSAGES}:ConsumerChannel"],
 }
 # Loaded by its path, because `celery` is the real one while the entries are listed.
-_attributes = runpy.run_path(str(Path(__file__).parents[1] / "shim/src/celery/_refused.py"))["attributes"]
+_attributes = runpy.run_path(str(_SHIM / "celery" / "_refused.py"))["attributes"]
 
 
 def list_entries() -> dict[str, str]:
     """Return the kind of each entry of the installed Celery."""
-    import celery
-
     entries = {}
-    for name in ["celery", *(found.name for found in pkgutil.walk_packages(celery.__path__, "celery."))]:
+    for name, module in _modules():
         entries[name] = "module"
-        try:
-            module = importlib.import_module(name)
-        except Exception:  # noqa: BLE001, S112 - it needs a driver that is not installed; the module is still listed
-            continue
-        entries.update(_entries_of_module(module))
+        if module is not None:
+            entries.update(_entries_of_module(module))
     for path in _STAND_INS:
         names = dir(pkgutil.resolve_name(path))
         entries.update({f"{path}.{name}": "kombu" for name in names if not name.startswith("_")})
     return entries
+
+
+def list_imports() -> dict[str, dict[str, str]]:
+    """Return the home of each imported name, for the modules of Celery that the compatibility package provides."""
+    table = {}
+    for name, module in _modules():
+        path = _SHIM.joinpath(*name.split("."))
+        is_provided = path.with_suffix(".py").exists() or (path / "__init__.py").exists()
+        if module is None or not is_provided:
+            continue
+
+        # A package that imports its own submodule is that name's home itself.
+        homes = {
+            alias: home
+            for alias, home in sorted(_imported_names(module).items())
+            if alias in vars(module) and home != f"{name}:{alias}" and not home.startswith("__future__")
+        }
+        if homes:
+            table[name] = homes
+    return table
+
+
+def _modules() -> Iterator[tuple[str, ModuleType | None]]:
+    """Yield each module of Celery with its name. It is None if it needs a driver that is not installed."""
+    import celery
+
+    for name in ["celery", *(found.name for found in pkgutil.walk_packages(celery.__path__, "celery."))]:
+        try:
+            module = importlib.import_module(name)
+        except Exception:  # noqa: BLE001 - drivers fail in many ways
+            module = None
+        yield name, module
 
 
 def _entries_of_module(module: ModuleType) -> Iterator[tuple[str, str]]:
@@ -70,8 +101,7 @@ def _entries_of_module(module: ModuleType) -> Iterator[tuple[str, str]]:
             continue
         path = f"{module.__name__}.{name}"
         if name in imported and name not in exported:
-            if imported[name].partition(".")[0] in ("", *_FAMILY):
-                yield path, "import"
+            yield path, "import"
             continue
         yield path, "name"
         if issubclass(type(value), type) and value.__module__ == module.__name__ and value.__name__ == name:
@@ -93,16 +123,29 @@ def _entries_of_class(path: str, cls: type) -> Iterator[tuple[str, str]]:
 
 
 def _imported_names(module: ModuleType) -> dict[str, str]:
-    """Return the module from which each name is imported; a relative import has an empty first part."""
-    code = module.__spec__ and module.__spec__.loader.get_code(module.__name__)
-    steps = [step for step in dis.get_instructions(code or "") if step.opname != "EXTENDED_ARG"]
-    found, source = {}, ""
-    for index, step in enumerate(steps):
-        if step.opname == "IMPORT_NAME":
-            source = "." * steps[index - 2].argval + step.argval
-        elif step.opname == "IMPORT_FROM":
-            found[steps[index + 1].argval] = source
-    return found
+    """Return the home of each name that a module imports at its top level, as ``module`` or ``module:name``."""
+    source = module.__spec__ and module.__spec__.loader.get_source(module.__name__)
+    homes = {}
+    for statement in reversed([*_top_level(ast.parse(source or ""))]):  # a later branch is for an older Python
+        for alias in statement.names:
+            if isinstance(statement, ast.ImportFrom):
+                origin = resolve_name("." * statement.level + (statement.module or ""), module.__package__)
+                homes[alias.asname or alias.name] = f"{origin}:{alias.name}"
+            elif alias.asname:
+                homes[alias.asname] = alias.name
+            else:
+                package = alias.name.partition(".")[0]
+                homes[package] = package
+    return homes
+
+
+def _top_level(node: ast.AST) -> Iterator[ast.Import | ast.ImportFrom]:
+    """Yield the imports outside functions and classes, except those that only replace a failed one."""
+    for child in ast.iter_child_nodes(node):
+        if isinstance(child, (ast.Import, ast.ImportFrom)):
+            yield child
+        elif isinstance(child, (ast.If, ast.Try)):
+            yield from _top_level(child)
 
 
 def _entries_of_function(path: str, function: Any, skipped: int) -> Iterator[tuple[str, str]]:
@@ -174,11 +217,16 @@ def _explains(owner: Any, name: str, advice: str) -> bool:
 
 
 def main(command: str, file: str = "") -> int:
-    """Print the entries as JSON, or print the faults for those in a file. Return the exit code."""
+    """Print the entries or the imported names as JSON, or print the faults for those in a file. Return the exit code."""
     warnings.simplefilter("ignore")
     if command == "list":
         sys.stdout.write(json.dumps(list_entries(), indent=0))
         return 0
+    if command == "imports":
+        modules = (f"{json.dumps(name)}: {json.dumps(homes)}" for name, homes in list_imports().items())
+        sys.stdout.write("{\n" + ",\n".join(modules) + "\n}\n")
+        return 0
+
     faults = [*check(json.loads(Path(file).read_text(encoding="utf-8")))]
     sys.stdout.writelines(f"{fault}\n" for fault in faults)
     return 1 if faults else 0

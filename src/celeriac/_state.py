@@ -191,6 +191,13 @@ class Proxy:
         return dir(self._get_current_object())
 
 
+def without_proxy(value: Any) -> Any:
+    """Return the object that a `Proxy` stands for, or any other value unchanged."""
+    while issubclass(type(value), Proxy):  # `isinstance` would ask the target too
+        value = value._get_current_object()  # noqa: SLF001 - our own class
+    return value
+
+
 current_app = cast("Celeriac", Proxy(get_current_app))
 current_task = cast("Task[Any, Any]", Proxy(get_current_task))
 

@@ -169,7 +169,7 @@ FOREIGN_NAMES: dict[str, list[Use]] = {
     "_core/runtime/restart.py": [_EXIT_FUNCTIONS],
     "_settings/django_changes.py": [
         Private("django.conf:LazySettings", "_wrapped"),
-        Patch("django.conf:LazySettings", "__setattr__ __delattr__"),
+        Patch("django.conf:LazySettings", "__bases__"),
     ],
     "_core/system/interpreter.py": [Private("__pypy__:thread", "_raise_in_thread", when=IS_PYPY)],
     "_core/system/posix/channels.py": [_SOCKET, _THREAD],

@@ -64,3 +64,18 @@ def test_workflows_that_share_a_signature_do_not_affect_each_other(tmp_path, red
         PROJECTS / "late_changes", tmp_path, redis_url, PYTHON if package == "celery" else Path(sys.executable)
     )
     assert json.loads(project.run("python", "shared.py", package)) == []
+
+
+def test_each_shape_of_workflow_gives_the_messages_that_it_does_in_celery(tmp_path, redis_url):
+    if celery_python() is None:
+        pytest.skip("no environment with Celery")
+    theirs, ours = (
+        json.loads(Project(PROJECTS / "destinations", tmp_path, redis_url, python).run("python", "shapes.py"))
+        for python in (celery_python(), PYTHON)
+    )
+
+    assert theirs["chain(group, task), called with a keyword"] == ["bulk work [1] {}", "bulk work [2] {}"]
+    differences = [case for case in theirs if ours[case] != theirs[case]]
+    assert {case.partition("), ")[0] for case in differences} == {"chain(group", "chain(chord", "chain(chord, task"}
+    for case in differences:  # Celery drops what these calls are given
+        assert theirs[case] == theirs[case.partition("), ")[0] + "), called"]

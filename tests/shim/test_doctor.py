@@ -34,6 +34,8 @@ Base.start_strategy  # error: celery.Task.start_strategy
 POOL = "celery.events.cursesmon:CursesMonitor"  # error: celery.events.cursesmon
 get_task_logger("celery.worker.pidbox")
 mock.patch("celery.worker.pidbox.Pidbox")  # error: celery.worker.pidbox
+mock.patch("celery.app.task.denied_join_result")  # warning: has no effect
+from celery.schedules import timedelta
 mock.patch("celery.app.task.Task.request"), mock.patch("celery.current_app.send_task")
 celery = Celery()
 celery.conf, celery.send_task

@@ -42,3 +42,15 @@ def test_printing_an_unanswered_ping_and_a_remapped_sigterm_behave_as_in_celery(
     expected = ["[True, None, 'w', 'celery.redirected', 2]", "[] True", "None True"]
     assert printed == dict.fromkeys(printed, expected)
     assert [file.read_text() for file in tmp_path.rglob("shutdown")] == ["Cold 1"] * len(printed)
+
+
+def test_registered_proxies_early_steps_and_receivers_of_prerun_work_as_in_celery(everywhere):
+    printed = everywhere("registered", "archive", "client.py")
+    expected = [
+        "['register', 'register_task', 'item', 'update', 'setdefault']",
+        "delivered",
+        "pool None, autoscaler None",
+        "['QUEUED', 'STARTED']",
+        "5 SUCCESS",
+    ]
+    assert printed == dict.fromkeys(printed, expected)

@@ -60,6 +60,49 @@ def test_the_check_fails_on_an_entry_without_a_rule_and_on_a_rule_without_an_ent
     assert "the name loops " not in faults
 
 
+def test_the_table_of_imported_names_is_that_of_the_installed_celery(both):
+    real, _ = both
+    table = json.loads((ROOT / "shim" / "src" / "celery" / "imported_names.json").read_text())
+    listed = json.loads(real.run("python", TOOL, "imports"))
+
+    assert len(listed) > 90
+    assert listed.items() <= table.items(), "generate it again, as scripts/celery_surface.py describes"
+
+
+def test_a_name_can_be_imported_from_a_module_that_only_imports_it_in_celery(both):
+    program = """
+import datetime, os, celery.states, celery.utils.log, kombu.utils.objects
+from unittest import mock
+from celery.app.base import cached_property
+from celery.app.log import get_logger, os as its_os
+from celery.result import states
+from celery.schedules import timedelta
+print(timedelta is datetime.timedelta, states is celery.states, its_os is os, get_logger is celery.utils.log.get_logger)
+print(callable(cached_property))
+with mock.patch("celery.app.task.denied_join_result"):
+    pass
+from celery.app.task import denied_join_result
+print(denied_join_result is celery.result.denied_join_result)
+"""
+    assert [project.run("python", "-c", program).split() for project in both] == [["True"] * 6] * 2
+
+
+def test_utc_has_a_key_like_any_other_zone(both):
+    """sqlalchemy-celery-beat 0.9.1 stores `schedule.tz.key` for each crontab."""
+    program = """
+from celery import Celery
+from celery.schedules import crontab
+from celery.utils.time import timezone
+for name in (None, "UTC"):
+    app = Celery()
+    app.conf.timezone = name
+    print(app.timezone.key, crontab(app=app).tz.key, app.now().tzinfo.key, app.uses_utc_timezone())
+print(timezone.utc.key, timezone.get_timezone("UTC").key)
+"""
+    expected = [*["UTC UTC UTC True"] * 2, "UTC UTC"]
+    assert [project.run("python", "-c", program).splitlines() for project in both] == [expected] * 2
+
+
 def test_helpers_give_the_same_values_as_in_celery_5_7(both):
     """Observed by evaluating each line of `helpers/expressions.py` with both."""
     real, shim = (json.loads(project.run("python", "evaluate.py")) for project in both)

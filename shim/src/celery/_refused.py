@@ -207,7 +207,7 @@ RULES = (
         "use app.control.pool_grow() and its like; a pool of your own overrides on_start, on_apply and on_stop",
     ),
     Rule(
-        "celery.fixups.django celery.fixups.django:DjangoFixup celery.fixups.django:DjangoWorkerFixup",
+        "celery.fixups.django:DjangoFixup celery.fixups.django:DjangoWorkerFixup",
         "*",
         "set DJANGO_SETTINGS_MODULE: the integration is automatic",
     ),
@@ -347,8 +347,8 @@ RULES = (
     ),
 )
 
-IMPORTED = Rule("celery.*", "*", "if Celery's module only imports this name, import it from where it is defined")
-"""The rule for any other name that a module lacks."""
+IMPORTED = Rule("celery.*", "*", "if Celery's module only imports this name, see whether its own module has it")
+"""The rule for any other name that a module lacks. Imported names resolve, unless their home lacks them too."""
 
 
 def advice(dotted_name: str) -> str | None:

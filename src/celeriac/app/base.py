@@ -51,6 +51,7 @@ from celeriac._state import (
     set_default,
     set_default_app_factory,
     unset_current,
+    without_proxy,
 )
 from celeriac.app.connection import Connection, ConnectionPool
 from celeriac.app.decorators import (
@@ -86,6 +87,7 @@ from celeriac.result import ResultBase
 from celeriac.result import ResultSet as Results
 from celeriac.result.backend import ResultStore, store_class
 from celeriac.result.groups import BoundGroupResult
+from celeriac.schedules.zones import zone_named
 from celeriac.security import enable_signing
 
 if TYPE_CHECKING:
@@ -281,7 +283,7 @@ class Celeriac(MissingAttributeHints):
             raise
         settings = read_source(source, self.namespace)
         if source is not None and source is django_settings():
-            watch_settings(_on_django_change)
+            watch_settings(source, _on_django_change)
         return settings
 
     def _follow_source(self, source: object, keys: set[str]) -> None:
@@ -314,7 +316,7 @@ class Celeriac(MissingAttributeHints):
 
     def uses_utc_timezone(self) -> bool:
         """Return whether the app's time zone is UTC."""
-        return self.timezone is timezone.utc
+        return self.timezone in (timezone.utc, zone_named("UTC"))
 
     def setup_security(
         self,
@@ -468,7 +470,7 @@ class Celeriac(MissingAttributeHints):
         Raises:
             UnknownOption: An option name is misspelled.
         """
-        instance = task() if isinstance(task, type) else task
+        instance: T = task() if isinstance(task, type) else without_proxy(task)
         check_task_options({"base": type(instance), **options})
         for option, value in options.items():
             if not would_hide_method(type(instance), option, value):

@@ -11,8 +11,10 @@ from celeriac._client.control import make_control_channel
 from celeriac._client.hidden import hide_in_answer
 from celeriac._client.other_brokers import producer_for
 from celeriac._core.control.client import NO_REPLY_TTL_S, ControlChannel, ControlReplies, request_replies, send_request
-from celeriac._core.control.messages import Reply, Request
+from celeriac._core.control.messages import SHOWN_MAX, Reply, Request
 from celeriac._core.control.revocation import warn_of_unstored_revocation
+from celeriac._core.model.facts import BrokerFacts
+from celeriac._core.model.tolerance import warn_in_application
 from celeriac._state import get_current_app
 
 if TYPE_CHECKING:
@@ -26,6 +28,7 @@ _REVOCATIONS = frozenset({"revoke", "terminate", "revoke_by_stamped_headers"})
 
 _NEEDS_NO_WORKER = frozenset({"revoke", "enable_events", "heartbeat"})
 """A revocation is stored, and monitors repeat the others whether or not a worker runs."""
+_LISTS_DELAYED = frozenset({"scheduled", "dump_schedule"})
 
 Matcher = str | Callable[[str, str], bool]
 
@@ -82,7 +85,12 @@ class Control:
             if callback is not None:
                 callback(_as_dict(reply))
 
-        return request_replies(self._channel(connection), request, timeout, limit, on_reply)
+        answers = request_replies(self._channel(connection), request, timeout, limit, on_reply)
+
+        if command in _LISTS_DELAYED:
+            facts = producer_for(self.app, {"connection": connection}).facts()
+            _warn_of_unlisted_tasks(facts, answers.replies)
+        return answers
 
     def broadcast(
         self,
@@ -474,7 +482,8 @@ class Inspect:
     def scheduled(self, safe: bool | None = None) -> Any:
         """Return the tasks in the node's queues that wait for their ETA. All consumers of a queue list the same ones.
 
-        A Celeriac node returns none on a broker that cannot list them, such as RabbitMQ or SQS.
+        A Celeriac node returns none on a broker that cannot list them, such as RabbitMQ or SQS, and never more than
+        2,000. In both cases the caller gets a `CeleriacWarning`, because a task that is not listed may still wait.
         """
         return self._ask("scheduled", safe=safe)
 
@@ -533,3 +542,18 @@ class Inspect:
     def objgraph(self, type: str = "Request", n: int = 200, max_depth: int = 10) -> Any:  # noqa: A002 - Celery's names
         """Request a graph of objects in memory. Celeriac workers reply that they do not support this."""
         return self._ask("objgraph", num=n, max_depth=max_depth, type=type)
+
+
+def _warn_of_unlisted_tasks(facts: BrokerFacts, replies: Sequence[Reply]) -> None:
+    """Warn if delayed tasks may be missing. The replies keep their form, because monitors such as Flower read them."""
+    if not facts.admin_sees_all:
+        cause = f"The {facts.name} broker cannot list the delayed tasks that it holds"
+    elif any(isinstance(reply.answer, list) and len(reply.answer) == SHOWN_MAX for reply in replies):
+        cause = f"A worker lists at most {SHOWN_MAX:,} delayed tasks"
+    else:
+        return
+
+    warn_in_application(
+        f"{cause}, so a task that is missing from this answer may still wait. To send a task only once, use unique_for; "
+        "to revoke it later, store its id."
+    )

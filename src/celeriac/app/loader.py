@@ -7,7 +7,7 @@ import importlib.util
 import os
 import sys
 from collections.abc import Callable, Iterable, Mapping
-from datetime import timezone, tzinfo
+from datetime import tzinfo
 from typing import Any
 
 from celeriac._core.model.errors import ImproperlyConfigured
@@ -15,6 +15,7 @@ from celeriac._core.rules.route import Router
 from celeriac._settings import Settings
 from celeriac._settings.adapters import broker_traits, make_entities
 from celeriac._settings.sources import read_source, resolve
+from celeriac.schedules.zones import zone_named
 
 
 class TaskDiscovery:
@@ -137,15 +138,12 @@ def resolve_timezone(name: Any, utc: bool) -> tzinfo | None:
         ImproperlyConfigured: The name is unknown.
     """
     if name is None:
-        return timezone.utc if utc else None
+        return zone_named("UTC") if utc else None
     if isinstance(name, tzinfo):
         return name
-    if name in {"UTC", "utc"}:
-        return timezone.utc
-    from zoneinfo import ZoneInfo
 
     try:
-        return ZoneInfo(str(name))
+        return zone_named(str(name))
     except (KeyError, ValueError, OSError) as exc:
         raise ImproperlyConfigured(
             f"setting timezone: {name!r} is not a known time zone; use a name such as Europe/London, "

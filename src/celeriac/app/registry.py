@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from celeriac._core.model.errors import NotRegistered
+from celeriac._state import without_proxy
 
 if TYPE_CHECKING:
     from celeriac.app.task import Task
@@ -17,6 +18,21 @@ class TaskRegistry(dict[str, "Task[Any, Any]"]):
 
     def __missing__(self, name: str) -> Task[Any, Any]:
         raise NotRegistered(name)
+
+    def __setitem__(self, name: str, task: Task[Any, Any]) -> None:
+        # A worker runs what it finds here, and a task finds its request by its own identity.
+        super().__setitem__(name, without_proxy(task))
+
+    def update(self, *args: Any, **tasks: Any) -> None:
+        """Add tasks by name, as `dict.update` does."""
+        for name, task in dict(*args, **tasks).items():
+            self[name] = task
+
+    def setdefault(self, name: str, task: Task[Any, Any], /) -> Task[Any, Any]:
+        """Add a task unless its name is taken, and return the task that has the name."""
+        if name not in self:
+            self[name] = task
+        return self[name]
 
     def register(self, task: Task[Any, Any]) -> None:
         """Add a task under its name."""

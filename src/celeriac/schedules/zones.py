@@ -17,12 +17,27 @@ def get_zone(zone: str | tzinfo) -> tzinfo:
     name = getattr(zone, "zone", None) or zone
     if isinstance(name, tzinfo):
         return name
-    from zoneinfo import ZoneInfo  # imported lazily: settings modules import this package
 
     try:
-        return timezone.utc if name in ("UTC", "utc") else ZoneInfo(name)
+        return zone_named(name)
     except (KeyError, ValueError, TypeError, OSError):
         raise ValueError(f"timezone={zone!r} is not a known time zone; use a name such as Europe/London") from None
+
+
+def zone_named(name: str) -> tzinfo:
+    """Return the `ZoneInfo` for a name. UTC is one too, because schedulers that are written for Celery store its `key`.
+
+    On a system without time zone data, UTC is `datetime.timezone.utc`. Raises the errors of `ZoneInfo`.
+    """
+    from zoneinfo import ZoneInfo, ZoneInfoNotFoundError  # imported lazily: settings modules import this package
+
+    if name not in ("UTC", "utc"):
+        return ZoneInfo(name)
+
+    try:
+        return ZoneInfo("UTC")
+    except ZoneInfoNotFoundError:
+        return timezone.utc
 
 
 @lru_cache(maxsize=1)

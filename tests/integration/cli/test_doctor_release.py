@@ -180,3 +180,11 @@ def test_doctor_names_a_renamed_queue_and_a_transaction_that_the_broker_refuses(
         findings, "release"
     )
     assert "this broker refuses transaction=" in messages(findings, "server")
+
+
+@pytest.mark.parametrize(("site", "is_reported"), [("rabbit", True), ("sqlite", False)], indirect=["site"])
+def test_doctor_finds_a_listing_of_delayed_tasks_that_the_broker_cannot_give(site, is_reported):
+    write(site.folder, jobs="from celeriac import Celeriac\napp = Celeriac()\n@app.task\ndef remind(): ...")
+    write(site.folder, views="from jobs import app\ndef reminders(): return app.control.inspect().scheduled()")
+    findings = doctor(site.folder, "-A jobs doctor -t 0 --json", 0, **site.environment)
+    assert ("cannot list delayed tasks" in messages(findings, "server")) is is_reported

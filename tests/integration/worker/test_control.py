@@ -18,7 +18,7 @@ import pytest
 
 from celeriac.app.control import Control
 from celeriac.canvas import group, signature
-from celeriac.exceptions import SoftTimeLimitExceeded, TaskRevokedError, TimeLimitExceeded
+from celeriac.exceptions import CeleriacWarning, SoftTimeLimitExceeded, TaskRevokedError, TimeLimitExceeded
 from support.reruns import never_rerun
 from support.waiting import SCALE, eventually, limit_s
 from support.workers import Site, Worker, children_of, is_alive, lines, name_of, stop_between_writes
@@ -467,3 +467,13 @@ def test_subscriptions_and_replies_of_killed_requesters_expire_from_the_store(
 def _rows(folder: Path, table: str) -> int:
     with closing(sqlite3.connect(folder / "celeriac.db", timeout=10)) as conn:
         return int(conn.execute(f"select count(*) from {table}").fetchone()[0])
+
+
+def test_the_caller_is_warned_if_a_list_of_delayed_tasks_is_cut_off(
+    start: Start, jobs: ModuleType, control: Control
+) -> None:
+    start("-c", "1", "-n", "w1@h")
+    group(jobs.add.s(number, 1).set(countdown=600) for number in range(2001)).delay()
+
+    with pytest.warns(CeleriacWarning, match="at most 2,000 delayed tasks"):
+        assert len(control.inspect("w1@h", timeout=LONG_S).scheduled()) == 2000

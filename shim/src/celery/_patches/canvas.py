@@ -127,6 +127,13 @@ class _Chain:
     tasks = _tasks(chain.tasks, "steps", tuple)
     id = _option("task_id", chain.id)
 
+    def __call__(self: Any, *args: Any, **kwargs: Any) -> Any:
+        """Send the chain. If it begins with a group, it is a chord in Celery, whose keywords are call options."""
+        steps = self.node.steps
+        if steps and not isinstance(steps[0], Leaf):
+            return self.apply_async(args, **kwargs)
+        return self.apply_async(args, kwargs)
+
 
 @extends(group)
 class _Group:

@@ -150,9 +150,9 @@ class CeleryBackendAdapter(KeyValueBackend):
     def _read(self, task_id: str) -> Record | None:
         serializer = serializer_named(self.formats.written)
         if task_id.startswith(SAVED_GROUP):
-            group = self.user_backend().restore_group(task_id.removeprefix(SAVED_GROUP), cache=False)
+            group = self.user_backend().restore_group(task_id.removeprefix(SAVED_GROUP))
             return None if group is None else encode_group(RecordHead(task_id, serializer=serializer), group.as_tuple())
-        meta = self.user_backend().get_task_meta(task_id, cache=False)
+        meta = self.user_backend().get_task_meta(task_id)
         state, result, done = meta["status"], meta.get("result"), meta.get("date_done")
         if state == states.PENDING and result is None:
             return None
@@ -179,7 +179,7 @@ class CeleryBackendAdapter(KeyValueBackend):
                     backend.delete_group(task_id.removeprefix(SAVED_GROUP))
 
     def _get(self, key: str) -> Stored | None:
-        group = self.user_backend().restore_group(_group_id(key), cache=False)
+        group = self.user_backend().restore_group(_group_id(key))
         return None if group is None else Stored(base64.b64decode(group.results[0].id))
 
     def _set(self, key: str, value: bytes, ttl_s: float | None) -> None:
@@ -191,7 +191,7 @@ class CeleryBackendAdapter(KeyValueBackend):
 
 
 def _has_succeeded(backend: Any, task_id: str) -> bool:
-    return bool(backend.get_task_meta(task_id, cache=False)["status"] == states.SUCCESS)
+    return bool(backend.get_task_meta(task_id)["status"] == states.SUCCESS)
 
 
 def _is_django_db(cls: type) -> bool:

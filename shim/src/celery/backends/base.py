@@ -13,7 +13,7 @@ from abc import ABC
 from collections.abc import Iterable, Mapping
 from datetime import datetime, timedelta, timezone
 from traceback import format_exc
-from types import MappingProxyType, SimpleNamespace
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from celeriac import exceptions, states
@@ -43,6 +43,19 @@ __all__ = [
     "KeyValueStoreBackend",
     "get_current_task",
 ]
+
+
+class _NoCache(dict[str, Any]):
+    """A cache that stays empty, as Celery's does by default. A subclass may put results into it."""
+
+    def __setitem__(self, key: str, value: Any) -> None:
+        pass
+
+    def update(self, *args: Any, **values: Any) -> None:
+        pass
+
+    def setdefault(self, key: str, default: Any = None) -> Any:
+        return default
 
 
 @extends(ResultStore)
@@ -230,7 +243,7 @@ class BaseBackend(ResultStore, ABC):
 
     _alternatives: ClassVar[Mapping[str, str]] = {}
     supports_autoexpire = supports_native_join = False
-    _cache: Mapping[str, Any] = MappingProxyType({})
+    _cache: dict[str, Any] = _NoCache()
 
     def __init__(
         self,

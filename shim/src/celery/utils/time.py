@@ -8,7 +8,6 @@ from collections.abc import Callable
 from datetime import datetime, timedelta, tzinfo
 from datetime import timezone as _fixed
 from typing import Any
-from zoneinfo import ZoneInfo
 
 from dateutil.relativedelta import relativedelta
 from dateutil.tz import tzlocal
@@ -16,6 +15,7 @@ from dateutil.tz import tzlocal
 from celeriac._core.model.iso import parse_iso
 from celeriac._core.rules.retry import backoff_s
 from celeriac._core.rules.schedule.interval import next_rounded
+from celeriac.schedules.zones import zone_named
 
 DAYNAMES = ("sun", "mon", "tue", "wed", "thu", "fri", "sat")
 MONTHNAMES = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
@@ -34,7 +34,7 @@ class LocalTimezone(tzlocal):
 class _Zones:
     """Access to UTC, the local time zone and time zones by name."""
 
-    utc: tzinfo = _fixed.utc
+    utc: tzinfo = zone_named("UTC")
 
     @property
     def local(self) -> tzinfo:
@@ -47,7 +47,7 @@ class _Zones:
         """Return a time zone by name. Raises ZoneInfoNotFoundError for an unknown name."""
         if not isinstance(zone, str):
             return zone
-        return self.utc if zone.upper() == "UTC" else ZoneInfo(zone)
+        return self.utc if zone.upper() == "UTC" else zone_named(zone)
 
     def tz_or_local(self, tzinfo: tzinfo | str | None = None) -> tzinfo:
         """Return the given time zone, or the local one if it is None."""

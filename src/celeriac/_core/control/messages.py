@@ -19,6 +19,8 @@ from celeriac._core.wire.broadcast import BroadcastMessage, decode_broadcast_env
 from celeriac._core.wire.patterns import matches
 from celeriac._core.wire.serialization.serializers import ACCEPT_DEFAULT, preferred_serializer
 
+SHOWN_MAX = 2000
+"""The most tasks that a reply lists in each category, so that frequent requests do not cost megabytes."""
 CONTROL_NAME = "celery"
 """The default prefix of request and reply topics."""
 REQUEST_BYTES_MAX = 1 << 20

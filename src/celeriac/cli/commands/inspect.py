@@ -72,21 +72,11 @@ def _run(invocation: Invocation, command: Command, arguments: dict[str, Any], re
             print_count(received)
     else:
         _show(invocation, command, received)
-    if command.name == "scheduled" and not invocation.quiet:
-        _warn_of_unlisted_tasks(app)
     warn_missing_replies(invocation, received, remote)
     return received.exit_code
 
 
 inspect = remote_group("inspect", _DOC, _EPILOG, _run)
-
-
-def _warn_of_unlisted_tasks(app: Celeriac) -> None:
-    facts = app._celeriac.operations.servers.broker_facts()
-    if not facts.admin_sees_all:
-        click.echo(
-            f"The {facts.name} broker cannot list the delayed tasks that it holds, so they are missing.", err=True
-        )
 
 
 def _stack(app: Celeriac, task_id: str, remote: RemoteOptions) -> int:

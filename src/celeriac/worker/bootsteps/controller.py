@@ -127,13 +127,16 @@ class WorkController(MissingAttributeHints):
 
     @property
     def pool(self) -> PoolSize:
-        """The size of the default pool, with ``num_processes``, ``grow()`` and ``shrink()``."""
-        return self.running_node().scaling.pool
+        """The size of the default pool, with ``num_processes``, ``grow()`` and ``shrink()``.
+
+        As in Celery, it is None until the worker has started, for example in a step's ``__init__``.
+        """
+        return cast("PoolSize", None) if self.node is None else self.node.scaling.pool
 
     @property
     def autoscaler(self) -> Autoscaler | None:
-        """The autoscaler, or None without ``--autoscale``."""
-        return self.running_node().scaling.autoscaler
+        """The autoscaler, or None without ``--autoscale`` and until the worker has started."""
+        return None if self.node is None else self.node.scaling.autoscaler
 
     @property
     def active_requests(self) -> list[Request]:

@@ -183,6 +183,7 @@ def _carry_out(
     try:
         if builder.signals is not None:
             builder.signals.prerun()
+            _store_start(builder)
         if ended is None:
             outcome = execute(
                 run,
@@ -316,6 +317,7 @@ async def _carry_out_async(
             set_current_run(builder.run)
             builder.signals.prerun()
             await _call_deferred(builder.run)
+            _store_start(builder)
         outcome = await execute_async(
             builder.run,
             builder.fields.args,
@@ -707,11 +709,18 @@ def _attach_hooks(builder: OutcomeBuilder, slot: ExecutionSlot) -> None:
 
 
 def _report_start(builder: OutcomeBuilder, history: int) -> None:
-    """Log that a run is a repetition, and write the STARTED record if that is wanted."""
-    policy = builder.policy
-    attempt = _attempt_number(policy, history) if history else 1
+    """Log that a run is a repetition, and store its start unless that has to follow `task_prerun`."""
+    attempt = _attempt_number(builder.policy, history) if history else 1
     if attempt > 1:
         log_tasks.task_repeated(builder.fields, attempt, cause_of(history))
+
+    if builder.signals is None:
+        _store_start(builder)
+
+
+def _store_start(builder: OutcomeBuilder) -> None:
+    """Write the STARTED record if that is wanted. As in Celery, a receiver of `task_prerun` sees the state before it."""
+    policy = builder.policy
     tracks_start = builder.env.results.track_started if policy.track_started is None else policy.track_started
     durable = builder.run.durable
     if durable is not None and durable.follows_retry:  # a suspension stores no state, so RETRY would outlast the retry

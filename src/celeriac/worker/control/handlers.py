@@ -16,6 +16,7 @@ from msgspec import Struct, to_builtins
 from msgspec.structs import replace
 
 from celeriac._core.control.commands import BadArguments
+from celeriac._core.control.messages import SHOWN_MAX
 from celeriac._core.control.revocation import (
     REVOKED_MAX,
     can_revoke_waiting,
@@ -49,7 +50,6 @@ from celeriac.worker.autoscale import PoolScaling
 from celeriac.worker.config import WorkerApp, WorkerConfig, hidden_in_worker
 from celeriac.worker.control.revoked import RevokedStamps, SetQueues, stamps_of
 from celeriac.worker.control.snapshot import (
-    SHOWN_MAX,
     HeldTask,
     NodeSnapshot,
     broker_facts,

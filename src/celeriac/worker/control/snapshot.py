@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct
 
+from celeriac._core.control.messages import SHOWN_MAX
 from celeriac._core.engine.events import Now
 from celeriac._core.engine.state import EngineState, InFlightJob
 from celeriac._core.model.entities import Exchange, Queue
@@ -22,8 +23,6 @@ from celeriac._core.model.urls import parse_url
 from celeriac._core.monitoring.queue_age import ready_at
 from celeriac._core.rules.censor import censor_attribute
 
-SHOWN_MAX = 2000
-"""The maximum number of tasks listed per category, so that frequent requests do not cost megabytes."""
 _SCHEDULED_PRIORITY = 6
 """The priority that Celery reports for all scheduled tasks."""
 _PRIORITIES = {None: 0, "low": 0, "normal": 0, "high": 0}

@@ -1,5 +1,7 @@
+import sys
 from unittest import mock
 
+import django.conf
 import pytest
 from django.conf import settings
 from django.test import override_settings
@@ -119,3 +121,22 @@ def test_annotated_attributes_change_at_once(divide):
     with override_settings(CELERY_TASK_ANNOTATIONS={"*": {"max_retries": 0}}):
         assert divide.max_retries == 0
     assert divide.max_retries == 3
+
+
+def test_no_frame_of_ours_comes_between_an_assignment_and_django(app):
+    """Django 6.1 warns of its own assignment to EMAIL_BACKEND if the calling frame is not its own."""
+    assert app.conf.task_default_queue
+    callers = []
+
+    def note_caller(frame, event, _):
+        if event == "call" and frame.f_code.co_filename == django.conf.__file__ and not callers:
+            callers.append(frame.f_back.f_code.co_filename)
+
+    sys.setprofile(note_caller)
+    try:
+        settings.SHOP_NAME = "Basel"
+    finally:
+        sys.setprofile(None)
+    del settings.SHOP_NAME
+
+    assert callers == [__file__]

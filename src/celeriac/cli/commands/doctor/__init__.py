@@ -207,6 +207,12 @@ def _check_names(source: Source, loaded: Loaded) -> Iterator[Finding]:
             # The project may never import this module of a package.
             yield Finding("error" if is_own else "warning", "name", f"{name} is not available: {instead}", place)
 
+    for name, place in source.patched_names:
+        is_refused = advice(name) is not None  # this also imports the module, which may define the name itself
+        if not is_refused and (home := importlib.import_module("celery._imported").home_of(name)):
+            text = f"a mock of {name} has no effect, because only Celery's own code used that copy of {home}"
+            yield Finding("warning", "name", f"{text}; patch the name where your code uses it", place)
+
 
 def _is_damaged(package: metadata.Distribution, others: Sequence[metadata.Distribution]) -> bool:
     """Return whether a package shares its directory with one of the others, or a module differs from its record."""

@@ -220,6 +220,12 @@ def _check_broker(app: Celeriac, tasks: Mapping[str, Any], source: Source, timeo
         if not operations.servers.has_transactions():
             text = "this broker refuses transaction=; use PostgreSQL or MySQL, or send the task after the commit"
             yield from (Finding("warning", "server", text, place) for place in source.transactions)
+        if not operations.servers.broker_facts().admin_sees_all:
+            text = (
+                "this broker cannot list delayed tasks, so scheduled() returns none; to send a task only once, use "
+                "unique_for, and to revoke it later, store its id"
+            )
+            yield from (Finding("warning", "server", text, place) for place in source.delayed_listings)
         for queue, place in list(queues.items()):
             try:
                 operations.queues.check_name(queue)

@@ -21,7 +21,9 @@ from celeriac._settings.defaults import OLD_NAMES, SETTINGS
 Level = Literal["error", "warning", "note"]
 NOT_LITERAL: Any = object()
 
-_RELEVANT = re.compile(rb"celer|\.task\b|apply_async|send_task|\n(broker|result|task|worker|beat)_", re.IGNORECASE)
+_RELEVANT = re.compile(
+    rb"celer|\.task\b|apply_async|send_task|\.scheduled\(|\n(broker|result|task|worker|beat)_", re.IGNORECASE
+)
 _OBJECT_PATH = re.compile(r"celery(\.\w+)+:\w+")
 """Only with a colon, because the names of loggers and tasks look like modules."""
 _IMPORT_ERRORS = re.compile(r"\b(ImportError|ModuleNotFoundError|AttributeError)\b")
@@ -89,6 +91,10 @@ class Source:
         """Whether one of those calls has a queue that is no literal."""
         self.transactions: list[Place] = []
         """The project's calls with ``transaction=``."""
+        self.delayed_listings: list[Place] = []
+        """The calls that ask the workers for their delayed tasks, as ``inspect().scheduled()`` does."""
+        self.patched_names: list[tuple[str, Place]] = []
+        """The dotted names under ``celery`` that the project replaces with ``mock.patch``."""
 
     def place_of(self, setting: str) -> Place | None:
         """Return the last assignment to a setting, in a module that was imported if there is one."""
@@ -109,7 +115,7 @@ class Source:
                 return
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore")  # of invalid escape sequences
-                _Reader(self, str(path), is_own).visit(ast.parse(text))
+                _Reader(self, str(path), is_own, mentions_inspect=b"inspect(" in text.lower()).visit(ast.parse(text))
         except (OSError, SyntaxError, ValueError, RecursionError) as exc:
             place = Place(str(path), getattr(exc, "lineno", None) or 1)
             self.findings.append(Finding("note", "name", f"this file was not checked: {exc}", place))
@@ -121,8 +127,9 @@ def setting_name(written: str) -> str:
 
 
 class _Reader(ast.NodeVisitor):
-    def __init__(self, source: Source, file: str, is_own: bool) -> None:
+    def __init__(self, source: Source, file: str, is_own: bool, *, mentions_inspect: bool) -> None:
         self._source = source
+        self._mentions_inspect = mentions_inspect
         self._file = file
         self._is_own = is_own
         self._imported: dict[str, str] = {}
@@ -245,9 +252,10 @@ class _Reader(ast.NodeVisitor):
         for keyword in node.keywords if self._dotted(node.func) else ():
             if keyword.arg:
                 self._use(f"{self._dotted(node.func)}({keyword.arg})", keyword.value)
-        patched = _literal(node.args[0]) if name == "patch" and node.args else None
-        if isinstance(patched, str):
-            self._use(patched, node)
+        if name == "patch" and node.args:
+            self._note_patch(_literal(node.args[0]), node)
+        if name == "scheduled" and owner is not None and self._mentions_inspect:
+            self._source.delayed_listings.append(Place(self._file, node.lineno))
         if name == "update" and _last_name(owner) == "conf":
             for keyword in node.keywords:
                 self._note_setting(keyword.arg or "", keyword.value, keyword)
@@ -256,6 +264,14 @@ class _Reader(ast.NodeVisitor):
         for message in self._patterns(node, name, owner):
             self._report_pattern(node, message)
         self.generic_visit(node)
+
+    def _note_patch(self, target: object, call: ast.Call) -> None:
+        if not isinstance(target, str):
+            return
+
+        self._use(target, call)
+        if self._is_own and target.startswith("celery."):
+            self._source.patched_names.append((target, Place(self._file, call.lineno)))
 
     def _check_options(self, call: ast.Call, known: frozenset[str]) -> None:
         given = {keyword.arg: _literal(keyword.value) for keyword in call.keywords}
