@@ -50,6 +50,8 @@ _TIMEOUT_S = 0.5
 """The connection timeout of the adapter under test, before scaling."""
 _LEASE_S = 1.0
 _THREADS = 4
+_ROUNDS = 3
+"""How often the calls to a server that does not answer are repeated, after those that have found it so."""
 _CUTS = 12
 """The number of places at which the replies to a publish are cut off."""
 _PASSING = (BrokerUnavailable, BrokerMisconfigured, BackendUnavailable, BackendMisconfigured)
@@ -66,6 +68,23 @@ class FaultTestBase(StoreTestBase):
             yield
         finally:
             self.proxy.heal()
+
+    @contextmanager
+    def replies_withheld(self) -> Iterator[None]:
+        """Let connections and requests reach the server, and keep its replies back."""
+        self.proxy.stall("to_client")
+        try:
+            yield
+        finally:
+            self.proxy.heal()
+
+    def writes_stalled(self) -> AbstractContextManager[object]:
+        """Have the server accept logins, but keep each write waiting, as for a synchronous replica that is away."""
+        pytest.skip("the suite has no writes_stalled hook")
+
+    def count_connections(self) -> int:
+        """Return the number of the adapter's connections. Override this if the server keeps some that were closed."""
+        return len(self.proxy.pairs)
 
     def read_only(self) -> AbstractContextManager[object]:
         """Lead new connections to a read-only server, as in a failover. They stay read-only after the block."""
@@ -102,6 +121,33 @@ class FaultTestBase(StoreTestBase):
         self._stack.callback(made.close)
         _retried(made.open)
         return made
+
+    def _call_in_vain(self, fault: str, kind: type[Exception], call: Callable[[str], object]) -> dict[str, Any]:
+        """Repeat calls on several threads during a fault, and assert that the connections do not grow in number.
+
+        Returns:
+            The error of each call, by the name that was passed to it.
+        """
+        errors: dict[str, Any] = {}
+
+        def call_on_each_thread(round_number: int) -> None:
+            names = [f"{round_number}-{thread}" for thread in range(_THREADS)]
+            for name, thread in [(name, BackgroundCall(partial(call, name))) for name in names]:
+                with pytest.raises(kind) as raised:
+                    thread.result(LONG_WAIT_S * scale())
+                errors[name] = raised.value
+
+        # Each call that is under way when the fault begins may leave its connection behind.
+        count_max = self.count_connections() + _THREADS
+        with getattr(self, fault)():
+            for round_number in range(1 + _ROUNDS):
+                call_on_each_thread(round_number)
+            wait_until(
+                lambda: self.count_connections() <= count_max,
+                LONG_WAIT_S * scale(),
+                lambda: f"at most {count_max} of the {self.count_connections()} connections are left",
+            )
+        return errors
 
 
 def _retried(call: Callable[[], T]) -> T:
@@ -191,6 +237,14 @@ class BrokerFaultSuite(FaultTestBase, BrokerTestBase):
             errors += _errors_in_time(BrokerUnavailable, [partial(broker.publish, [self.message("later")])])
         stored = self._stored(broker)
         for name, error in zip([*names, "later"], errors, strict=True):
+            assert stored[name] <= error.maybe_sent, f"{name} was stored {stored[name]} times after {error!r}"
+
+    @pytest.mark.parametrize("fault", ["replies_withheld", "writes_stalled"])
+    def test_publishes_that_time_out_do_not_pile_up_connections(self, fault: str) -> None:
+        broker = self._sender()
+        errors = self._call_in_vain(fault, BrokerUnavailable, lambda name: broker.publish([self.message(name)]))
+        stored = self._stored(broker)
+        for name, error in errors.items():
             assert stored[name] <= error.maybe_sent, f"{name} was stored {stored[name]} times after {error!r}"
 
     def test_connections_that_stay_silent_are_replaced(self) -> None:
@@ -353,6 +407,12 @@ class BackendFaultSuite(FaultTestBase, BackendTestBase):
             if self.faulty_url != self.url and not self.facts.addressed:  # others may read without a server
                 later += [partial(backend.read, ["first"]), partial(backend.forget, ["first"])]
             _errors_in_time(BackendUnavailable, later)
+        _retried(lambda: backend.write(records("after")))
+
+    @pytest.mark.parametrize("fault", ["replies_withheld", "writes_stalled"])
+    def test_writes_that_time_out_do_not_pile_up_connections(self, fault: str) -> None:
+        backend, records = self._connected()
+        self._call_in_vain(fault, BackendUnavailable, lambda name: backend.write(records(name)))
         _retried(lambda: backend.write(records("after")))
 
     def test_a_wait_on_a_silent_server_keeps_its_own_timeout(self) -> None:

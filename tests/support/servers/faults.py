@@ -7,6 +7,7 @@ import uuid
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+import psutil
 import pytest
 
 from support.servers.redis import KVROCKS, RedisServer
@@ -48,6 +49,22 @@ class OnRedis:
         yield
         self.proxy.target = primary
 
+    @contextmanager
+    def writes_stalled(self):
+        """As in a failover by hand."""
+        if KVROCKS:
+            pytest.skip("Kvrocks cannot pause writes")
+        with self.server.client() as client:
+            client.execute_command("CLIENT", "PAUSE", 600_000, "WRITE")
+            try:
+                yield
+            finally:
+                client.execute_command("CLIENT", "UNPAUSE")
+
+    def count_connections(self):
+        with self.server.client() as client:
+            return len(client.client_list())
+
     def password_changed(self):
         return self._configured("requirepass", "other")
 
@@ -78,6 +95,12 @@ class OnPostgres:
             yield
         finally:
             sql(self.server.root, last)
+
+    def writes_stalled(self):
+        return self.server.without_standby()
+
+    def count_connections(self):
+        return sql(self.server.root, "SELECT count(*) FROM pg_stat_activity WHERE usename = 'guarded'")[0][0]
 
     def read_only(self):
         """A standby refuses writes with the same error, 25006."""
@@ -122,6 +145,14 @@ class OnMariaDb:
         return self.server.new_database().replace("root@", f"{self.user.partition('@')[0]}:secret@")
 
     _between = OnPostgres._between
+
+    def writes_stalled(self):
+        """As during a backup. The tests of the adapter have a server that waits for a replica."""
+        return self.server.tables_locked()
+
+    def count_connections(self):
+        query = "SELECT count(*) FROM information_schema.processlist WHERE db = :name"
+        return sql(self.server.root, query, name=self.url.rpartition("/")[2])[0][0]
 
     def read_only(self):
         return self._between(*(f"SET GLOBAL {self.read_only_variable} = {value}" for value in (1, 0)))
@@ -173,6 +204,17 @@ class OnRabbit:
             yield
         eventually(lambda: "memory" not in self.server.alarms())
 
+    @contextmanager
+    def writes_stalled(self):
+        """The queues' processes are suspended, so that no message is confirmed."""
+        vhost = self.url.rpartition("/")[2]
+        for_each_queue = '[sys:{}(amqqueue:get_pid(Q)) || Q <- rabbit_amqqueue:list(<<"{}">>)].'
+        self.server.evaluate(for_each_queue.format("suspend", vhost))
+        try:
+            yield
+        finally:
+            self.server.evaluate(for_each_queue.format("resume", vhost))
+
 
 @pytest.mark.proof
 class OnSqlite:
@@ -190,6 +232,12 @@ class OnSqlite:
         with Path(f"{self.path}-lock").open() as gate:
             fcntl.flock(gate, fcntl.LOCK_EX)
             yield
+
+    writes_stalled = silence
+
+    def count_connections(self):
+        """Count the descriptors of the database's files, which all connections of this process have."""
+        return sum(file.path == f"{self.path}-wal" for file in psutil.Process().open_files())
 
     @contextmanager
     def full(self):

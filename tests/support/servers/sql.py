@@ -8,8 +8,9 @@ import signal
 import subprocess
 import tempfile
 import uuid
-from collections.abc import Sequence
-from contextlib import closing
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -19,6 +20,7 @@ import sqlalchemy as sa
 from support.servers.ports import free_port
 from support.servers.process import Process, needs
 from support.servers.tls import Authority
+from support.waiting import eventually
 
 _NOBODY = 65534
 _AS_NOBODY = (
@@ -30,6 +32,7 @@ _AS_NOBODY = (
 _MEMORY = Path("/dev/shm")
 _MEMORY_FREE_BYTES_MIN = 12 << 30
 """A whole test run creates about 5 GB of databases."""
+_END_WAITING_COMMITS = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
 
 
 def sql(url: str, statement: str, **parameters: Any) -> list[tuple[Any, ...]]:
@@ -170,6 +173,30 @@ class PostgresServer(SqlServer):
         sql(self.root, f"CREATE SCHEMA {name}")
         return f"{self.root}?schema={name}"
 
+    @contextmanager
+    def without_standby(self) -> Iterator[None]:
+        """Have each commit wait for a synchronous standby, of which there is none, until the block ends."""
+        sql(self.root, "CREATE TABLE IF NOT EXISTS standby_probe ()")
+        with ThreadPoolExecutor(1) as thread:
+            probes = [thread.submit(int)]
+
+            def does_commit_wait() -> bool:
+                if probes[-1].done():
+                    probes.append(thread.submit(sql, self.root, "INSERT INTO standby_probe DEFAULT VALUES"))
+                return bool(sql(self.root, _END_WAITING_COMMITS))
+
+            try:
+                self._configure("synchronous_standby_names", "*")
+                eventually(does_commit_wait)  # the server applies the setting in the background
+                eventually(probes[-1].done)
+                yield
+            finally:
+                self._configure("synchronous_standby_names", "")
+
+    def _configure(self, name: str, value: str) -> None:
+        sql(self.root, f"ALTER SYSTEM SET {name} = '{value}'")
+        sql(self.root, "SELECT pg_reload_conf()")
+
     def kill(self) -> None:
         """End it at once, as in a crash. SIGKILL would leave its other processes and shared memory behind."""
         self._end(signal.SIGQUIT)
@@ -194,6 +221,14 @@ class MariaDbServer(SqlServer):
             [install, *shared, "--auth-root-authentication-method=normal", "--skip-test-db"],
         )
 
+    @contextmanager
+    def tables_locked(self) -> Iterator[None]:
+        """Hold the lock of a backup, for which every write waits."""
+        engine = sa.create_engine(self.root.replace("mysql:", "mysql+pymysql:"), poolclass=sa.NullPool)
+        with engine.connect() as conn:
+            conn.exec_driver_sql("FLUSH TABLES WITH READ LOCK")
+            yield
+
 
 class MySqlServer:
     """MySQL from the catalog of servers, with its default limits."""
@@ -202,6 +237,7 @@ class MySqlServer:
         self.root = f"mysql://root@127.0.0.1:{port}/mysql"
 
     new_database = SqlServer.new_database
+    tables_locked = MariaDbServer.tables_locked
 
 
 class PgBouncer(SqlServer):

@@ -28,6 +28,7 @@ from celeriac.adapters.sql import dialects, hosts
 from celeriac.adapters.sql.deadlines import Timeout, WatchedCall, current_call, socket_of
 from celeriac.adapters.sql.dialects import MYSQL, POSTGRESQL, SQLITE
 from celeriac.adapters.sql.pool import SqlPool, shared_pool
+from celeriac.adapters.sql.stalls import CommitsStalled, await_stalled_commits, limit_mysql_lock_waits
 from celeriac.adapters.sql.statements import SqlAttempt, array_parameter, use_pipelines
 from celeriac.adapters.sql.tls import LIBPQ_DRIVERS, DatabaseTls
 
@@ -277,6 +278,8 @@ class Database:
             pool.discard()
             if call.attempts == 1 and not maybe_done and not call.has_timed_out(exc):
                 return 0.0
+        if isinstance(exc, CommitsStalled):
+            raise self.error(exc) from exc
         if call.is_expired or isinstance(exc, (TimeoutError, sa_exc.TimeoutError)):
             raise self.error(TimeoutError(call.limit_s), maybe_done) from exc
         if not dialects.is_conflict(exc) or call.attempts == _ATTEMPTS_MAX:
@@ -302,8 +305,16 @@ class Database:
                 _ping_if_idle(conn, call)
                 call.limit_s = call.running_s
                 call.has_started = True
+
+                if mode != "read":
+                    await_stalled_commits(conn, self.family, call.limit_s)
+                if self.family == MYSQL:
+                    limit_mysql_lock_waits(conn, call.limit_s if pool.has_timed_out() else None)
+
                 return attempt.run(body, args, lock_timeout_s=call.limit_s if in_transaction else None)
             except BaseException as exc:
+                if isinstance(exc, CommitsStalled):  # as after any timeout, another host may have become the primary
+                    call.is_expired = True
                 call.is_committing = attempt.may_have_committed
                 call.is_lost = dialects.is_lost_connection(self.family, exc)
                 if host is not None and (call.is_expired or dialects.is_read_only(exc)):
@@ -319,7 +330,12 @@ class Database:
     def error(self, exc: Exception, maybe_done: bool = False) -> Exception:
         """Return the store error for an error of SQLAlchemy or the driver."""
         error = dialects.translate(exc, self.description)
-        if isinstance(exc, TimeoutError):
+        if isinstance(exc, CommitsStalled):
+            error = StoreUnavailable(
+                f"{self.description} has not completed its earlier commits within {exc.args[0]:g} s, so nothing was "
+                "written; check its synchronous standbys or replicas"
+            )
+        elif isinstance(exc, TimeoutError):
             error = StoreUnavailable(
                 f"{self.description} has not answered for {exc.args[0]:g} s; check the server and its locks, or raise "
                 "broker_connection_timeout if it is merely slow"
