@@ -42,7 +42,7 @@ Outages
 -------
 
 A server may stop answering without closing its connections, so an adapter bounds every wait. The SQL drivers do not,
-and `sql/deadlines.py` does it for them.
+and `sql/deadlines.py` does it for them. Calls that time out must not use up the server's connections (`sql/stalls.py`).
 
 No worker can renew a lease during an outage. If those leases ended when the server is back, all running tasks would be
 repeated. An adapter therefore lets no lease end for a while afterwards (`base/outages.py`, `redis/sweep.py`,

@@ -1,7 +1,7 @@
 """Every family of keys in the state store, with its owner (ADR 84).
 
 `celeriac.adapters.base.scope` applies the table. The sorted keys, which hold the history and the lists of workflows and
-durable tasks, all belong to the store.
+durable tasks, belong to the store. Only those of `celeriac.adapters.amqp.refused` contain the identity of a broker.
 """
 
 from __future__ import annotations

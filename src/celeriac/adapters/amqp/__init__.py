@@ -24,10 +24,12 @@ Delays
 
 A delayed message waits in queues that all task queues share, and then passes a queue of its own task queue, so that one
 which refuses it holds up no other (`delays.py`, ADR 81). If its task queue has been deleted, it is parked.
+AMQP does not show the tasks that a full queue has refused, so they are counted in the state store (`refused.py`).
 
 Queues under policies
 ---------------------
 
 A policy on the server may delete a queue that has not been used for some time, together with its messages. A background
-thread, which `consumer/node.py` starts, keeps such queues from expiring (`consumer/keep_alive.py`, ADR 78).
+thread, which `consumer/node.py` starts, keeps such queues from expiring (`consumer/keep_alive.py`, ADR 78). The
+server logs each request for a missing queue as an error, so `catalog.py` records which of them exist.
 """

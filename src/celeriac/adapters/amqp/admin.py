@@ -1,7 +1,8 @@
 """Administrative operations on RabbitMQ queues.
 
 RabbitMQ only reports how many messages of a queue are ready. It does not expose a queue's delayed messages or those held
-by other consumers, so the claimed counts cover this broker object alone.
+by other consumers, so the claimed counts cover this broker object alone, and the delayed ones only the due tasks that
+a bounded queue has refused (`refused.py`).
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from heapq import heappush, heappushpop
 from itertools import islice
 from typing import NamedTuple, Protocol
@@ -34,9 +35,10 @@ from celeriac.adapters.amqp.dead_letters import (
     dead_queue,
 )
 from celeriac.adapters.amqp.delayed_ids import DelayedIds
+from celeriac.adapters.amqp.refused import RefusedTasks
 from celeriac.adapters.amqp.topology import AmqpTopology
 from celeriac.adapters.base.denials import Denials
-from celeriac.adapters.base.errors import StoreUnavailable
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
 from celeriac.adapters.base.state import BrokerState
 from celeriac.adapters.base.state_failures import StateFailures
 
@@ -66,6 +68,7 @@ class BrokerComponents(Protocol):
     state: BrokerState
     failures: StateFailures | None
     delayed_ids: DelayedIds
+    refused: RefusedTasks
     wakeups: AmqpWakeups
 
     def known_queues(self) -> Iterable[str]:
@@ -136,11 +139,14 @@ class AmqpAdmin(BrokerAdmin):
         found: list[Depth] = []
         for name in names:
             ready = counts.get(self._server_name(name))
+            ready_count = 0 if ready is None else ready.messages
             dead = counts.get(dead_queue(self._server_name(name)))
             found.append(
                 Depth(
                     name,
-                    ready=0 if ready is None else ready.messages,
+                    ready=ready_count,
+                    # Any message in the queue may be one of the overdue tasks.
+                    delayed=max(0, self._broker.refused.count_overdue(name) - ready_count),
                     claimed=held[name],
                     dead=0 if dead is None else dead.messages,
                     parked=parked[self._server_name(name)],
@@ -217,6 +223,10 @@ class AmqpAdmin(BrokerAdmin):
                     count += sum(found.messages for found in self._browser.counts(group).values())
         return count
 
+    def count_ready(self, queue: str) -> int:
+        """Return the number of ready messages in a queue, 0 if it does not exist."""
+        return sum(count.messages for count in self._browser.counts([self._server_name(queue)]).values())
+
     def count_consumers(self, queue: str) -> int:
         """Return the number of consumers of a queue, 0 if it does not exist."""
         return sum(count.consumers for count in self._browser.counts([self._server_name(queue)]).values())
@@ -233,6 +243,8 @@ class AmqpAdmin(BrokerAdmin):
                 if refused.code != NOT_FOUND:
                     raise
                 return 0
+        with suppress(*STORE_ERRORS):  # the purge has succeeded, and the count is corrected within a day
+            self._broker.refused.forget_overdue(queue)
         return parse_reply(reply, spec.Queue.PurgeOk).message_count or 0
 
     def revive(

@@ -73,6 +73,7 @@ from celeriac.adapters.amqp.dedupe import Deduplicator
 from celeriac.adapters.amqp.delayed_ids import DelayedIds
 from celeriac.adapters.amqp.delays import DueTimes
 from celeriac.adapters.amqp.markers import AmqpMarkers
+from celeriac.adapters.amqp.refused import RefusalWatch, RefusedTasks
 from celeriac.adapters.amqp.requirements import requirements_of
 from celeriac.adapters.amqp.topology import AmqpTopology
 from celeriac.adapters.base.errors import STORE_ERRORS, QueueDenied
@@ -156,6 +157,7 @@ class AmqpBroker(Broker):
         self._dead = DeadLetterQueues(self.publish_connection, self.publish_topology)
         self._due_times = DueTimes()
         self.delayed_ids = DelayedIds(self._store)
+        self.refused = RefusedTasks(self._store, self.publish_topology)
         self._known: dict[str, None] = {}
         self._is_open = False
         self.topology = self.consume_topology
@@ -225,6 +227,7 @@ class AmqpBroker(Broker):
             relay=self._relay,
             settler=self._settler,
             state=self.state,
+            refusals=RefusalWatch(self.refused, self.admin.count_ready),
         )
         self._node = node
         self.wakeups.node = node
@@ -346,6 +349,7 @@ class AmqpBroker(Broker):
 
     def _note_published(self, messages: Sequence[Message]) -> None:
         self.delayed_ids.add(messages)
+        self.refused.add(messages)
         for message in messages:
             if message.queue not in self._known:
                 self._known[message.queue] = None

@@ -19,7 +19,7 @@ from msgspec import Struct, structs
 from celeriac._core.model.entities import NAME_BYTES_MAX
 from celeriac._core.model.errors import DecodeError, EncodeError
 from celeriac._core.model.message import DeadLetter, Message, Routing
-from celeriac.adapters.amqp import delays
+from celeriac.adapters.amqp import catalog, delays
 from celeriac.adapters.amqp.client.declaring import DeclarationLock
 from celeriac.adapters.amqp.client.errors import ChannelRefused, is_not_permitted, is_queue_limit
 from celeriac.adapters.amqp.client.publisher import Outgoing
@@ -256,6 +256,8 @@ class DeadLetterQueues:
         self._lock = DeclarationLock(connection)
         self._declared: dict[str, int] = {}
         """Per queue, the epoch of the connection on which it was declared."""
+        self._listed: set[str] = set()
+        """The queues that this object has added to the catalog."""
         self._refusals: dict[str, tuple[str, float]] = {}
         """Per queue that could not be declared, the reason and the monotonic time of the next attempt."""
 
@@ -326,4 +328,8 @@ class DeadLetterQueues:
             self._declarer.flush_if_new([queue_name])
         if queue_name == PARKED:
             self._declarer.declare_each(delays.unrouted_declarations(PARKED))
+        elif queue_name not in self._listed or not self._declarer.counts([queue_name])[0].messages:
+            # Only if the entry may be missing, because a cluster with a silent node adds no binding.
+            catalog.add_entry(self._declarer, queue_name)
+            self._listed.add(queue_name)
         self._declared[queue_name] = self._connection.epoch

@@ -14,7 +14,7 @@ from celeriac._core.model.errors import CeleriacWarning
 from celeriac._core.model.message import Message
 from celeriac._core.model.ports import Topology
 from celeriac._core.system.fork import after_fork_each
-from celeriac.adapters.amqp import celery_delays, delays
+from celeriac.adapters.amqp import catalog, celery_delays, delays
 from celeriac.adapters.amqp.client.declaring import DeclarationLock
 from celeriac.adapters.amqp.client.errors import ChannelRefused, is_not_permitted, is_queue_limit
 from celeriac.adapters.amqp.client.publisher import Outgoing
@@ -163,6 +163,14 @@ class AmqpTopology(Topology):
         if not self._is_bound_to_delays(known, delay_s):
             self._lock.run(self._bind_to_delays, known, delay_s)
         return Route("", known.name, known, delay_s)
+
+    def would_delay(self, message: Message) -> bool:
+        """Return whether a message that was just published waits in the delay queues, without contacting the server."""
+        known = self.known(message.queue)
+        if known is None or message.exchange or message.eta_at is None:
+            return False
+        delay_s = message.eta_at - time.time()
+        return delay_s >= _DELAY_S_MIN and self._is_bound_to_delays(known, delay_s)
 
     # consuming
 
@@ -342,6 +350,7 @@ class AmqpTopology(Topology):
             if is_not_permitted(exc):
                 self._declarer.declare_all(declarations[-1:])
             self._declarer.declare_each(declarations)
+        catalog.add_entry(self._declarer, queues[-1])
         if are_new and kind == "quorum":
             self._declarer.flush()
 

@@ -23,7 +23,7 @@ from celeriac._core.model.errors import (
 )
 from celeriac._core.model.ids import is_derived
 from celeriac._core.model.message import Message
-from celeriac._core.model.ports import AtomicKvStore, Broker, OptionalState, StateBackend
+from celeriac._core.model.ports import AtomicKvStore, Broker, OptionalState, SortedStore, StateBackend
 from celeriac._core.model.ports.markers import ForeignState
 from celeriac._core.runtime.recent import RecentTimes
 from celeriac.adapters.base.circuit_breaker import CircuitBreaker
@@ -102,6 +102,7 @@ class StateStore:
         self._is_open = False
         self._broker: Broker | None = None
         self.can_keep_failures = backend.make_broker is not None
+        self.has_sorted = backend.sorted is not None
         self.breaker = CircuitBreaker(self._probe)
 
     def close(self) -> None:
@@ -153,6 +154,13 @@ class StateStore:
             raise _wrap_error(exc, StoreRejected) from exc
         except BackendMisconfigured as exc:
             raise _wrap_error(exc, StoreMisconfigured) from exc
+
+    @contextmanager
+    def sorted_session(self) -> Iterator[SortedStore]:
+        """Yield the sorted keys of the opened store. It needs `has_sorted`. Raises as `session`."""
+        assert self._backend.sorted is not None
+        with self.session():
+            yield self._backend.sorted
 
     def _open_kv(self) -> AtomicKvStore:
         with self._opening:

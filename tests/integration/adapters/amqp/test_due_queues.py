@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shlex
 import time
 from collections.abc import Callable, Iterator
@@ -17,6 +18,7 @@ from celeriac._core.model.message import Message
 from celeriac.adapters.amqp import delays
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.amqp.dead_letters import PARKED
+from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.cli import main
 from support.servers.rabbit import RabbitServer, Vhost
 from support.servers.rabbit_cluster import cluster
@@ -115,6 +117,62 @@ def test_the_tasks_of_a_full_queue_arrive_when_it_has_room(vhost: Vhost, open_br
         assert take(vhost, "full", len(accepted + IDS)) == accepted + IDS
     finally:
         vhost.server.http("DELETE", f"policies/{vhost.quoted}/length")
+
+
+BOUNDED = {"x-max-length": 10, "x-overflow": "reject-publish"}
+
+
+@pytest.mark.parametrize("kind", ["classic", pytest.param("quorum", marks=pytest.mark.proof)])
+def test_refused_tasks_are_counted_and_an_idle_worker_warns_of_them(
+    vhost: Vhost, tmp_path: Path, capsys: pytest.CaptureFixture[str], kind: str
+) -> None:
+    vhost.server.evaluate(_REPEAT_AFTER_MS.format(600_000))
+    queues = {"bounded": {"queue_arguments": BOUNDED | {"x-queue-type": kind}}}
+    settings = {"task_queues": queues, "task_default_queue": "bounded", "state_backend": f"sqlite:///{tmp_path}/s.db"}
+    (tmp_path / "jobs.py").write_text(JOBS.format(url=vhost.url(), delay_s=0) + f"app.conf.update({settings!r})\n")
+
+    def counts() -> tuple[int, int]:
+        assert main(["queues", "--json", "--interval=0"], app=app) == 0
+        (row,) = json.loads(capsys.readouterr().out)
+        return row["ready"], row["delayed"]
+
+    with Celeriac("jobs", broker=vhost.url(), set_as_current=False, broker_connection_timeout=30, **settings) as app:
+        app.send_task("jobs.note", countdown=200)
+        for task_id in IDS:
+            app.send_task("jobs.note", task_id=task_id, countdown=DELAY_S + 0.9)
+        eventually(lambda: sum(counts()) == len(IDS), 30)
+
+        worker = Worker(tmp_path, "-c", "1")
+        try:
+            eventually(lambda: "queue bounded is empty, but" in worker.output(), 60)
+            refused_count = len(IDS) - len(lines(tmp_path / "noted"))
+            assert f"but {refused_count} of its delayed tasks are overdue" in worker.output()
+            assert counts() == (0, refused_count)
+            assert vhost.queue(delays.due_queue("bounded"))["messages"] == refused_count
+        finally:
+            worker.kill_all()
+
+
+@pytest.mark.parametrize("ending", ["arrival", "purge"])
+def test_a_task_is_no_longer_counted_once_it_has_left_its_bounded_queue(
+    vhost: Vhost, open_broker: Opener, tmp_path: Path, ending: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("celeriac.adapters.amqp.refused._OVERDUE_S", -1)
+    entities = Entities([Queue("bounded", queue_arguments=BOUNDED), Queue("other")])
+    broker = open_broker(vhost.url(), entities=entities, state=SqliteBackend(f"sqlite:///{tmp_path}/state.db", {}))
+    for queue in ("bounded", "other"):
+        prepare(broker, queue)
+        send(broker, queue, IDS[:2])
+    eventually(lambda: [depth.ready for depth in broker.admin.depth()] == [2, 2])
+    eventually(lambda: broker.refused.count_overdue("bounded") == 2)
+    assert [depth.delayed for depth in broker.admin.depth()] == [0, 0]
+
+    for queue in ("bounded", "other"):
+        if ending == "purge":
+            assert broker.admin.purge(queue) == 2
+        else:
+            assert broker.take([queue], 2, 10)
+    eventually(lambda: not any(depth.ready or depth.delayed for depth in broker.admin.depth()))
 
 
 @pytest.mark.parametrize("deleted", [["gone"], ["gone", delays.due_queue("gone")]], ids=["alone", "with its due queue"])

@@ -15,11 +15,12 @@ from starlette.routing import Mount
 from celeriac import Celeriac, exceptions
 from celeriac._core.model.message import Bury, Message, Settlement
 from celeriac.adapters.amqp.broker import AmqpBroker
+from celeriac.adapters.amqp.catalog import add_entry
 from celeriac.adapters.amqp.client.publisher import Outgoing
 from celeriac.adapters.amqp.consumer.keep_alive import QueueKeepAlive
 from celeriac.adapters.amqp.consumer.unacked import QueueFeed
 from celeriac.adapters.amqp.dead_letters import PARKED
-from celeriac.adapters.amqp.declare import transit_queue
+from celeriac.adapters.amqp.declare import Declarer, transit_queue
 from celeriac.adapters.amqp.messages.tasks import encode_message
 from celeriac.cli import main
 from celeriac.console import console_app
@@ -72,6 +73,7 @@ def keep_alive(broker: AmqpBroker) -> None:
     keeper = QueueKeepAlive(broker.address, broker.publish_topology)
     feed = QueueFeed("celery", deque())
     feed.kind = "quorum"
+    add_entry(Declarer(broker.publish_connection), "celery.dead")
     for _ in range(2):  # the first round only waits
         keeper.run_round([feed], lambda: False)
 
@@ -217,6 +219,7 @@ def test_only_a_quorum_queue_is_reordered_by_a_peek(rabbit_vhost, open_broker, k
 def test_keeping_the_delay_and_front_queues_deletes_no_task(app, vhost, open_broker):
     broker = open_broker(vhost.url())
     vhost.declare("celeriac.front.celery", **transit_queue("", 15, "celery").arguments)
+    add_entry(Declarer(broker.publish_connection), "celeriac.front.celery")
     broker.publish_topology.delay_route("celery", 1)
     broker.publish([Message("delayed", "t", "celery", b"{}", b"[]", eta_at=time.time() + 15)])
     put(vhost, "celeriac.front.celery", "front")

@@ -6,6 +6,7 @@ import random
 import re
 import shlex
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -17,7 +18,8 @@ from celeriac._core.model.errors import BrokerRejected, BrokerUnavailable
 from celeriac._core.model.message import Bury, Message, Settlement
 from celeriac.adapters.amqp import delays
 from celeriac.adapters.amqp.broker import AmqpBroker
-from celeriac.adapters.amqp.consumer.keep_alive import SENTINEL
+from celeriac.adapters.amqp.consumer.keep_alive import SENTINEL, QueueKeepAlive
+from celeriac.adapters.amqp.consumer.unacked import QueueFeed
 from celeriac.adapters.amqp.dead_letters import PARKED
 from support.paths import ROOT
 from support.servers.rabbit import Vhost
@@ -151,6 +153,70 @@ def test_a_worker_uses_the_queues_that_have_no_consumer_and_reports_a_deleted_on
     assert "`expires`" not in shop.worker.output()
     vhost.delete(SENTINEL)
     shop.await_log("the policy `expires` seems to apply")
+
+
+class ServerLog:
+    """What the server has logged about one virtual host."""
+
+    def __init__(self, vhost: Vhost) -> None:
+        self._vhost = vhost
+
+    def count(self, pattern: str) -> int:
+        logs = "".join(path.read_text() for path in self._vhost.server.folder.glob("log/*.log"))
+        return len(re.findall(pattern, logs))
+
+    def count_errors(self) -> int:
+        return self.count(f"Channel error on connection .*vhost: '{self._vhost.name}'")
+
+    def await_rounds(self, count: int) -> None:
+        """Wait until the worker has begun and ended so many rounds, each of which has a connection."""
+        began = f"keep-alive.*granted access to vhost '{self._vhost.name}'"
+        before = self.count(began)
+        eventually(lambda: self.count(began) > before + count, 90)
+
+
+@pytest.mark.usefixtures("kept_queues")
+def test_a_worker_of_ten_queues_causes_few_errors_on_the_server_and_none_that_recur(vhost, start):
+    log = ServerLog(vhost)
+    start(task_queues={f"idle-{number}": {} for number in range(10)})
+    log.await_rounds(1)
+    at_start = log.count_errors()
+    assert 0 < at_start < 10
+
+    log.await_rounds(1)
+    assert log.count_errors() == at_start
+
+
+def test_a_queue_is_used_once_another_process_has_declared_it_and_not_after_its_deletion(vhost, open_broker):
+    log = ServerLog(vhost)
+    worker = open_broker(vhost.url())
+    worker.admin.revive(parked_tasks=["t"])
+    worker.publish_topology.declare_for_publishing(["q"])
+    keeper = QueueKeepAlive(worker.address, worker.publish_topology)
+
+    def errors_of_round() -> int:
+        before = log.count_errors()
+        keeper.run_round([QueueFeed("q", deque())], lambda: False)
+        marker = f"marker-{time.monotonic_ns()}"  # the log is written in the background
+        worker.admin.count_ready(marker)
+        eventually(lambda: log.count(marker))
+        return log.count_errors() - before - 1
+
+    def declare_and_await_use() -> None:
+        open_broker(vhost.url()).publish_topology.delay_route("q", 1)
+        assert errors_of_round() == 0
+        for queue in (delays.QUEUES[0], due_queue):
+            eventually(lambda name=queue: vhost.queue(name).get("message_stats", {}).get("get_empty"))
+
+    due_queue = delays.due_queue("q")
+    for _ in range(2):  # the first round only waits
+        errors_of_round()
+    declare_and_await_use()
+
+    vhost.delete(due_queue)
+    assert errors_of_round() > 0
+    assert errors_of_round() == 0
+    declare_and_await_use()
 
 
 @pytest.mark.never_rerun

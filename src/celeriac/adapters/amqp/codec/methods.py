@@ -174,6 +174,16 @@ def exchange_bind(
     return _encode(channel, method, arguments)
 
 
+def exchange_unbind(channel: int, destination: str, source: str, routing_key: str) -> bytes:
+    """Encode exchange.unbind, which removes a binding without arguments that exchange.bind has made."""
+    method = spec.Exchange.Unbind(
+        destination=_name("exchange", destination),
+        source=_name("exchange", source),
+        routing_key=_name("routing_key", routing_key),
+    )
+    return _encode(channel, method)
+
+
 # -------------------------------------------------------------------------------------------------------- queues
 
 

@@ -47,7 +47,7 @@ import re
 import secrets
 import time
 from collections import defaultdict, deque
-from collections.abc import Container, Sequence
+from collections.abc import Callable, Container, Sequence
 from contextlib import suppress
 from enum import Enum
 from hashlib import sha256
@@ -210,6 +210,8 @@ class DeliveryDispatcher:
         """Whether this process is a worker node. Only nodes run tasks, so only they record the start of suspects."""
         self.must_claim = False
         """Whether a state store exists in which possible duplicates must be claimed."""
+        self.on_delayed_arrival: Callable[[Message], None] = lambda _message: None
+        """Called for each delivery with a due time. It must not block."""
         self.pending_work: deque[tuple[Disposition, UnackedDelivery]] = deque()
         """Deliveries that need a server operation before, or instead of, being handed out."""
         self.done: list[tuple[InboundChannel, int]] = []
@@ -302,6 +304,8 @@ class DeliveryDispatcher:
         is_suspect = self._count_earlier_deliveries(delivery, requeues, owner)
         came_back = requeues > 0 or was_dead_lettered
         eta_at = delivery.message.eta_at
+        if eta_at is not None:
+            self.on_delayed_arrival(delivery.message)
         disposition = choose_disposition(
             is_done=came_back and self.table.was_done(delivery.fingerprint),
             left_s=0.0 if eta_at is None else eta_at - time.time(),

@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Sequence
 
+from celeriac.adapters.amqp import catalog
 from celeriac.adapters.amqp.client.channel import AmqpQueueCounts
 from celeriac.adapters.amqp.client.errors import ChannelRefused, InternalServerError, is_not_permitted
 from celeriac.adapters.amqp.codec import methods, spec
@@ -77,6 +78,7 @@ class FrontQueues:
                     self._declarer.check_room_for_optional(name)
                 self._declarer.declare_all([transit_queue(name, FRONT_S, task_queue)])
                 if not had_leader:
+                    catalog.add_entry(self._declarer, name)
                     self._declarer.flush_if_new([name])
                 if had_leader or self._declarer.has_leader(name, _LEADER_S):
                     self._declared_until[task_queue] = now + _REDECLARE_S

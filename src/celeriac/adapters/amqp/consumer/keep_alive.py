@@ -3,6 +3,9 @@
 A classic queue counts as used when it is counted, a quorum queue only when a message is requested from it. That has a
 cost, and AMQP does not show whether a policy makes it necessary. Workers therefore share a queue that nobody uses,
 `SENTINEL`. Its age is a time for which an unused queue is known to survive, and the others are used twice as often.
+
+Most of these queues exist only once they have been needed, and the server logs each request for a missing queue as an
+error. A worker therefore uses only those that it finds in the catalog (`celeriac.adapters.amqp.catalog`).
 """
 
 from __future__ import annotations
@@ -10,13 +13,14 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 
 from celeriac.adapters.amqp import celery_delays, delays
 from celeriac.adapters.amqp.browse import QueueBrowser
+from celeriac.adapters.amqp.catalog import QueueCatalog
 from celeriac.adapters.amqp.client.channel import AmqpQueueCounts
-from celeriac.adapters.amqp.client.errors import ChannelRefused
+from celeriac.adapters.amqp.client.errors import NOT_FOUND, ChannelRefused
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.url import AmqpAddress
@@ -38,6 +42,8 @@ _PAUSE_MAX_S = 600.0
 """Limits the pause, because a policy that is added later deletes at once what has been unused for longer."""
 _RETRIES = 4
 """How often a failed round is repeated within one pause."""
+_NO_CATALOG_S = 3600.0
+"""How long a worker does without the catalog after it was refused the permissions or the room for a lookup."""
 DELAY_GROUPS = (*(delays.QUEUES[levels.start : levels.stop] for levels in delays.TIERS), celery_delays.QUEUES)
 """The delay queues that are declared together, in order. No task waits in a group unless its last queue exists."""
 _HAS_POLICY = (
@@ -55,7 +61,16 @@ class QueueKeepAlive:
     def __init__(self, address: AmqpAddress, topology: AmqpTopology) -> None:
         self._connection = SharedAmqpConnection(address, "celeriac-keep-alive")
         self._declarer = Declarer(self._connection)
-        self._browser = QueueBrowser(self._connection, AmqpPublisher(self._connection), topology)
+        publisher = AmqpPublisher(self._connection)
+        self._browser = QueueBrowser(self._connection, publisher, topology)
+        self._catalog = QueueCatalog(publisher)
+        self._catalog_at = 0.0
+        """The monotonic time before which the catalog is not tried again."""
+        self._has_read_catalog = False
+        self._listed: set[str] = set()
+        """The queues that were found in the catalog."""
+        self._may_have_celery_delays = True
+        """Whether to ask for Celery's delay queues without an entry, which Celery's workers do not add."""
         self._created_at = 0
         self._safe_s = 0.0
         """How long a queue may stay unused. 0 before the first round."""
@@ -63,7 +78,7 @@ class QueueKeepAlive:
         self._absent_until: dict[str, float] = {}
         """Per missing or forbidden queue, the monotonic time of the next request. The server logs each as an error."""
 
-    def run_round(self, feeds: Iterable[QueueFeed], is_stopping: Callable[[], bool]) -> float:
+    def run_round(self, feeds: Sequence[QueueFeed], is_stopping: Callable[[], bool]) -> float:
         """Use the queues that belong to `feeds`, and return the seconds until the next round."""
         if not self._safe_s:
             # A starting worker's own queues come first, since the number of queues may be limited.
@@ -74,11 +89,13 @@ class QueueKeepAlive:
             with closing(self._connection):
                 self._connection.open()
                 self._read_sentinel()
-                uses = self._uses(feeds).items()
-                failed = [name for name, use in uses if not (is_stopping() or self._try_use(name, use))]
+                uses = self._uses(feeds)
+                is_complete = self._drop_missing(uses, feeds)
+                failed = [name for name, use in uses.items() if not (is_stopping() or self._try_use(name, use))]
         except STORE_ERRORS:  # the worker reports an outage on its other connections
-            failed = [SENTINEL]
-        pause_s = min(self._safe_s, _PAUSE_MAX_S) / (_RETRIES if failed else 1)
+            is_complete = False
+            failed = []
+        pause_s = min(self._safe_s, _PAUSE_MAX_S) / (1 if is_complete and not failed else _RETRIES)
         return max(_PAUSE_MIN_S, began_at + pause_s - time.monotonic())
 
     def _read_sentinel(self) -> None:
@@ -137,6 +154,34 @@ class QueueKeepAlive:
                 uses[queue] = self._rotate_tasks if feed.kind == "quorum" and self._has_policy else self._count
         return uses
 
+    def _drop_missing(self, uses: dict[str, Callable[[str], object]], feeds: Iterable[QueueFeed]) -> bool:
+        """Remove the queues without an entry in the catalog from `uses`. Return False if the catalog is unavailable."""
+        if time.monotonic() < self._catalog_at:
+            return True
+
+        expected = {PARKED, *(feed.task_queue for feed in feeds)}
+        if self._may_have_celery_delays:
+            expected.add(celery_delays.QUEUES[-1])
+
+        is_available = True
+        try:
+            self._listed |= self._catalog.find(sorted(uses.keys() - expected - self._listed))
+        except (ChannelRefused, StoreMisconfigured) as exc:
+            log.info("asking for queues that may not exist: %s", exc, extra={"action": "amqp_no_catalog"})
+            self._connection.close()
+            self._catalog_at = time.monotonic() + _NO_CATALOG_S
+            return True
+        except StoreUnavailable:
+            # An alarm or a silent node prevents lookups, but the existing queues can be used.
+            self._connection.close()
+            is_available = False
+        self._has_read_catalog |= is_available
+
+        if self._has_read_catalog:
+            for name in uses.keys() - expected - self._listed:
+                del uses[name]
+        return is_available
+
     def _try_use(self, name: str, use: Callable[[str], object]) -> bool:
         """Use a queue if it exists. Return False if it is unavailable, and raise a store error if the server is."""
         now = time.monotonic()
@@ -145,12 +190,24 @@ class QueueKeepAlive:
         self._connection.open()
         try:
             use(name)
-        except (ChannelRefused, StoreMisconfigured):
+        except (ChannelRefused, StoreMisconfigured) as exc:
             # The round that makes this request may be a whole pause later.
             self._absent_until[name] = now + self._safe_s - _PAUSE_MAX_S
+            if _is_deleted(exc):
+                self._forget(name)
         except StoreUnavailable:
             return False
         return True
+
+    def _forget(self, name: str) -> None:
+        """Stop asking for a queue that does not exist, until it has an entry in the catalog again."""
+        if name == celery_delays.QUEUES[-1]:
+            self._may_have_celery_delays = False
+        if name in self._listed:
+            with suppress(ChannelRefused, StoreMisconfigured):  # the entry then stays, and causes another request
+                self._catalog.remove(name)
+                self._listed.remove(name)
+                del self._absent_until[name]
 
     def _count(self, name: str) -> AmqpQueueCounts:
         return self._declarer.counts([name])[0]
@@ -176,3 +233,8 @@ class QueueKeepAlive:
     def _rotate_tasks(self, name: str) -> None:
         if not self._count(name).consumers:
             self._browser.rotate_tasks(name)
+
+
+def _is_deleted(error: Exception) -> bool:
+    """Return whether a queue does not exist. A classic queue on a lost node is refused with the same code."""
+    return isinstance(error, ChannelRefused) and error.code == NOT_FOUND and "no queue" in error.reason

@@ -27,6 +27,7 @@ from celeriac.adapters.amqp.consumer.push import PushConsumer
 from celeriac.adapters.amqp.consumer.relay import HoldRelay
 from celeriac.adapters.amqp.consumer.settle import AmqpSettler
 from celeriac.adapters.amqp.consumer.unacked import QueueFeed, UnackedDelivery
+from celeriac.adapters.amqp.refused import RefusalWatch
 from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.base.state import BrokerState
 
@@ -134,6 +135,7 @@ class NodeConsumer:
         relay: HoldRelay,
         settler: AmqpSettler,
         state: BrokerState,
+        refusals: RefusalWatch,
     ) -> None:
         self._connection = push.connection
         self._publish_connection = publish_connection
@@ -146,6 +148,8 @@ class NodeConsumer:
         self._relay = relay
         self._settler = settler
         self._state = state
+        self._refusals = refusals
+        dispatcher.on_delayed_arrival = refusals.note_arrival
         self.relay_s = RELAY_S
         self.queues: frozenset[str] = frozenset()
         """The queues that were listened to or taken from, and not given up since."""
@@ -317,6 +321,8 @@ class NodeConsumer:
         self._maintenance = None
         if maintenance is not None:
             maintenance.stop()
+            with suppress(*STORE_ERRORS):  # those tasks then count as overdue for a day
+                self._refusals.record_arrivals()
         if self._keep_alive_thread is not None:
             self._keep_alive_thread.stop(_INTERVAL_S)
         self._connection.has_reader = False
@@ -346,6 +352,7 @@ class NodeConsumer:
             self._relay_old,
             self.push.flush_acks,
             self._wake_listener,
+            self._watch_refusals,
         )
         for step in steps:
             try:
@@ -359,6 +366,11 @@ class NodeConsumer:
         if self._relay.missing:
             return _OWNER_CHECK_S
         return FRONT_POLL_S if self._table.held else _INTERVAL_S
+
+    def _watch_refusals(self) -> None:
+        if not self._state.is_down:
+            self._refusals.record_arrivals()
+            self._refusals.check(self.queues)
 
     def _poll_front_queues(self) -> None:
         self._fronts.poll_backlogs(sorted(self.queues))

@@ -1,0 +1,94 @@
+"""The record of which of Celeriac's own queues exist, kept on the server as bindings (ADR 78).
+
+Delay, due, front and dead-letter queues are created when a process first needs them, and workers must then keep them from
+expiring (`consumer/keep_alive.py`). AMQP cannot list queues, and the server logs each request for a missing one as an error.
+So a process that declares such a queue also adds an *entry*: a binding from the exchange `_CATALOG` to the exchange
+`_FOUND`, with the queue's name as its key. No policy or limit on queues affects it.
+
+Bindings cannot be listed either. To look a name up, a worker publishes a message with that key, and sees whether it
+arrives in a private queue behind `_FOUND`. The message is also addressed to a second private queue, because operators
+monitor the number of messages that reach none.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Sequence
+from contextlib import closing, suppress
+
+from celeriac.adapters.amqp import delays
+from celeriac.adapters.amqp.client.channel import AmqpChannel
+from celeriac.adapters.amqp.client.errors import ChannelRefused
+from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Outgoing
+from celeriac.adapters.amqp.codec import methods, spec
+from celeriac.adapters.amqp.codec.fields import encode_table
+from celeriac.adapters.amqp.codec.frames import GetOk
+from celeriac.adapters.amqp.codec.properties import Properties, encode_properties
+from celeriac.adapters.amqp.declare import BindExchange, BindQueue, DeclareExchange, DeclareQueue, Declarer
+from celeriac.adapters.base.errors import StoreMisconfigured
+
+_CATALOG = delays.PREFIX + "catalog"
+"""Named like the delay queues, because senders have permissions on those."""
+_FOUND = _CATALOG + ".found"
+_EXCHANGES = (DeclareExchange(_CATALOG, "direct"), DeclareExchange(_FOUND, "fanout"))
+_PRIVATE = {"x-queue-type": "classic"}
+
+
+def add_entry(declarer: Declarer, queue: str) -> None:
+    """Record that a queue exists. Call it before putting a message there. Idempotent. Raises StoreUnavailable."""
+    # Workers that lack these permissions too do without the catalog.
+    with suppress(ChannelRefused, StoreMisconfigured):
+        declarer.declare_all([*_EXCHANGES, BindExchange(_FOUND, _CATALOG, queue)])
+
+
+class QueueCatalog:
+    """Looks up and removes entries, on the connection of `publisher`. Not thread-safe. Its methods raise store errors."""
+
+    def __init__(self, publisher: AmqpPublisher) -> None:
+        self._publisher = publisher
+        self._connection = publisher.connection
+        self._declarer = Declarer(publisher.connection)
+
+    def find(self, queues: Sequence[str]) -> set[str]:
+        """Return those of `queues` that have an entry. After an error, close the connection."""
+        token = secrets.token_hex(8)
+        for_found = f"{_FOUND}.{token}"
+        for_all = f"{_CATALOG}.{token}"
+        private = (for_found, for_all)
+        self._declarer.declare_all(
+            [
+                *_EXCHANGES,
+                *(DeclareQueue(name, durable=False, exclusive=True, arguments=_PRIVATE) for name in private),
+                BindQueue(for_found, _FOUND, ""),
+                BindQueue(for_all, _CATALOG, for_all),
+            ]
+        )
+
+        found: set[str] = set()
+        properties = encode_properties(Properties(headers=encode_table({"BCC": [for_all]})))
+        with closing(self._connection.open_channel()) as channel:
+            # One at a time, because a policy may limit the length of the private queues.
+            for queue in queues:
+                self._publisher.publish([Outgoing(_CATALOG, queue, properties, queue.encode())])
+                found.update(_drain(channel, for_found))
+                _drain(channel, for_all)
+            channel.calls([(methods.queue_delete(channel.number, name), spec.Queue.DeleteOk) for name in private])
+
+        # The messages of other workers arrive too.
+        return found.intersection(queues)
+
+    def remove(self, queue: str) -> None:
+        """Remove the entry of a queue that has been deleted, unless another process has just declared it again."""
+        with closing(self._connection.open_channel()) as channel:
+            channel.call(methods.exchange_unbind(channel.number, _FOUND, _CATALOG, queue), spec.Exchange.UnbindOk)
+        if not self._declarer.is_missing(queue):
+            add_entry(self._declarer, queue)
+
+
+def _drain(channel: AmqpChannel, queue: str) -> list[str]:
+    """Remove the messages of a private queue, and return their texts."""
+    request = methods.basic_get(channel.number, queue, no_ack=True)
+    texts: list[str] = []
+    while isinstance(reply := channel.call(request, spec.Basic.GetOk), GetOk):
+        texts.append(reply.body.decode(errors="replace"))
+    return texts
