@@ -335,11 +335,12 @@ def _delayed_copy(delivery: GetOk, queue_name: str) -> Outgoing:
     message, marks, _, _ = decode_message(delivery.header, delivery.body, queue_name)
     if message.eta_at is None:
         raise DecodeError(f"delayed message {message.id} has no eta")
-    left_s = message.eta_at - time.time()
+    # At least one level, because a worker checks only those messages for duplicates that have passed through a queue.
+    left_s = max(1.0, message.eta_at - time.time())
     properties = copy_properties(delivery.header, marks)
     _, sent = decode_properties(delivery.header)
     queue = sent.table().get(delays.QUEUE_HEADER)
     if queue_name in delays.QUEUES and isinstance(queue, str):
-        return Route("", queue, delay_s=max(0, int(left_s))).address(properties, delivery.body)
+        return Route("", queue, delay_s=int(left_s)).address(properties, delivery.body)
     routing_key = celery_delays.with_delay(delivery.routing_key, left_s)
     return Outgoing(celery_delays.entry_exchange(left_s), routing_key, properties, delivery.body)

@@ -9,10 +9,16 @@ import logging
 import time
 
 import pytest
+from msgspec.structs import replace
 
 from celeriac._core.model.attempts import attempt_of
 from celeriac._core.model.errors import BrokerUnavailable
 from celeriac._core.model.message import Ack, Bury, Message, Release, Settlement
+from celeriac.adapters.amqp import delays
+from celeriac.adapters.amqp.browse import QueueBrowser
+from celeriac.adapters.amqp.dedupe import original_copy
+from celeriac.adapters.amqp.messages.marks import DeliveryMarks
+from celeriac.adapters.amqp.messages.tasks import encode_message
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from support.waiting import WAIT_S, eventually
 
@@ -76,6 +82,18 @@ def die_between_copy_and_acknowledgement(broker):
     broker._settler._acknowledge = len
     broker.settle([Settlement(delivery.receipt, Release(0.001))])
     broker.close()
+
+
+def test_a_duplicate_that_the_keep_alive_makes_of_a_due_task_is_marked(node, caplog):
+    """The worker dies between publishing the copy and acknowledging the original, which stays in its delay queue."""
+    broker = node("")
+    due = replace(MESSAGE, headers=b'{"task":"t","id":"a","eta":"2001-09-09T01:46:40+00:00"}', eta_at=1e9)
+    encoded = encode_message(due, DeliveryMarks(copy=original_copy()))
+    broker.publisher.publish(
+        [broker.publish_topology.delay_route("q", wait_s).address(*encoded) for wait_s in (1, 128)]
+    )
+    QueueBrowser(broker.consume_connection, broker.publisher, broker.publish_topology).rotate_delayed(delays.QUEUES[7])
+    assert run_all(node(), caplog, 2) == [1, 2]
 
 
 @from_both_senders
