@@ -221,7 +221,6 @@ class AmqpBroker(Broker):
         )
         node = NodeConsumer(
             publish_connection=self.publish_connection,
-            dispatcher=dispatcher,
             push=self._push,
             fronts=fronts,
             relay=self._relay,

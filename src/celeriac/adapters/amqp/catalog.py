@@ -24,14 +24,13 @@ from celeriac.adapters.amqp.codec import methods, spec
 from celeriac.adapters.amqp.codec.fields import encode_table
 from celeriac.adapters.amqp.codec.frames import GetOk
 from celeriac.adapters.amqp.codec.properties import Properties, encode_properties
-from celeriac.adapters.amqp.declare import BindExchange, BindQueue, DeclareExchange, DeclareQueue, Declarer
+from celeriac.adapters.amqp.declare import BindExchange, BindQueue, DeclareExchange, Declarer, private_queue
 from celeriac.adapters.base.errors import StoreMisconfigured
 
 _CATALOG = delays.PREFIX + "catalog"
 """Named like the delay queues, because senders have permissions on those."""
 _FOUND = _CATALOG + ".found"
 _EXCHANGES = (DeclareExchange(_CATALOG, "direct"), DeclareExchange(_FOUND, "fanout"))
-_PRIVATE = {"x-queue-type": "classic"}
 
 
 def add_entry(declarer: Declarer, queue: str) -> None:
@@ -58,7 +57,7 @@ class QueueCatalog:
         self._declarer.declare_all(
             [
                 *_EXCHANGES,
-                *(DeclareQueue(name, durable=False, exclusive=True, arguments=_PRIVATE) for name in private),
+                *map(private_queue, private),
                 BindQueue(for_found, _FOUND, ""),
                 BindQueue(for_all, _CATALOG, for_all),
             ]

@@ -152,6 +152,11 @@ def transit_queue(
     return DeclareQueue(name, arguments=arguments)
 
 
+def private_queue(name: str) -> DeclareQueue:
+    """Return the declaration of a short-lived queue that ends with its connection at the latest."""
+    return DeclareQueue(name, durable=False, exclusive=True, arguments=_PRIVATE)
+
+
 def queue_names(declarations: Sequence[Declaration]) -> list[str]:
     """Return the names of the queues that `declarations` declare."""
     return [declaration.name for declaration in declarations if isinstance(declaration, DeclareQueue)]
@@ -177,7 +182,7 @@ SCRATCH_PREFIX = "celeriac.scratch."
 _SCRATCH = {_TYPE: "quorum", "x-expires": 60_000, "x-quorum-initial-group-size": 1}
 """A single replica, because deleting a queue takes five seconds while one of its replicas is down."""
 _REPLY_QUEUES = 3
-_TRIAL = {_TYPE: "classic", "x-expires": 60_000}
+_PRIVATE = {_TYPE: "classic", "x-expires": 60_000}
 _PERSIST_DELAY_S = 1.2
 """The time within which the server persists a new quorum queue unprompted. Measured as 1.0 s on 3.10 and 4.2."""
 _FLAGS = ("durable", "exclusive", "auto_delete")
@@ -292,9 +297,7 @@ class Declarer:
         names = [f"{prefix}{number:02}" for number in range(count)]
         with suppress(StoreMisconfigured):  # a user who may not create these has to try without the check
             try:
-                self.declare_all(
-                    [DeclareQueue(name, durable=False, exclusive=True, arguments=_TRIAL) for name in names]
-                )
+                self.declare_all([private_queue(name) for name in names])
             finally:
                 channel = self._opened()
                 channel.calls([(methods.queue_delete(channel.number, name), spec.Queue.DeleteOk) for name in names])

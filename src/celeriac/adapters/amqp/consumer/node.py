@@ -19,7 +19,6 @@ from celeriac._core.model.errors import BrokerUnavailable, ImproperlyConfigured,
 from celeriac._core.runtime.backoff import Backoff
 from celeriac.adapters.amqp.client.errors import copy_error
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
-from celeriac.adapters.amqp.consumer.dispatch import DeliveryDispatcher
 from celeriac.adapters.amqp.consumer.front_queues import FRONT_POLL_S, FrontQueues
 from celeriac.adapters.amqp.consumer.keep_alive import QueueKeepAlive
 from celeriac.adapters.amqp.consumer.prefetch import BACKLOG_WAIT_S, should_return
@@ -129,7 +128,6 @@ class NodeConsumer:
     def __init__(
         self,
         publish_connection: SharedAmqpConnection,
-        dispatcher: DeliveryDispatcher,
         push: PushConsumer,
         fronts: FrontQueues,
         relay: HoldRelay,
@@ -137,6 +135,7 @@ class NodeConsumer:
         state: BrokerState,
         refusals: RefusalWatch,
     ) -> None:
+        dispatcher = push.dispatcher
         self._connection = push.connection
         self._publish_connection = publish_connection
         self._table = dispatcher.table

@@ -67,7 +67,7 @@ class PushConsumer:
         self.front_inbound: InboundChannel | None = None
         """The channel on which front queues are polled."""
         self._table = table
-        self._dispatcher = dispatcher
+        self.dispatcher = dispatcher
         self._topology = topology
         self._numbers = itertools.count(1)
         self._limiting_feeds: Sequence[QueueFeed] = ()
@@ -81,7 +81,7 @@ class PushConsumer:
             self.process_incoming()
             # Before any is handed out, because the caller's demand depends on what they turn out to be.
             plan = self._plan(queues, demand)
-            deliveries = self._dispatcher.take_ready(queues, demand, self.paused)
+            deliveries = self.dispatcher.take_ready(queues, demand, self.paused)
         try:
             if plan:
                 self._subscribe(plan)
@@ -94,7 +94,7 @@ class PushConsumer:
             # Deliveries that arrived with the reply trigger no wakeup.
             with self._table.lock:
                 self.process_incoming()
-                deliveries += self._dispatcher.take_ready(queues, demand - len(deliveries), self.paused)
+                deliveries += self.dispatcher.take_ready(queues, demand - len(deliveries), self.paused)
         self.wanted = queues if len(deliveries) < demand else ()
         self._limiting_feeds = list(filter(self._is_used_up, map(self._feed, self.wanted))) if deliveries else ()
         if self._limiting_feeds:
@@ -114,19 +114,19 @@ class PushConsumer:
         for feed in self.feeds.values():
             inbound = feed.inbound
             if inbound is not None and inbound.incoming:
-                self._dispatcher.process_incoming(inbound)
+                self.dispatcher.process_incoming(inbound)
                 if inbound.is_closed:
                     self._ended(feed)
         inbound = self.front_inbound
         if inbound is not None and inbound.incoming:
-            self._dispatcher.process_incoming(inbound)
+            self.dispatcher.process_incoming(inbound)
             if inbound.is_closed:
                 self.front_inbound = None
 
     def _ended(self, feed: QueueFeed) -> None:
         """Handle the closure of a feed's channel. The caller holds the table's lock."""
         feed.inbound = None
-        if not isinstance(self._dispatcher.error, StoreUnavailable):
+        if not isinstance(self.dispatcher.error, StoreUnavailable):
             # The cached state is outdated: the queue may have been deleted, or be exclusive to another connection.
             feed.was_cancelled = True
             feed.retry_at = time.monotonic() + _RETRY_S
@@ -140,11 +140,11 @@ class PushConsumer:
 
     def flush_acks(self) -> None:
         """Send the acknowledgements that the dispatcher has queued. Raises StoreUnavailable."""
-        if not self._dispatcher.done:
+        if not self.dispatcher.done:
             return
         with self._table.lock:
-            done = self._dispatcher.done
-            self._dispatcher.done = []
+            done = self.dispatcher.done
+            self.dispatcher.done = []
         acknowledge(done)
 
     # ---------------------------------------------------------------- subscribing
@@ -197,7 +197,7 @@ class PushConsumer:
             and delivery.consumer.feed.queue == feed.queue
             and (delivery.message.eta_at or 0.0) <= wall
         ]
-        if max(len(arrival_times), len(self._dispatcher.pending_work)) >= _UNTAKEN_MAX:
+        if max(len(arrival_times), len(self.dispatcher.pending_work)) >= _UNTAKEN_MAX:
             return 0
         recent_since = time.monotonic() - _CHECK_S
         recent_count = sum(received_at > recent_since for received_at in arrival_times)
