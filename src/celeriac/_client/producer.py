@@ -36,7 +36,7 @@ import platform
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar, Token
 from enum import Enum, auto
 from math import inf
@@ -50,7 +50,7 @@ from celeriac._core.model.context import TASK_SCOPED
 from celeriac._core.model.errors import BrokerRejected, BrokerUnavailable
 from celeriac._core.model.facts import BrokerFacts
 from celeriac._core.model.message import Message, confirmed
-from celeriac._core.model.ports import Broker, ImplicitTransactions
+from celeriac._core.model.ports import Broker, ImplicitTransactions, PendingChanges
 from celeriac._core.model.shield import shield
 from celeriac._core.runtime.alchemy import is_asynchronous, unscoped
 from celeriac._core.runtime.django_threads import on_query_thread, uses_django
@@ -539,6 +539,16 @@ class MessageProducer:
         if transactions is None or transactions.current() is None:
             return None
         return transactions
+
+    def pending_changes(self) -> PendingChanges | None:
+        """Return the changes that wait for the caller's implicit transaction, or None if a change is to be made now."""
+        transactions = self.transactions()
+        return None if transactions is None else transactions.pending_changes(self.broker)
+
+    def at_once(self) -> AbstractContextManager[None]:
+        """Return a block whose sends and changes do not follow the caller's implicit transaction."""
+        transactions = self.transactions()
+        return nullcontext() if transactions is None else transactions.apart()
 
     def is_in_transaction(self) -> bool:
         """Return whether a rollback could undo what the caller publishes now."""

@@ -5,6 +5,8 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
+from copy import deepcopy
 from typing import TYPE_CHECKING, Any
 
 from celeriac._client.control import make_control_channel
@@ -13,6 +15,7 @@ from celeriac._client.other_brokers import producer_for
 from celeriac._core.control.client import NO_REPLY_TTL_S, ControlChannel, ControlReplies, request_replies, send_request
 from celeriac._core.control.messages import Reply, Request
 from celeriac._core.control.revocation import warn_of_unstored_revocation
+from celeriac._core.model.ports import PendingChange
 from celeriac._state import get_current_app
 
 if TYPE_CHECKING:
@@ -164,6 +167,9 @@ class Control:
         The revocation is stored, so it also applies to nodes that start later. Without a store for it (RabbitMQ without
         `state_backend`), only the notified nodes remember it, until they exit, and the first call logs a warning.
 
+        With the broker ``django://``, a revocation inside ``atomic()`` takes effect with the commit, unless it waits for
+        replies.
+
         Args:
             task_id: One task id or a sequence of ids.
             destination: The nodes to notify immediately. Does not limit a stored revocation.
@@ -186,9 +192,11 @@ class Control:
             replies.extend(self.broadcast(request.command, dict(request.arguments), destination, **options) or ())
 
         producer = producer_for(self.app, {"connection": options.get("connection") or options.get("channel")})
-        self.app._celeriac.operations.tasks.revoke(
-            task_id, terminate=terminate, signal=str(signal), send=send, producer=producer
-        )
+        _check_selection(destination, options.get("pattern"), options.get("matcher"))  # `send` may run after a commit
+        with producer.at_once() if options.get("reply") else nullcontext():
+            self.app._celeriac.operations.tasks.revoke(
+                task_id, terminate=terminate, signal=str(signal), send=send, producer=producer
+            )
         return replies if options.get("reply") else None
 
     def terminate(
@@ -213,7 +221,7 @@ class Control:
 
         Running nodes remember the stamps until they exit. The call waits for their confirmation, so that a task sent
         afterwards is revoked too. It waits for `timeout` seconds at most, and always that long if the broker cannot
-        count the nodes and no `destination` is given.
+        count the nodes and no `destination` is given. Inside Django's ``atomic()``, it behaves as `revoke` does.
 
         Args:
             headers: Stamp names and values, such as ``{"customer": ["acme"]}``.
@@ -225,23 +233,35 @@ class Control:
         Returns:
             The replies with ``reply=True``, otherwise None.
         """
-        arguments = {"headers": dict(headers), "terminate": terminate, "signal": str(signal)}
+        arguments = {"headers": deepcopy(dict(headers)), "terminate": terminate, "signal": str(signal)}
         connection = options.get("connection") or options.get("channel")
         pattern, matcher, callback = (options.get(name) for name in ("pattern", "matcher", "callback"))
         request = self._request("revoke_by_stamped_headers", arguments, destination, pattern, matcher, connection)
         on_reply = None if callback is None else (lambda reply: callback(_as_dict(reply)))
         timeout_s = options.get("timeout", TIMEOUT_S)
-        answers = request_replies(
-            self._channel(connection),
-            request,
-            timeout_s,
-            limit=options.get("limit"),
-            on_reply=on_reply,
-            life_s=NO_REPLY_TTL_S,
-        )
-        if not answers.replies:
-            _log_unheard(request.command)
-        return [_as_dict(node_reply) for node_reply in answers.replies] if options.get("reply") else None
+
+        def send() -> list[dict[str, Any]]:
+            answers = request_replies(
+                self._channel(connection),
+                request,
+                timeout_s,
+                limit=options.get("limit"),
+                on_reply=on_reply,
+                life_s=NO_REPLY_TTL_S,
+            )
+            if not answers.replies:
+                _log_unheard(request.command)
+            return [_as_dict(node_reply) for node_reply in answers.replies]
+
+        if options.get("reply"):
+            return send()
+
+        pending = producer_for(self.app, {"connection": connection}).pending_changes()
+        if pending is None:
+            send()
+        else:
+            pending.add(PendingChange(f"the revocation by the stamps {sorted(headers)}", send))
+        return None
 
     def time_limit(
         self,
@@ -378,8 +398,7 @@ class Control:
         matcher: Matcher | None,
         connection: Any,
     ) -> Request:
-        if destination is not None and not isinstance(destination, (str, list, tuple, set, frozenset)):
-            raise ValueError(f"destination must be a list of node names, not {destination!r}")
+        _check_selection(destination, pattern, matcher)
         if command in _REVOCATIONS and not producer_for(self.app, {"connection": connection}).facts().cancels:
             warn_of_unstored_revocation()
         names = (destination,) if isinstance(destination, str) else destination
@@ -394,6 +413,14 @@ class Control:
             reply.node for reply in request_replies(self._channel(connection), Request("ping"), TIMEOUT_S).replies
         ]
         return Request(command, arguments or {}, tuple(name for name in online if matcher(name, pattern)))
+
+
+def _check_selection(destination: object, pattern: str | None, matcher: Matcher | None) -> None:
+    """Raise ValueError unless the arguments can select nodes."""
+    if destination is not None and not isinstance(destination, (str, list, tuple, set, frozenset)):
+        raise ValueError(f"destination must be a list of node names, not {destination!r}")
+    if destination is None and pattern is not None and not callable(matcher):
+        _check_matcher(pattern, matcher or "glob")
 
 
 def _check_matcher(pattern: str, matcher: str) -> str:

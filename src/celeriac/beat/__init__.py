@@ -3,9 +3,9 @@
 `StoreScheduler` is the default. `Scheduler`, `PersistentScheduler`, `ScheduleEntry` and `Service` are Celery's
 extension points, on which schedulers such as celery-redbeat and django-celery-beat are built.
 
-Read `store_scheduler.py` first. `store.py` has its tables in the state store, and `catalog.py` has `app.schedules`. The
-schedules themselves, such as `crontab`, are in `schedules/`, and `schedules/entries.py` validates the entries of
-periodic tasks.
+Read `store_scheduler.py` first. `store.py` has its tables in the state store, and `catalog.py` has `app.schedules`, whose
+changes `pending.py` keeps back until Django's transaction commits. The schedules themselves, such as `crontab`, are in
+`schedules/`, and `schedules/entries.py` validates the entries of periodic tasks.
 
 Sending a periodic task
 -----------------------

@@ -5,6 +5,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from copy import deepcopy
 from datetime import datetime, timezone
 from typing import Any, Literal
 
@@ -14,6 +15,7 @@ from celeriac._client.protocols import AppLike, TaskLike
 from celeriac._core.model.errors import CeleriacError, CeleriacWarning, EncodeError, ImproperlyConfigured
 from celeriac._core.model.ids import new_id
 from celeriac._core.wire.serialization.signing import current_signer
+from celeriac.beat.pending import TransactionalScheduleStore
 from celeriac.beat.renames import inherited_pauses, record_origin
 from celeriac.beat.scheduler import default_entries, send_entry
 from celeriac.beat.sharing import RunIndex
@@ -21,7 +23,6 @@ from celeriac.beat.store import (
     LATE_S,
     PAUSED,
     RunRecord,
-    ScheduleStore,
     StoredEntry,
     cursor_of,
     decode_fields,
@@ -68,11 +69,14 @@ class Schedules:
     Every method imports the app's task modules, and raises `BackendUnavailable` if the store cannot be reached. Those
     that take a name raise `EntryNotFound` if there is no such entry. Only the default scheduler follows these changes.
     With message signing, changes are signed, and stored entries without a trusted signature are refused.
+
+    With the broker ``django://``, a change inside ``atomic()`` is validated at the call, and takes effect with the commit.
+    Until then, only the calls in that transaction see it.
     """
 
     def __init__(self, app: AppLike) -> None:
         self._app = app
-        self._store = ScheduleStore(app)
+        self._store = TransactionalScheduleStore(app)
 
     def list(self) -> Sequence[EntryInfo]:
         """Return all entries in the order of their names, including paused and invalid ones."""
@@ -119,7 +123,7 @@ class Schedules:
             InvalidEntry: The name is taken, or a field is invalid or cannot be stored as JSON.
         """
         declared = self._declared().get(name)
-        given = {"schedule": schedule, **_with_call(task, fields)}
+        given = _copied({"schedule": schedule, **_with_call(task, fields)})
         self._check(name, given)
         encoded = self._encode(name, given, given)
         if replace and declared is None and name not in self._store.entries.read([name]):
@@ -154,6 +158,7 @@ class Schedules:
         declared = self._declared().get(name)
         if fields.get("task") is not None:
             fields = _with_call(fields.pop("task"), fields)
+        fields = _copied(fields)
 
         def change(old: StoredEntry | None, refusal: str | None) -> StoredEntry:
             is_override = old is None or old.is_override
@@ -421,6 +426,15 @@ def _with_call(task: TaskLike | Mapping[str, Any] | str, fields: Mapping[str, An
     call = fields_of_call(task)
     options = {"options": {**call["options"], **(fields.get("options") or {})}} if call["options"] else {}
     return {**{key: value for key, value in call.items() if value}, **fields, **options}
+
+
+def _copied(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Return fields that the caller can no longer change. In a transaction, they are encoded again after the commit."""
+    copy = dict(fields)
+    for key in copy.keys() & {"args", "kwargs", "options"}:
+        with suppress(Exception):  # the validation reports a value that cannot be stored
+            copy[key] = deepcopy(copy[key])
+    return copy
 
 
 def _not_found(name: str) -> EntryNotFound:

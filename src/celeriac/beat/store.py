@@ -184,9 +184,13 @@ class ScheduleStore:
             self._local = StateConnection(
                 lambda _: cast("StateBackend", open_backend_class(f"sqlite:///{path}", {}, {})), app.conf
             )
-        self.entries = BucketTable(self.kv, entries_prefix(self._prefix), StoredEntry)
-        self.runs = BucketTable(self.kv, self.key("runs:"), RunRecord)
-        self.origins = BucketTable(self.kv, self.key("origins:"), EntryOrigin)
+        self.entries = self.make_table(entries_prefix(self._prefix), StoredEntry)
+        self.runs = self.make_table(self.key("runs:"), RunRecord)
+        self.origins = self.make_table(self.key("origins:"), EntryOrigin)
+
+    def make_table(self, prefix: str, row: type[_Row]) -> BucketTable[_Row]:
+        """Return the table whose keys begin with `prefix`."""
+        return BucketTable(self.kv, prefix, row)
 
     def kv(self) -> AtomicKvStore:
         """Return the open store. Raises BackendUnavailable."""

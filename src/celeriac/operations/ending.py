@@ -89,10 +89,11 @@ class CallEnder:
         # Before the callers are told, because they wait only for running tasks and must be sure that no others start.
         callers = {caller for message in live for caller in self.successors(message).callers}
         called_ids = [task_id for stored in journals for task_id in called_task_ids(stored.journal)]
-        self._tasks.revoke([*called_ids, *self._rest_of_members(live, callers)])
+        with app._celeriac.producer.at_once():  # the rollback of a transaction would not bring the messages back
+            self._tasks.revoke([*called_ids, *self._rest_of_members(live, callers)])
+            for caller in callers:
+                fail_call(app, caller)
 
-        for caller in callers:
-            fail_call(app, caller)
         update_state(app, partial(_free_places, originals), "durable tasks keep their places for up to an hour")
         for stored in journals:
             end_task(stored)

@@ -39,7 +39,7 @@ from celeriac._core.model.ids import created_at, is_cut_off, is_derived, one_or_
 from celeriac._core.model.inspection import TaskStack
 from celeriac._core.model.internal_tasks import UNLISTED_TASKS
 from celeriac._core.model.message import Message, Record
-from celeriac._core.model.ports import Broker, BrokerAdmin
+from celeriac._core.model.ports import Broker, BrokerAdmin, PendingChange
 from celeriac._core.model.progress import Progress
 from celeriac._core.model.states import FAILURE, PENDING, READY_STATES, REVOKED, SUCCESS, SUSPENDED
 from celeriac._core.monitoring.history import TaskRun
@@ -384,6 +384,8 @@ class TaskOperations:
     ) -> Sequence[str]:
         """Revoke tasks and stop those that are running, as `revoke` does, and wait for the workers' answers.
 
+        To get those answers, it acts at once, also inside Django's ``atomic()``.
+
         Returns:
             The ids that no worker has said that it is stopping. They are revoked, so they will not start.
         """
@@ -400,7 +402,8 @@ class TaskOperations:
             else:
                 send_request(channel, request)
 
-        self.revoke(task_id, terminate=True, signal=signal, send=send)
+        with app._celeriac.producer.at_once():
+            self.revoke(task_id, terminate=True, signal=signal, send=send)
         return not_terminated(one_or_many(task_id), answers)
 
     def revoke(
@@ -415,6 +418,7 @@ class TaskOperations:
         """Revoke tasks: store the cancellations, notify the workers, and write REVOKED for those that are waiting.
 
         If a worker holds a message in the name of a call, or a durable task has begun in it, a worker writes its outcome.
+        With the broker ``django://``, a revocation inside ``atomic()`` takes effect with the commit.
 
         Args:
             task_id: One task id or a sequence of ids.
@@ -437,9 +441,29 @@ class TaskOperations:
         if cut_off := next(filter(is_cut_off, ids), None):
             text = "The id %s looks cut off: a task id usually has 36 characters. Only this exact id is revoked."
             log.warning(text, cut_off, extra={"action": "revoked_id_truncated"})
-        broker = (
-            producer or app._celeriac.producer
-        ).broker()  # senders revoke too, and need no second connection for it
+
+        producer = producer or app._celeriac.producer  # senders revoke too, and need no second connection for it
+
+        def revoke_now() -> None:
+            with producer.at_once():  # otherwise a rollback could undo only the wakeups of durable tasks
+                self._revoke_now(producer.broker(), ids, terminate, signal, send)
+
+        pending = producer.pending_changes()
+        if pending is None:
+            revoke_now()
+        else:
+            pending.cancel_sent(ids)
+            pending.add(PendingChange(f"the revocation of {', '.join(ids):.1000}", revoke_now))
+
+    def _revoke_now(
+        self,
+        broker: Broker,
+        ids: Sequence[str],
+        terminate: bool,
+        signal: str | None,
+        send: Callable[[Request], object] | None,
+    ) -> None:
+        app = self._connections.app
         if broker.admin is None:
             raise NotImplementedError(f"the {broker.facts.name} broker cannot store cancellations")
         if not broker.facts.cancels and broker.bus is None:

@@ -551,7 +551,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
 
         The event is kept until a wait takes it, even if the task has not started. The result of a workflow passes it to
         the workflow's only durable task. In a transaction that tasks are sent in, the event commits and rolls back with
-        them.
+        them. If it is committed before the deadline of a wait, that wait does not time out.
 
         Args:
             name: The name that the task waits for.
@@ -634,6 +634,8 @@ class AsyncResult(ResultBase, Generic[R_co]):
         `durable.call` and, for the result that `delay()` has returned for a workflow, all the steps.
 
         A durable task that has begun gets `durable.Cancelled` at its next call, and is REVOKED after its clean-up.
+
+        With the broker ``django://``, a revocation inside ``atomic()`` takes effect with the commit.
 
         Args:
             connection: A connection to the broker of the task. Defaults to the app's broker.

@@ -96,7 +96,12 @@ class ResultBase(ResultHandle):
         import asyncio  # imported lazily, as blocking programs do not need it
 
         revoke = partial(self.revoke, terminate=terminate, signal=signal)
-        revoking = asyncio.get_running_loop().run_in_executor(None, copy_context().run, revoke)
+        transactions = self.app._celeriac.producer.transactions()
+        if transactions is None:
+            revoking = asyncio.get_running_loop().run_in_executor(None, copy_context().run, revoke)
+        else:
+            revoking = asyncio.ensure_future(transactions.run_sync(revoke))
+
         # Unlike `shield`, this leaves an error to be logged by asyncio if the caller has gone.
         await asyncio.wait([revoking])
         revoking.result()

@@ -1,8 +1,9 @@
 """Django's transactions in a sandbox, for an app whose broker is ``django://``.
 
 That broker stores a message in the caller's transaction. A sandbox stores it in memory, so it keeps the message back
-until the ``atomic()`` block has ended. Django has no hook for a rollback, or for a commit inside a `TestCase`, so the
-methods of `Atomic` are wrapped while the sandbox is open.
+until the ``atomic()`` block has ended, and so it does with revocations and changes of schedules. Django has no hook for a
+rollback, or for a commit inside a `TestCase`, so the methods of `Atomic` and those for savepoints are wrapped while the
+sandbox is open.
 """
 
 from __future__ import annotations
@@ -16,19 +17,40 @@ from unittest import mock
 
 from asgiref.sync import sync_to_async
 from django.db import DEFAULT_DB_ALIAS, connections
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.transaction import Atomic
 
 from celeriac._core.model.message import Message
+from celeriac._core.model.ports import Broker, PendingChange, PendingChanges
+from celeriac._core.runtime.pending_changes import apply_changes
 
 T = TypeVar("T")
 
 
 class _Block:
-    """An open ``atomic()`` block, at a depth from 1, and the messages that were sent in it."""
+    """An open ``atomic()`` block, at a depth from 1, and the messages and changes that wait for its commit."""
 
     def __init__(self, depth: int) -> None:
         self.depth = depth
-        self.messages: list[Message] = []
+        self.held: list[Message | PendingChange] = []
+        self.savepoints: dict[str, int] = {}
+        """For each savepoint that was created in it, the length of `held` at that time."""
+
+
+class _SandboxChanges:
+    """The `PendingChanges` of some nested blocks, the outermost first."""
+
+    def __init__(self, blocks: Sequence[_Block]) -> None:
+        self._blocks = blocks
+
+    def add(self, change: PendingChange) -> None:
+        self._blocks[-1].held.append(change)
+
+    def surviving(self) -> Sequence[PendingChange]:
+        return [each for block in self._blocks for each in block.held if isinstance(each, PendingChange)]
+
+    def cancel_sent(self, ids: Sequence[str]) -> None:
+        """Do nothing, because no task runs between the commit and the changes."""
 
 
 class _OpenBlocks(threading.local):
@@ -58,6 +80,11 @@ class SandboxTransactions:
         """Return a block that changes nothing."""
         return nullcontext()
 
+    def pending_changes(self, open_broker: Callable[[], Broker]) -> PendingChanges | None:
+        """Return the changes that wait for the end of the caller's outermost block, if there is one."""
+        del open_broker
+        return _SandboxChanges(self._open.stack) if self._open.stack else None
+
     def run_sync(self, call: Callable[[], T]) -> Awaitable[T]:
         """Run `call` where the ORM runs awaited queries."""
         return sync_to_async(call)()
@@ -66,12 +93,12 @@ class SandboxTransactions:
         """Keep messages until the caller's block ends. Return False if there is none."""
         block = self.current()
         if block is not None:
-            block.messages += messages
+            block.held += messages
         return block is not None
 
     @contextmanager
-    def as_worker(self) -> Iterator[None]:
-        """Hide the caller's blocks from the tasks that run on its thread."""
+    def apart(self) -> Iterator[None]:
+        """Hide the caller's blocks, also from the tasks that run on its thread."""
         stack = self._open.stack
         self._open.stack = []
         try:
@@ -98,7 +125,28 @@ class SandboxTransactions:
             else:
                 leave()
 
-        with mock.patch.multiple(Atomic, __enter__=on_enter, __exit__=on_exit):
+        with mock.patch.multiple(Atomic, __enter__=on_enter, __exit__=on_exit), self._watching_savepoints():
+            yield
+
+    @contextmanager
+    def _watching_savepoints(self) -> Iterator[None]:
+        """Follow ``transaction.savepoint()`` and ``transaction.savepoint_rollback()``."""
+        create = BaseDatabaseWrapper._savepoint  # noqa: SLF001 - a connection may have wrappers of the public methods
+        roll_back = BaseDatabaseWrapper._savepoint_rollback  # noqa: SLF001 - as above
+
+        def on_create(connection: Any, savepoint: str) -> None:
+            create(connection, savepoint)
+            block = self.current()
+            if block is not None and connection.alias == self._alias:
+                block.savepoints[savepoint] = len(block.held)
+
+        def on_rollback(connection: Any, savepoint: str) -> None:
+            roll_back(connection, savepoint)
+            block = self.current()
+            if block is not None and connection.alias == self._alias and savepoint in block.savepoints:
+                del block.held[block.savepoints[savepoint] :]
+
+        with mock.patch.multiple(BaseDatabaseWrapper, _savepoint=on_create, _savepoint_rollback=on_rollback):
             yield
 
     def _counts(self, atomic: Any) -> bool:
@@ -120,7 +168,13 @@ class SandboxTransactions:
             self._commit(block)
 
     def _commit(self, block: _Block) -> None:
-        messages = block.messages
-        block.messages = []
-        if messages and not self.hold(messages):
+        held = block.held
+        block.held = []
+        outer = self.current()
+        if outer is not None:
+            outer.held += held
+            return
+
+        if messages := [each for each in held if isinstance(each, Message)]:
             self._on_commit(messages)
+        apply_changes(each for each in held if isinstance(each, PendingChange))

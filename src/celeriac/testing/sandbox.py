@@ -528,7 +528,7 @@ class Sandbox:
         Tasks may need their own event loops, and a thread can run only one at a time. The other thread acts for the
         holder of the lock, so it gets a lock of its own.
         """
-        as_worker = nullcontext() if self._transactions is None else self._transactions.as_worker()
+        as_worker = nullcontext() if self._transactions is None else self._transactions.apart()
         with holding(self._lock_of_caller()), as_worker:
             self._unload_preloads_of_other_loop()
             if running_loop() is None:

@@ -58,6 +58,7 @@ KEY_FAMILIES: Mapping[str, Owner] = {
     "operations:": Owner.BROKER,  # retries of its failures
     "page:": Owner.ID,  # of a journal
     PAUSED_TASKS_KEY: Owner.BROKER,
+    "pending-changes:": Owner.ID,  # of a Django transaction
     "replacement:": Owner.ID,
     "replacement-active:": Owner.ID,
     "retry-grant:": Owner.ID,

@@ -23,7 +23,7 @@ and so on.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from enum import Enum, auto
 from typing import Literal, TypeVar
 
@@ -544,14 +544,28 @@ def _is_awaited(journal: Journal, name: str) -> bool:
     return all(event.refusal for event in journal.events if event.name == name)
 
 
-def events_for(journal: Journal, names: Collection[str], until_at: float | None) -> list[Event]:
-    """Return the events with these names that were sent by the deadline, oldest first."""
-    return [event for event in journal.events if event.name in names and (until_at is None or event.at <= until_at)]
+def events_for(
+    journal: Journal, names: Collection[str], until_at: float | None, undelivered: Sequence[Event] = ()
+) -> list[Event]:
+    """Return the events with these names that were sent by the deadline, oldest first.
+
+    Those of `undelivered` that are no repetitions follow, as if they had been added to the mailbox.
+    """
+    events = [*journal.events]
+    known_ids = set(journal.event_ids) if undelivered else set()
+    for event in undelivered:
+        if event.id not in known_ids:
+            known_ids.add(event.id)
+            events.append(event)
+    return [event for event in events if event.name in names and (until_at is None or event.at <= until_at)]
 
 
 def without_event(journal: Journal, event_id: int) -> Journal:
-    """Take an event out of the mailbox."""
-    return replace(journal, events=tuple(event for event in journal.events if event.id != event_id))
+    """Take an event out of the mailbox. If it has yet to be delivered, it will count as a repetition."""
+    events = tuple(event for event in journal.events if event.id != event_id)
+    if event_id in journal.event_ids:
+        return replace(journal, events=events)
+    return replace(journal, events=events, event_ids=(*journal.event_ids[-EVENTS_MAX:], event_id))
 
 
 def with_refusal(journal: Journal, event_id: int, refusal: str) -> Journal:

@@ -15,6 +15,7 @@ from celeriac._core.wire.serialization.unset import without_marks
 from celeriac._features.durable import rules
 from celeriac._features.durable.calls import DurableCall
 from celeriac._features.durable.drivers import Driver
+from celeriac._features.durable.journals.events import undelivered_events
 from celeriac._features.durable.rules import Event, OpenStep, RecordedStep
 from celeriac._features.durable.run import DurableRun, Suspension, refuse
 
@@ -118,6 +119,11 @@ class EventCall(WaitCall):
         # Before the deadline every event counts, even if its sender's clock is ahead.
         events = rules.events_for(self._writer.journal, self._converters, until_at if is_due else None)
         event = next(filter(self._accepts, events), None)
+        if event is None and is_due:
+            passed_over = {each.id for each in events}
+            events = await self._driver.do_io(partial(self._committed_events, until_at))
+            event = next(filter(self._accepts, (each for each in events if each.id not in passed_over)), None)
+
         if event is not None:
             self._writer.add(partial(rules.without_event, event_id=event.id))
             await self._record("value", event.payload, event=event.name)
@@ -126,6 +132,13 @@ class EventCall(WaitCall):
         else:
             self._keep_open()
             await run.suspend(self._driver, Suspension("wait_for", self.key, until_at, tuple(self._converters)))
+
+    def _committed_events(self, until_at: float | None) -> list[Event]:
+        """Return the events that would end this wait, including those of transactions that no worker has delivered."""
+        writer = self._writer
+        undelivered = writer.use_store(partial(undelivered_events, writer.stored))
+        writer.refresh()  # only now, because an event may move from its message to the mailbox at any time
+        return rules.events_for(writer.journal, self._converters, until_at, undelivered)
 
     def _check_unread_values(self) -> None:
         for event in rules.events_for(self._writer.journal, self._converters, self._progress().until_at):

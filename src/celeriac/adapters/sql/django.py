@@ -1,6 +1,7 @@
 """The broker and result backend ``django://ALIAS``: the SQL adapter on one of Django's ``DATABASES``.
 
 Both have their own connections. Django's connection is used only inside its transactions; see `_join`.
+Changes that wait for a commit are in `django_pending.py`, and what a `TestCase` needs is in `django_test_case.py`.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from sqlalchemy import exc as sa_exc
 from celeriac._core.model.context import TASK_SCOPED
 from celeriac._core.model.errors import TransactionBroken
 from celeriac._core.model.message import Message
-from celeriac._core.model.ports import TaskTransaction
+from celeriac._core.model.ports import Broker, PendingChanges, TaskTransaction
 from celeriac._core.model.state_keys import SCOPE_PREFIX
 from celeriac._core.runtime.django_tests import is_testing
 from celeriac._core.runtime.event_loop import running_loop
@@ -38,6 +39,8 @@ from celeriac.adapters.sql.backend import SqlBackend
 from celeriac.adapters.sql.broker import SqlBroker
 from celeriac.adapters.sql.database import Database, import_driver
 from celeriac.adapters.sql.dialects import MYSQL, POSTGRESQL, SQLITE, STALL_S
+from celeriac.adapters.sql.django_pending import DjangoPendingChanges, note_sent, will_commit
+from celeriac.adapters.sql.django_test_case import is_in_own_block, is_in_test_case, own_blocks
 from celeriac.adapters.sql.kv import SqlKv
 from celeriac.adapters.sql.transactions import SqlTransactions
 
@@ -47,16 +50,17 @@ _DJANGO_ONLY = frozenset({"context", "conv", "cursor_factory", "prepare_threshol
 """Connection arguments with which Django changes how the driver converts values and runs statements."""
 _atomic: Callable[[str], Any] = transaction.atomic
 _joined_alias: ContextVar[str | None] = ContextVar("celeriac_joined_alias", default=None)
-TASK_SCOPED.append(_joined_alias)
+_apart_alias: ContextVar[str | None] = ContextVar("celeriac_apart_alias", default=None)
+TASK_SCOPED.extend((_joined_alias, _apart_alias))
 
 
 @contextmanager
-def _joining(alias: str | None) -> Iterator[None]:
-    token = _joined_alias.set(alias)
+def _setting(variable: ContextVar[str | None], alias: str | None) -> Iterator[None]:
+    token = variable.set(alias)
     try:
         yield
     finally:
-        _joined_alias.reset(token)
+        variable.reset(token)
 
 
 class DjangoImplicitTransactions:
@@ -68,11 +72,24 @@ class DjangoImplicitTransactions:
 
     def current(self) -> object:
         """Return None outside a transaction, else a value that is equal only within the same ``atomic()`` block."""
+        if _apart_alias.get() == self.alias:
+            return None
         return _in_test_thread(_innermost_block, self.alias)
 
     def joined(self) -> AbstractContextManager[None]:
         """Make the backend on this database use the caller's transaction, if there is one."""
-        return _joining(self.alias)
+        return _setting(_joined_alias, self.alias)
+
+    def apart(self) -> AbstractContextManager[None]:
+        """Make the broker use its own connections, except where every write joins; see `_join`."""
+        return _setting(_apart_alias, self.alias)
+
+    def pending_changes(self, open_broker: Callable[[], Broker]) -> PendingChanges | None:
+        """Return the changes that wait for the end of this thread's outermost ``atomic()`` block, if it is in one."""
+        connection = connections[self.alias]
+        if _apart_alias.get() == self.alias or not will_commit(connection):
+            return None
+        return DjangoPendingChanges(connection, open_broker)
 
     def run_sync(self, call: Callable[[], T]) -> Awaitable[T]:
         """Run `call` where the ORM runs awaited queries."""
@@ -119,19 +136,24 @@ class DjangoBroker(SqlBroker):
 
     def publish(self, messages: Sequence[Message]) -> None:
         """Store all of `messages` or none. Inside Django's transaction, they are committed or rolled back with it."""
-        # On SQLite, every write joins the transaction; see `_join`.
-        if messages and self.database.family != SQLITE and self.transactions.implicit.current():
+        if messages and self.transactions.implicit.current():
             _in_test_thread(self._publish_joined, messages)
         else:
             super().publish(messages)
 
     def _publish_joined(self, messages: Sequence[Message]) -> None:
-        if connections[self.alias].closed_in_transaction:
+        connection = connections[self.alias]
+        if connection.closed_in_transaction:
             raise StoreRejected(
                 "Django's connection was closed inside atomic(), so nothing sent there can be committed"
             )
-        with _atomic(self.alias):  # a savepoint, so that a failed send leaves the transaction usable
-            self.transactions.publish_in(connections[self.alias].connection, messages)
+
+        if self.database.family == SQLITE:  # every write joins the transaction there; see `_join`
+            super().publish(messages)
+        else:
+            with _atomic(self.alias):  # a savepoint, so that a failed send leaves the transaction usable
+                self.transactions.publish_in(connection.connection, messages)
+        note_sent(connection, messages)
 
 
 class _DjangoTaskTransaction(SqlTaskTransaction):
@@ -225,7 +247,7 @@ class _DjangoKv(SqlKv):
 
 def _apart_if_shared(keys: Sequence[str]) -> AbstractContextManager[None]:
     """Leave the caller's transaction for the keys of identities. Every process needs them, so none may wait for a commit."""
-    return _joining(None) if keys and keys[0].startswith(SCOPE_PREFIX) else nullcontext()
+    return _setting(_joined_alias, None) if keys and keys[0].startswith(SCOPE_PREFIX) else nullcontext()
 
 
 def _alias_of(url: str) -> str:
@@ -364,13 +386,22 @@ def _innermost_block(alias: str) -> object:
 def _join(alias: str, is_backend: bool, db: Database, is_read: bool) -> Callable[..., Any] | None:
     """Return a function that runs a body in the caller's transaction, or None to run it on our own connection.
 
-    Most writes, such as a task's progress, must not wait for the caller's commit. They do in a test, whose rollback must
-    undo everything, and on SQLite, where a second writer would wait for the caller.
+    Most writes, such as a task's progress, must not wait for the caller's commit. They do on SQLite, where a second writer
+    would wait for the caller, and in a `TestCase`, whose end must undo everything.
     """
-    is_wanted = is_testing() or (is_backend and _joined_alias.get() == alias) or (db.family == SQLITE and not is_read)
+    is_requested = is_backend and _joined_alias.get() == alias
+    # In a test, SQLite's database is in a shared cache, where a reader may have to wait too.
+    is_only_connection = db.family == SQLITE and (not is_read or is_testing())
+    if is_requested or is_only_connection:
+        run = _run_joined
+    elif is_testing() and _in_test_thread(lambda: is_in_test_case(connections[alias])):
+        run = _run_in_test_case
+    else:
+        return None
+
     # SQLAlchemy learns about the server from the first connection of its own.
-    if is_wanted and db.check_open().dialect.server_version_info and _in_test_thread(_innermost_block, alias):
-        return partial(_in_test_thread, _run_joined, alias, db, is_read)
+    if db.check_open().dialect.server_version_info and _in_test_thread(_innermost_block, alias):
+        return partial(_in_test_thread, run, alias, db, is_read)
     return None
 
 
@@ -381,6 +412,15 @@ def _run_joined(alias: str, db: Database, is_read: bool, body: Callable[..., T],
         if db.family == MYSQL:  # the server would answer a larger row by closing Django's connection
             conn.info["packet_bytes"] = conn.exec_driver_sql("SELECT @@max_allowed_packet").scalar()
         return body(conn, *args)
+
+
+def _run_in_test_case(alias: str, db: Database, is_read: bool, body: Callable[..., T], args: Sequence[Any]) -> T:
+    """Run a body that production runs on our own connection, so that only the end of the test undoes it."""
+    run = partial(_run_joined, alias, db, is_read, body, args)
+    result = run()
+    if not is_read and is_in_own_block(connections[alias]):
+        own_blocks(connections[alias]).lasting_writes.append(run)
+    return result
 
 
 class _BorrowedConnection:

@@ -21,8 +21,8 @@ from celeriac.adapters.base.errors import StoreRejected
 from celeriac.adapters.sql.atomic import AlchemyTransaction
 from celeriac.adapters.sql.database import Database, Row, fit_mysql_row
 from celeriac.adapters.sql.dialects import MYSQL, POSTGRESQL, SQLITE, family_of
-from celeriac.adapters.sql.messages import NO_LANE, ROW_COLUMNS, rows_of
-from celeriac.adapters.sql.schema import message
+from celeriac.adapters.sql.messages import NO_LANE, ROW_COLUMNS, decode_message, m, rows_of
+from celeriac.adapters.sql.schema import DEAD, FAILED, message
 from celeriac.adapters.sql.wakeups import TransactionNotice
 
 _IDENTITY = {
@@ -79,6 +79,10 @@ class SqlTransactions(Transactions):
             raise
         self.notice.renew_if_due()
 
+    def find_unsettled(self, first_id: str, last_id: str, limit: int) -> Sequence[Message]:
+        """Return the committed messages in a range of task ids that wait or are claimed, oldest first."""
+        return self._db.read(_find_unsettled, first_id, last_id, limit)
+
     def task_transaction(self, outer: TaskTransaction | None = None) -> TaskTransaction:
         """Return the transaction of an atomic task, which has a connection of its own."""
         connection = None if outer is None else outer.connection
@@ -128,6 +132,13 @@ class SqlTransactions(Transactions):
         self._insert = f"INSERT INTO {name} ({', '.join(_COLUMNS)}) VALUES ({marks})"  # noqa: S608 - our own names
         self._packet_bytes = conn.info.get("packet_bytes")
         self._identity = conn.exec_driver_sql(_IDENTITY[self._db.family]).scalar()
+
+
+def _find_unsettled(conn: sa.Connection, first_id: str, last_id: str, limit: int) -> list[Message]:
+    # The sums keep the server from reading a whole index of states or of ids, instead of the range of task ids.
+    is_unsettled = (m.state + 0).not_in((DEAD, FAILED))
+    query = sa.select(m.data).where(m.task_id.between(first_id, last_id), is_unsettled).order_by(m.id + 0)
+    return [decode_message(data) for data in conn.scalars(query.limit(limit))]
 
 
 def connection_of(transaction: Any) -> Any:

@@ -31,7 +31,13 @@ from celeriac._core.model.ports.optional_state import OptionalState
 from celeriac._core.model.ports.serializer import Serializer
 from celeriac._core.model.ports.stores import AtomicKvStore, BlobStore, KeyRange, KvStore, SortedStore
 from celeriac._core.model.ports.topology import Topology
-from celeriac._core.model.ports.transactions import ImplicitTransactions, TaskTransaction, Transactions
+from celeriac._core.model.ports.transactions import (
+    ImplicitTransactions,
+    PendingChange,
+    PendingChanges,
+    TaskTransaction,
+    Transactions,
+)
 from celeriac._core.model.ports.wakeups import Wakeups
 
 __all__ = [
@@ -51,6 +57,8 @@ __all__ = [
     "Lanes",
     "Markers",
     "OptionalState",
+    "PendingChange",
+    "PendingChanges",
     "ResultWaits",
     "ResultWatch",
     "Serializer",

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Sequence
 from contextlib import AbstractContextManager
-from typing import Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 
 from celeriac._core.model.atomic import AtomicCall
 from celeriac._core.model.message import Message, Record
+
+if TYPE_CHECKING:
+    from celeriac._core.model.ports.broker import Broker
 
 T = TypeVar("T")
 
@@ -29,12 +32,56 @@ class Transactions(ABC):
         """
 
     @abstractmethod
+    def find_unsettled(self, first_id: str, last_id: str, limit: int) -> Sequence[Message]:
+        """Return the committed messages in a range of task ids that wait or are claimed, oldest first.
+
+        It does not wait for open transactions, and its cost does not depend on the length of any queue.
+
+        Args:
+            first_id: The first id of the range.
+            last_id: Its last id. The two may differ only in final digits, which every collation sorts alike.
+            limit: The most messages to return.
+
+        Raises:
+            BrokerUnavailable: The database cannot be reached.
+        """
+
+    @abstractmethod
     def task_transaction(self, outer: TaskTransaction | None = None) -> TaskTransaction:
         """Return the transaction, not yet begun, that commits an atomic task's writes with the record of its completion.
 
         Args:
             outer: The transaction of a task that calls this one. Inside it, the new one is a savepoint.
         """
+
+
+class PendingChange(NamedTuple):
+    """A change of shared state, such as a revocation, that is made after the caller's transaction has committed."""
+
+    description: str
+    """Names it in the log if it fails, as in ``the revocation of ID``."""
+    apply: Callable[[], object]
+    key: Hashable = None
+    """If it is not None, this change includes the earlier ones with an equal key, which are then left out."""
+
+
+class PendingChanges(Protocol):
+    """The changes that wait for the commit of one implicit transaction. Its methods raise the framework's errors."""
+
+    def add(self, change: PendingChange) -> None:
+        """Make a change after the commit, unless it is rolled back before, also by a savepoint. Locks nothing shared."""
+        ...
+
+    def surviving(self) -> Sequence[PendingChange]:
+        """Return the changes that have not been rolled back, in order."""
+        ...
+
+    def cancel_sent(self, ids: Sequence[str]) -> None:
+        """Cancel, within the transaction, those of these calls that it has sent itself.
+
+        A worker could otherwise start them between the commit and their revocation.
+        """
+        ...
 
 
 class ImplicitTransactions(Protocol):
@@ -49,6 +96,18 @@ class ImplicitTransactions(Protocol):
 
     def joined(self) -> AbstractContextManager[None]:
         """Return a block in which a store in the same database reads and writes in the caller's transaction, if there is one."""
+        ...
+
+    def apart(self) -> AbstractContextManager[None]:
+        """Return a block in which the caller counts as outside its transaction, so that all it does takes effect at once."""
+        ...
+
+    def pending_changes(self, open_broker: Callable[[], Broker]) -> PendingChanges | None:
+        """Return the changes that wait for the caller's commit, or None if there will be no commit to wait for.
+
+        Args:
+            open_broker: Returns the open broker that joins these transactions.
+        """
         ...
 
     def run_sync(self, call: Callable[[], T]) -> Awaitable[T]:

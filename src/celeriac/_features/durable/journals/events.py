@@ -4,34 +4,45 @@ An event is added to the mailbox in the task's journal, where it stays until a w
 the task waits for it. If the task is already waiting for it, the sender also publishes a wakeup. An event that is sent
 in a database transaction must take effect only if that commits. It is therefore sent as a message for the built-in task
 ``celery.notify``, and a worker adds it.
+
+That message may wait behind a backlog, or for a worker, until the deadline of the wait has passed. Its row in the broker
+is the proof that the event was committed, so a wait looks for such *undelivered* events before it times out. The ids of
+these messages begin with a digest of their recipient's id, by which the broker finds them.
 """
 
 from __future__ import annotations
 
 import base64
 import hashlib
+import secrets
 from typing import Any
 
 import msgspec
 from msgspec.structs import replace
 
+from celeriac._client.blobs import make_blobs
 from celeriac._client.calls import make_call
 from celeriac._client.options import resolve_options_by_name
 from celeriac._client.protocols import AppLike
+from celeriac._core.model.blobs import BLOB
 from celeriac._core.model.context import is_in_dry_run
 from celeriac._core.model.durable import NOTIFY_TASK, Recipient
-from celeriac._core.model.errors import EncodeError
+from celeriac._core.model.errors import BackendUnavailable, CeleriacError, EncodeError, JournalLost
 from celeriac._core.model.ids import new_id
 from celeriac._core.model.internal_tasks import ServedTask
+from celeriac._core.model.message import Message
 from celeriac._core.wire.codec.codec import mark_models
+from celeriac._core.wire.protocol2 import decode_request
 from celeriac._core.wire.sealing import seal, unseal
 from celeriac._features.durable import rules
 from celeriac._features.durable.journals.store import StoredJournal, find_stored, wake_if_due
 from celeriac._features.durable.rules import Event, Journal
-from celeriac._settings.serializers import sealing_of
+from celeriac._settings.serializers import accepted_content, sealing_of
 
 _PLACE = ("event",)
 """That of an event in a message, which need not be encrypted itself. The sealed data names the recipient."""
+_SERIAL_END = 10**12
+"""The id of an event's message ends in a random number below this."""
 
 
 def notify(app: AppLike, recipient: Recipient, name: str, value: Any, *, key: str | None = None) -> bool:
@@ -84,12 +95,19 @@ def _send_as_message(stored: StoredJournal, recipient: Recipient, event: Event) 
     sealed = seal(sealing_of(app.conf, stored.encrypts), _PLACE, msgspec.msgpack.encode((recipient, event)))
     event_text = base64.b64encode(sealed).decode("ascii")
     options: dict[str, Any] = {"queue": stored.journal.queue or recipient.queue or _queue_of(app, recipient.task)}
+    options["task_id"] = _message_id(recipient.task_id, secrets.randbelow(_SERIAL_END))
     options["headers"] = ServedTask(stored.journal.task or recipient.task or "").as_headers()
     if app._celeriac.producer.facts().lanes == "ordered":  # or two children could add a task's events in either order
         options["order_key"] = {"durable_task": recipient.task_id}
     call = make_call(app, resolve_options_by_name(app, NOTIFY_TASK), (), {"event": event_text}, options, None)
     app._celeriac.producer.send(call.message, call.retries, call.on_published)
     return True
+
+
+def _message_id(task_id: str, serial: int) -> str:
+    """Return an id for the message of an event, in the form of a UUID of version 4."""
+    digest = hashlib.blake2b(task_id.encode(errors="replace"), digest_size=9).hexdigest()
+    return f"{digest[:8]}-{digest[8:12]}-4{digest[12:15]}-8{digest[15:]}-{serial:012d}"
 
 
 def _queue_of(app: AppLike, task: str | None) -> str:
@@ -104,6 +122,60 @@ def _queue_of(app: AppLike, task: str | None) -> str:
 
 def deliver_event(app: AppLike, event_text: str) -> None:
     """Add an event that was sent in a transaction. Idempotent."""
-    data = unseal(sealing_of(app.conf), _PLACE, base64.b64decode(event_text))
-    recipient, event = msgspec.msgpack.decode(data, type=tuple[Recipient, Event])
+    recipient, event = _decode_event(app, event_text)
     _add(find_stored(app, recipient.task_id, recipient.task), recipient, event)
+
+
+def undelivered_events(stored: StoredJournal) -> list[Event]:
+    """Return the committed events of a running task whose messages are still in the broker, oldest first.
+
+    A message is acknowledged only after its event is in the journal. So each event that was committed before this call
+    is either returned, or in a journal that is read afterwards, or both.
+
+    Raises:
+        BrokerUnavailable: The broker cannot be reached.
+        BackendUnavailable: The state store or the blob store cannot be reached.
+    """
+    app = stored.app
+    producer = app._celeriac.producer
+    if producer.unopened_broker().transactions is None:
+        return []
+
+    transactions = producer.broker().transactions
+    assert transactions is not None
+    first_id = _message_id(stored.task_id, 0)
+    last_id = _message_id(stored.task_id, _SERIAL_END - 1)
+    # No more than the journal remembers the ids of, or an event that a wait has taken could be taken again.
+    messages = transactions.find_unsettled(first_id, last_id, rules.EVENTS_MAX)
+
+    sent = [*filter(None, (_event_in(app, message) for message in messages))]
+    recipients = {recipient for recipient, _ in sent}
+    own_recipients = {recipient for recipient in recipients if _is_for(stored, recipient)}
+    return [event for recipient, event in sent if recipient in own_recipients]
+
+
+def _is_for(stored: StoredJournal, recipient: Recipient) -> bool:
+    """Return whether `deliver_event` would choose this journal, among those of the tasks that share its id."""
+    if recipient.task_id != stored.task_id:
+        return False
+    try:
+        return find_stored(stored.app, recipient.task_id, recipient.task).journal.task == stored.journal.task
+    except JournalLost:  # if it is the task's own, the run finds that out at its next read
+        return False
+
+
+def _event_in(app: AppLike, message: Message) -> tuple[Recipient, Event] | None:
+    """Return the event in a message, or None if a worker would refuse it. That worker reports the reason."""
+    try:
+        if message.content_type == BLOB:
+            message = app.conf.derived(make_blobs).restore_message(message)
+        return _decode_event(app, decode_request(message, accepted_content(app.conf)).kwargs["event"])
+    except BackendUnavailable:
+        raise
+    except (CeleriacError, msgspec.MsgspecError, KeyError, TypeError, ValueError):
+        return None
+
+
+def _decode_event(app: AppLike, event_text: str) -> tuple[Recipient, Event]:
+    data = unseal(sealing_of(app.conf), _PLACE, base64.b64decode(event_text))
+    return msgspec.msgpack.decode(data, type=tuple[Recipient, Event])

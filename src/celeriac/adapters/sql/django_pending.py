@@ -1,0 +1,158 @@
+"""The changes that wait for the commit of one of Django's transactions, such as a revocation (ADR 29).
+
+The changes are kept in a list in memory, which one callback of ``on_commit`` applies. Django drops the callbacks of an
+``atomic()`` block that is rolled back, but not those that ``transaction.savepoint_rollback()`` should undo. So the
+database decides: the transaction writes the length of the list to a row of its own, the *counter*. Any rollback restores
+an earlier length, and the changes beyond it are forgotten. No other transaction uses that row, so nobody waits for it.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import sqlalchemy as sa
+
+from celeriac._core.model.cancel_scope import REVOKED_ID_S, revocable_ids
+from celeriac._core.model.ids import new_id
+from celeriac._core.model.message import Message
+from celeriac._core.model.ports import Broker, PendingChange
+from celeriac._core.runtime.pending_changes import apply_changes
+from celeriac.adapters.sql import django_test_case, schema
+from celeriac.adapters.sql.dialects import MYSQL
+from celeriac.adapters.sql.transactions import SqlTransactions
+
+_COUNTER_S = 30 * 86400.0
+"""The lifetime of a counter. One is left behind only by a process that dies just after its commit."""
+
+
+class _TransactionRecord:
+    """What one transaction has sent, and what it has yet to change. Django calls it after the commit."""
+
+    def __init__(self, connection: Any) -> None:
+        self.sent_ids: set[str] = set()
+        """The ids by which its messages can be revoked, including those that a savepoint has undone."""
+        self._connection = connection
+        self._changes: list[PendingChange] = []
+        self._table = ""
+        self._key = f"pending-changes:{new_id()}".encode()
+
+    def add(self, change: PendingChange, table: str) -> None:
+        """Append a change, and write the new length to the counter in `table`."""
+        self._table = table
+        count = len(self.surviving())
+
+        # Not an upsert: on MySQL, a statement that finds no row may lock the gap in which workers insert theirs.
+        if count:
+            self._execute("UPDATE {} SET data = %s WHERE name = %s", b"%d" % (count + 1), self._key)
+        else:
+            expires_at = time.time() + _COUNTER_S
+            self._execute("INSERT INTO {} (name, data, expires_at) VALUES (%s, %s, %s)", self._key, b"1", expires_at)
+        self._changes.append(change)
+
+    def surviving(self) -> Sequence[PendingChange]:
+        """Forget the changes that were rolled back, and return the others."""
+        if self._changes:
+            row = self._execute("SELECT data FROM {} WHERE name = %s", self._key)
+            count = 0 if row is None else int(bytes(row[0]))
+            del self._changes[count:]
+        return self._changes
+
+    def __call__(self) -> None:
+        apply_changes([PendingChange("reading its revocations and changes of schedules", self._apply)])
+
+    def _apply(self) -> None:
+        changes = self.surviving()
+        if changes:
+            apply_changes(changes)
+            self._execute("DELETE FROM {} WHERE name = %s", self._key)
+
+    def _execute(self, statement: str, *parameters: object) -> Any:
+        with self._connection.cursor() as cursor:
+            cursor.execute(statement.format(self._table), parameters)
+            return cursor.fetchone() if cursor.description else None
+
+
+class DjangoPendingChanges:
+    """The `PendingChanges` of the transaction on a connection, of which `will_commit` is true.
+
+    Args:
+        connection: Django's connection.
+        open_broker: Returns the open broker in the same database.
+    """
+
+    def __init__(self, connection: Any, open_broker: Callable[[], Broker]) -> None:
+        self._connection = connection
+        self._open_broker = open_broker
+
+    def add(self, change: PendingChange) -> None:
+        """See `PendingChanges`."""
+        _record_of(self._connection).add(change, self._name_of(schema.kv))
+
+    def surviving(self) -> Sequence[PendingChange]:
+        """See `PendingChanges`."""
+        return _record_of(self._connection).surviving()
+
+    def cancel_sent(self, ids: Sequence[str]) -> None:
+        """See `PendingChanges`."""
+        sent_ids = _record_of(self._connection).sent_ids
+        own_ids = [task_id for task_id in ids if task_id in sent_ids]
+        if not own_ids:
+            return
+
+        table = self._name_of(schema.cancellation)
+        insert = f"INSERT INTO {table} (task_id, revoked_at, keep_s, expires_at) VALUES (%s, %s, %s, %s)"  # noqa: S608 - our own name
+        if self._connection.vendor == MYSQL:
+            insert = insert.replace("INSERT", "INSERT IGNORE", 1)
+        else:
+            insert += " ON CONFLICT DO NOTHING"
+
+        now = time.time()
+        with self._connection.cursor() as cursor:
+            for task_id in own_ids:
+                # An id that is used again may have a cancellation, which MySQL would lock even for an ignored insert.
+                cursor.execute(f"SELECT 1 FROM {table} WHERE task_id = %s", [task_id])  # noqa: S608 - our own name
+                if cursor.fetchone() is None:
+                    cursor.execute(insert, [task_id, now, REVOKED_ID_S, now + REVOKED_ID_S])
+
+    def _name_of(self, table: sa.Table) -> str:
+        transactions = self._open_broker().transactions
+        assert isinstance(transactions, SqlTransactions)
+        return transactions.name_of(table)
+
+
+def will_commit(connection: Any) -> bool:
+    """Return whether the connection is in an ``atomic()`` block whose end commits, or stands for a commit in a test.
+
+    With autocommit off, the program commits by itself, and Django may never call the callbacks.
+    """
+    if django_test_case.is_in_test_case(connection):
+        return django_test_case.is_in_own_block(connection)
+    return bool(connection.in_atomic_block and connection.commit_on_exit)
+
+
+def note_sent(connection: Any, messages: Sequence[Message]) -> None:
+    """Remember messages that are sent in the connection's transaction, for `DjangoPendingChanges.cancel_sent`."""
+    if will_commit(connection):
+        _record_of(connection).sent_ids.update(revocable_ids(*messages))
+
+
+def _record_of(connection: Any) -> _TransactionRecord:
+    """Return the record of the connection's transaction, and create it at the first use."""
+    if django_test_case.is_in_test_case(connection):
+        blocks = django_test_case.own_blocks(connection)
+        if not isinstance(blocks.on_commit, _TransactionRecord):
+            blocks.on_commit = _TransactionRecord(connection)
+        return blocks.on_commit
+
+    callbacks = connection.run_on_commit
+    for _savepoints, callback, _is_robust in callbacks[:1]:
+        if isinstance(callback, _TransactionRecord):
+            return callback
+
+    # It goes first, because Django drops the remaining callbacks if one of the user's raises.
+    record = _TransactionRecord(connection)
+    connection.on_commit(record)
+    callbacks.insert(0, callbacks.pop())
+    return record

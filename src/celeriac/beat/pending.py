@@ -1,0 +1,109 @@
+"""The tables of schedules as the caller's transaction sees them, for the broker ``django://``.
+
+Entries share keys, so a change that was written in the caller's transaction would make the scheduler wait for its
+commit. Instead, the change is tried at the call, on the rows as they would be, which validates it and gives the caller
+its answer. It is then kept in memory, and made on the stored rows after the commit. Until then, only the caller's own
+reads show it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Generic, TypeVar
+
+from celeriac._client.protocols import AppLike
+from celeriac._core.model.ports import AtomicKvStore, PendingChange, PendingChanges
+from celeriac.beat.store import BucketTable, ScheduleStore
+
+_Row = TypeVar("_Row")
+
+
+class _RowUpdate(Generic[_Row]):
+    """All that a transaction does to one row. It is written at once, so a scheduler never sees a state in between.
+
+    Args:
+        table: The stored table.
+        name: The name of the row.
+        changes: The functions that were given to `BucketTable.update`, in order.
+        row: What they have made of the row that the caller saw.
+    """
+
+    def __init__(
+        self,
+        table: BucketTable[_Row],
+        name: str,
+        changes: tuple[Callable[[str, _Row | None], _Row | None], ...],
+        row: _Row | None,
+    ) -> None:
+        self.table = table
+        self.name = name
+        self.changes = changes
+        self.row = row
+
+    def __call__(self) -> None:
+        self.table.update([self.name], self._change)
+
+    def _change(self, name: str, row: _Row | None) -> _Row | None:
+        for change in self.changes:
+            row = change(name, row)
+        return row
+
+
+class _TransactionalTable(BucketTable[_Row]):
+    """A table whose `update` waits for the commit of the caller's transaction, if there is one."""
+
+    def __init__(self, app: AppLike, kv: Callable[[], AtomicKvStore], prefix: str, row: type[_Row]) -> None:
+        super().__init__(kv, prefix, row)
+        self._app = app
+        self._stored = BucketTable(kv, prefix, row)
+
+    def read(self, names: Iterable[str] | None = None) -> dict[str, _Row]:
+        """Return the rows as `BucketTable.read` does, with the changes of the caller's transaction."""
+        rows = self._stored.read(names)
+        pending = self._app._celeriac.producer.pending_changes()
+        if pending is None:
+            return rows
+
+        for name, update in self._updates_in(pending).items():
+            if update.row is None:
+                rows.pop(name, None)
+            else:
+                rows[name] = update.row
+        return rows
+
+    def update(self, names: Iterable[str], change: Callable[[str, _Row | None], _Row | None]) -> None:
+        """Do as `BucketTable.update`. In a transaction, `change` is called now, and again after the commit."""
+        pending = self._app._celeriac.producer.pending_changes()
+        if pending is None:
+            self._stored.update(names, change)
+            return
+
+        names = list(names)
+        rows = self.read(names)
+        earlier_updates = self._updates_in(pending)
+        for name in names:
+            earlier_changes = earlier_updates[name].changes if name in earlier_updates else ()
+            update = _RowUpdate(self._stored, name, (*earlier_changes, change), change(name, rows.get(name)))
+            entry_name = name.partition("\n")[0]
+            pending.add(PendingChange(f"the change of the periodic task {entry_name!r}", update, key=(self, name)))
+
+    def _updates_in(self, pending: PendingChanges) -> dict[str, _RowUpdate[_Row]]:
+        """Return the latest update of each row of this table."""
+        actions = (change.apply for change in pending.surviving())
+        return {each.name: each for each in actions if isinstance(each, _RowUpdate) and each.table is self._stored}
+
+
+class TransactionalScheduleStore(ScheduleStore):
+    """A `ScheduleStore` whose changes follow the caller's transaction."""
+
+    def make_table(self, prefix: str, row: type[_Row]) -> BucketTable[_Row]:
+        """Return a table whose changes wait for the commit."""
+        return _TransactionalTable(self.app, self.kv, prefix, row)
+
+    def announce_change(self) -> None:
+        """Make the schedulers read the entries again. In a transaction, that happens once, after its changes."""
+        pending = self.app._celeriac.producer.pending_changes()
+        if pending is None:
+            super().announce_change()
+        else:
+            pending.add(PendingChange("telling the schedulers of a change", super().announce_change, key=self))
