@@ -101,9 +101,9 @@ class Sandbox:
     Inside the block, all messages of the app stay in memory, regardless of its settings and the environment, and any
     other app that uses its broker gets a RuntimeError. Tasks run only on request: `drain` runs the ready tasks, `advance`
     moves the clock, and `result.get()` runs tasks until the result is available. With the broker ``django://``, a task
-    that is sent inside ``atomic()`` arrives when that block commits, and never after a rollback. `delay_on_commit` does
-    so with every broker. In a Django test, tasks use the test's database connections. A task that is sent with a
-    SQLAlchemy `transaction` arrives when that commits.
+    that is sent inside ``atomic()`` arrives when that block commits, and never after a rollback. The same holds for
+    revocations and changes of schedules, and with every broker for `delay_on_commit`. In a Django test, tasks use the
+    test's database connections. A task that is sent with a SQLAlchemy `transaction` arrives when that commits.
 
     In an async test, `adrain`, `aadvance` and ``await result`` run coroutine tasks on the test's own event loop.
     ``async with`` waits at its end until their preloads have been left.

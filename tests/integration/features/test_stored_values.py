@@ -52,6 +52,7 @@ VERDICTS = {
     "can drop, delay or repeat a call": {
         *("beat-started:", "id-seed", "identity:", "limit:", "migrate:", "operations:", "paused-tasks", "scope:"),
         "debounce-call:",
+        "pending-changes:",
         "replacement-active:",
         *("retry-grant:", "unique-call:", "unique-expiry:", "unique-purge:", "unique-skipped:"),
     },

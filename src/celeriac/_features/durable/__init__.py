@@ -66,7 +66,7 @@ The journal:
 - `rules.py` defines the journal, and decides which message may run and how the journal changes.
 - `journals/__init__.py` introduces the modules that use journals without running a task.
 - `journals/store.py` finds, reads and writes journals and their pages, and wakes and revokes their tasks.
-- `journals/events.py` puts an event into the mailbox of a task.
+- `journals/events.py` puts an event into the mailbox of a task, and finds those that are committed but not yet there.
 - `journals/call_outcomes.py` stores the outcomes of the members of a call, and wakes the task after the last one.
 - `journals/offers.py` sends the member of a call that stays in its run.
 - `journals/index.py` keeps the list of unfinished tasks, for operators and for the revocation of a workflow.

@@ -10,9 +10,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any
 
 import sqlalchemy as sa
+from django.db import Error as DjangoError
 
 from celeriac._core.model.cancel_scope import REVOKED_ID_S, revocable_ids
 from celeriac._core.model.ids import new_id
@@ -60,13 +62,15 @@ class _TransactionRecord:
         return self._changes
 
     def __call__(self) -> None:
-        apply_changes([PendingChange("reading its revocations and changes of schedules", self._apply)])
+        # As a change of its own, so that an error in reading the counter is logged like the others.
+        apply_changes([PendingChange("each of its revocations and changes of schedules", self._apply)])
 
     def _apply(self) -> None:
         changes = self.surviving()
         if changes:
             apply_changes(changes)
-            self._execute("DELETE FROM {} WHERE name = %s", self._key)
+            with suppress(DjangoError):  # the counter expires by itself
+                self._execute("DELETE FROM {} WHERE name = %s", self._key)
 
     def _execute(self, statement: str, *parameters: object) -> Any:
         with self._connection.cursor() as cursor:

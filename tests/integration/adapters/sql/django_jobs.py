@@ -7,9 +7,10 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from celeriac import Celeriac, chord, signals
+from celeriac import Celeriac, Limit, chord, durable, emit, signals
 
 SECRET_KEY = "test"
+ALLOWED_HOSTS = ["localhost"]
 INSTALLED_APPS = ["celeriac.contrib.django"]
 DATABASES = {"default": {"CONN_MAX_AGE": 600, **json.loads(os.environ["SITE_DATABASE"])}}
 DATABASES["other"] = {"ENGINE": "django.db.backends.sqlite3", "NAME": "other.db", "TEST": {"DEPENDENCIES": []}}
@@ -60,6 +61,36 @@ def send_and_retry(self):
         if not self.request.retries:
             raise self.retry(countdown=0)
     return sent.id
+
+
+@app.task(name="album", durable=True)
+def album():
+    return durable.wait_for("review")
+
+
+@app.task(name="approval", durable=True)
+def approval(deadline):
+    try:
+        return durable.wait_for("approval", timeout=deadline)
+    except durable.WaitTimeout:
+        return "timed out"
+
+
+@app.task(name="throttled", limits=[Limit("throttle", rate="1/s")])
+def throttled():
+    pass
+
+
+@app.task(name="report_progress", bind=True)
+def report_progress(self):
+    from django.db import transaction
+
+    with transaction.atomic():
+        self.update_state(state="PROGRESS")
+        emit("line")
+        wait_until(lambda: app.AsyncResult(self.request.id).state == "PROGRESS")
+        transaction.set_rollback(True)
+    return app.AsyncResult(self.request.id).state
 
 
 @app.task(name="is_connected")

@@ -14,6 +14,7 @@ import sqlalchemy as sa
 
 from support.databases import clean_url, variants
 from support.processes import run_python
+from support.signers import make_signer
 from support.waiting import SCALE
 from support.workers import Worker
 
@@ -53,7 +54,7 @@ def environment(request, tmp_path):
     if request.param == "postgres-pool":
         pytest.importorskip("psycopg_pool", reason="Django's connection pool needs psycopg-pool")
         database |= {"OPTIONS": {"pool": True}, "CONN_MAX_AGE": 0}
-    for name in ("django_jobs.py", "django_site_tests.py"):
+    for name in ("django_jobs.py", "django_site_tests.py", "django_change_tests.py"):
         shutil.copy(Path(__file__).with_name(name), tmp_path)
     (tmp_path / "django_api_jobs.py").write_text(API_JOBS)
     return {"DJANGO_SETTINGS_MODULE": "django_jobs", "SITE_DATABASE": json.dumps(database)}
@@ -87,6 +88,31 @@ def test_a_task_runs_only_if_the_transaction_that_sent_it_commits(tmp_path, envi
 @pytest.mark.proof_variants("sqlite")
 def test_every_way_to_send_is_committed_and_rolled_back_with_its_atomic_block(tmp_path, environment):
     run(tmp_path, environment, "promises")
+
+
+@pytest.mark.proof_variants("sqlite")
+def test_revocations_events_and_schedules_take_effect_with_the_commit_and_block_nobody(tmp_path, environment):
+    run(tmp_path, environment, "migrate")
+    worker = Worker(tmp_path, "-c", "1", "-B", "-Q", "celery,orders", app="django_jobs", environment=environment)
+    try:
+        worker.ready()
+        python(tmp_path, environment, "django_change_tests.py", "in_production")
+    finally:
+        worker.kill_all()
+
+
+@pytest.mark.parametrize("environment", ["postgres"], indirect=True)
+def test_a_schedule_that_is_changed_in_a_transaction_is_signed(tmp_path, environment):
+    pytest.importorskip("cryptography", reason="signing needs cryptography")
+    run(tmp_path, environment, "migrate")
+    settings = json.dumps(make_signer(tmp_path, "site").settings())
+    python(tmp_path, environment, "django_change_tests.py", "with_signing", settings)
+
+
+@pytest.mark.proof_variants("sqlite|committing")
+@pytest.mark.parametrize("selection", ["not transactional", "transactional"], ids=["enclosed", "committing"])
+def test_a_projects_tests_see_revocations_and_schedules_as_production_does(tmp_path, environment, selection):
+    python(tmp_path, environment, "-m", "pytest", "django_change_tests.py", "-k", selection)
 
 
 def test_an_open_transaction_with_the_first_unique_call_blocks_nobody(tmp_path, environment):

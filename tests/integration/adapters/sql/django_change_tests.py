@@ -1,0 +1,487 @@
+"""Revocations, events and schedules inside ``atomic()``, in the project of `django_jobs`.
+
+The same table of changes and endings is checked in production, where this file is run as a program, and in each kind of
+test that a user can write, where pytest-django collects it.
+"""
+
+import json
+import logging.handlers
+import os
+import signal
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, nullcontext, suppress
+from datetime import datetime, timezone
+from types import SimpleNamespace
+
+import django
+import pytest
+from asgiref.sync import async_to_sync
+from django.db import connection, transaction
+from django.test import RequestFactory, TestCase
+from django_jobs import WAIT_S, album, app, approval, join, query, report_progress, throttled, wait_until
+
+from celeriac import Celeriac, group
+from celeriac._core.model.ids import new_id
+from celeriac.beat import EntryNotFound, InvalidEntry
+from celeriac.testing import Sandbox
+
+NIGHTLY = "30 2 * * *"
+schedules = app.schedules
+
+
+# ---------------------------------------------------------------- how a transaction ends
+
+
+@contextmanager
+def rolled_back():
+    with transaction.atomic():
+        yield
+        transaction.set_rollback(True)
+
+
+@contextmanager
+def committed_savepoint():
+    with transaction.atomic(), transaction.atomic():
+        yield
+
+
+@contextmanager
+def savepoint_that_raises():
+    with transaction.atomic(), suppress(KeyError), transaction.atomic():
+        yield
+        raise KeyError
+
+
+@contextmanager
+def savepoint_in_a_rollback():
+    with rolled_back(), transaction.atomic():
+        yield
+
+
+@contextmanager
+def savepoint_rolled_back_by_hand():
+    with transaction.atomic():
+        savepoint = transaction.savepoint()
+        yield
+        transaction.savepoint_rollback(savepoint)
+
+
+@contextmanager
+def before_a_rolled_back_savepoint():
+    with transaction.atomic():
+        yield
+        with rolled_back():
+            app.revoke(new_id())
+
+
+ENDINGS = {
+    transaction.atomic: True,
+    committed_savepoint: True,
+    before_a_rolled_back_savepoint: True,
+    rolled_back: False,
+    savepoint_that_raises: False,
+    savepoint_in_a_rollback: False,
+    savepoint_rolled_back_by_hand: False,
+}
+"""Each block, and whether what is done in it is committed."""
+
+
+# ---------------------------------------------------------------- what is done in it
+
+
+def waiting_task():
+    return join.apply_async(["ab"], queue="unconsumed", countdown=3600)
+
+
+def is_revoked(result):
+    return app.AsyncResult(result.id).state == "REVOKED"
+
+
+def new_entry():
+    return schedules.add(new_id(), join.s("ab"), NIGHTLY).name
+
+
+def stored_entry(name):
+    """Return an entry as a scheduler finds it, or None."""
+    with app._celeriac.producer.at_once(), suppress(EntryNotFound):
+        return schedules.get(name).entry
+    return None
+
+
+REVOCATIONS = {
+    "result": lambda result: result.revoke(),
+    "terminate": lambda result: result.revoke(terminate=True),
+    "awaited": lambda result: async_to_sync(result.arevoke)(),
+    "set": lambda result: app.ResultSet([result]).revoke(),
+    "control": lambda result: app.control.revoke(result.id),
+    "operations": lambda result: app.operations.tasks.revoke(result.id),
+}
+CHANGES = {
+    **{name: (waiting_task, revoke, is_revoked) for name, revoke in REVOCATIONS.items()},
+    "add": (new_id, lambda name: schedules.add(name, join.s("ab"), NIGHTLY), stored_entry),
+    "edit": (new_entry, lambda name: schedules.edit(name, args=["cd"]), lambda name: "cd" in stored_entry(name).args),
+    "pause": (new_entry, schedules.pause, lambda name: not stored_entry(name).enabled),
+    "remove": (new_entry, schedules.remove, lambda name: not stored_entry(name)),
+}
+"""For each change, the functions that make its subject, that change the subject, and that say whether it is changed."""
+
+
+def check_changes_take_effect_with_the_commit():
+    for name, (make_subject, change, is_changed) in CHANGES.items():
+        # Outside production each statement may need a new connection, and the other changes take the same two ways.
+        has_all_endings = name in {"result", "add"} or __name__ == "__main__"
+        for block in ENDINGS if has_all_endings else (transaction.atomic, rolled_back):
+            subject = make_subject()
+            with block():
+                change(subject)
+                assert not is_changed(subject), (name, block)
+            assert bool(is_changed(subject)) == ENDINGS[block], (name, block)
+
+        subject = make_subject()
+        change(subject)
+        assert is_changed(subject), name
+
+
+def check_a_block_sees_its_own_schedules():
+    name = new_id()
+    args = [["a", "b"]]
+    with transaction.atomic():
+        assert schedules.add(name, join, NIGHTLY, args=args).next_run_at
+        args[0].clear()
+        with pytest.raises(InvalidEntry, match="already taken"):
+            schedules.add(name, join, NIGHTLY, args=args)
+        with pytest.raises(InvalidEntry, match="missed"):
+            schedules.edit(name, missed="some")
+        schedules.edit(name, missed="skip")
+        assert not schedules.pause(name).entry.enabled
+
+        with rolled_back():
+            schedules.remove(name)
+            assert name not in [info.name for info in schedules.list()]
+        assert name in [info.name for info in schedules.list()]
+
+    entry = stored_entry(name)
+    assert (list(entry.args), entry.missed, entry.enabled) == ([["a", "b"]], "skip", False)
+
+    with transaction.atomic():
+        with savepoint_rolled_back_by_hand():
+            schedules.add(name + "-undone", join.s("ab"), NIGHTLY)
+        with pytest.raises(EntryNotFound):
+            schedules.pause(name + "-undone")
+        schedules.remove(name)
+        schedules.add(name, join.s("new"), NIGHTLY)
+    assert (list(stored_entry(name).args), stored_entry(name).enabled) == (["new"], True)
+
+
+def check_invalid_revocations_raise_at_the_call():
+    with transaction.atomic():
+        with pytest.raises(ValueError, match="SIGNOTHING"):
+            app.revoke(new_id(), signal="SIGNOTHING")
+        with pytest.raises(ValueError, match="destination"):
+            app.control.revoke(new_id(), destination=7)
+
+
+def check_what_acts_at_once():
+    if connection.vendor == "sqlite":  # every write joins the transaction there
+        return
+
+    operations = app.operations
+    queue = new_id()
+    terminated, answered, deleted = waiting_task(), waiting_task(), join.apply_async(["ab"], queue=queue)
+    with transaction.atomic(), rolled_back():
+        operations.queues.pause(queue)
+        operations.queues.pause_task(throttled.name)
+        operations.limits.set("throttle", rate="7/s")
+        assert operations.queues.deleting(queue, deleted.id).run().count == 1
+        assert operations.tasks.terminate(terminated.id, timeout_s=0.01) == [terminated.id]
+        assert app.control.revoke(answered.id, reply=True, timeout=0.01) is not None
+        assert is_revoked(terminated)
+
+    assert operations.queues.get(queue).paused
+    assert operations.queues.paused_tasks() == [throttled.name]
+    assert [is_revoked(result) for result in (terminated, answered, deleted)] == [True, True, True]
+    assert operations.limits.reset("throttle")
+    operations.queues.resume_task(throttled.name)
+
+
+CHECKS = (
+    check_changes_take_effect_with_the_commit,
+    check_a_block_sees_its_own_schedules,
+    check_invalid_revocations_raise_at_the_call,
+    check_what_acts_at_once,
+)
+
+
+def check_an_album_is_deleted_only_by_a_committed_revocation(settle):
+    for block, commits in ENDINGS.items():
+        result = album.delay()
+        settle(result)
+        with block():
+            result.revoke()
+        result.notify("review", "published")
+        result.get(WAIT_S, propagate=False)
+        assert result.state == ("REVOKED" if commits else "SUCCESS"), block
+
+
+def check_an_event_follows_its_transaction(settle):
+    for notify in (
+        lambda result, *event: result.notify(*event),
+        lambda result, *event: async_to_sync(result.anotify)(*event),
+    ):
+        for block, commits in ENDINGS.items():
+            result = album.delay()
+            settle(result)
+            with block():
+                assert notify(result, "review", "first")
+            with transaction.atomic():
+                assert notify(result, "review", "second")
+            assert result.get(WAIT_S) == ("first" if commits else "second"), block
+
+
+# ---------------------------------------------------------------- in a user's tests
+
+
+@pytest.mark.parametrize(
+    "_database",
+    [
+        pytest.param("django_db", marks=pytest.mark.django_db),
+        pytest.param("transactional", marks=pytest.mark.django_db(transaction=True)),
+    ],
+)
+@pytest.mark.parametrize("in_sandbox", [False, True])
+def test_a_test_sees_what_production_does(_database, in_sandbox):
+    assert query("SELECT 1 FROM celeriac_kv") == []  # the test before has left nothing
+    with Sandbox(app) if in_sandbox else nullcontext() as sandbox:
+        for check in CHECKS:
+            check()
+        if in_sandbox:
+            check_an_album_is_deleted_only_by_a_committed_revocation(lambda _result: sandbox.drain())
+            check_an_event_follows_its_transaction(lambda _result: sandbox.drain())
+
+
+class InTestCase(TestCase):
+    def test_changes_need_no_captured_callbacks(self):
+        with self.captureOnCommitCallbacks(execute=True) as callbacks:
+            check_a_block_sees_its_own_schedules()
+        assert callbacks == []
+
+    def test_a_block_without_a_savepoint_as_around_the_signals_of_a_deletion(self):
+        name = new_entry()
+        with transaction.atomic(savepoint=False):
+            schedules.remove(name)
+        assert not stored_entry(name)
+
+
+# ---------------------------------------------------------------- in production, with a worker and its scheduler
+
+
+def until_suspended(result):
+    wait_until(lambda: (journal := app.operations.tasks.journal(result.id)) and journal.wait)
+
+
+def elsewhere(function, *args):
+    """Call a function outside the caller's transaction."""
+    with ThreadPoolExecutor(1) as thread:
+        try:
+            return thread.submit(function, *args).result(WAIT_S)
+        finally:
+            thread.submit(lambda: connection.close())  # noqa: PLW0108 - that of the other thread
+
+
+def check_the_callbacks_of_the_user_and_ours_do_not_stop_each_other():
+    name, result, called = new_id(), waiting_task(), []
+    with suppress(ZeroDivisionError), transaction.atomic():
+        transaction.on_commit(lambda: 1 / 0)
+        result.revoke()
+    assert is_revoked(result)
+
+    if connection.vendor == "sqlite":  # it has one writer at a time
+        return
+    log = logging.handlers.BufferingHandler(capacity=100)
+    logging.getLogger("celeriac.client").addHandler(log)
+    result = waiting_task()
+    with transaction.atomic():
+        schedules.add(name, join.s("ours"), NIGHTLY)
+        schedules.pause(name)
+        result.revoke()
+        transaction.on_commit(lambda: called.append(True))
+        elsewhere(schedules.add, name, join.s("theirs"), NIGHTLY)
+    assert (list(stored_entry(name).args), stored_entry(name).enabled) == (["theirs"], True)
+    assert (is_revoked(result), called) == (True, [True])
+    (error,) = (record.getMessage() for record in log.buffer if record.levelno == logging.ERROR)
+    assert f"the change of the periodic task {name!r} has failed" in error
+
+
+def check_a_task_that_is_sent_and_revoked_in_one_block_never_starts():
+    for canvas in (join.s("ab"), join.s("ab") | join.s(), group(join.s("ab"), join.s("cd"))):
+        with pause_after_commit(lambda: all(app.AsyncResult(leaf.id).ready() for leaf in result.leaves())):  # noqa: B023
+            result = canvas.delay()
+            result.revoke()
+        assert {app.AsyncResult(leaf.id).state for leaf in result.leaves()} == {"REVOKED"}, canvas
+
+    with transaction.atomic():
+        result = join.delay("ab")
+        with rolled_back():
+            result.revoke()
+    assert result.get(WAIT_S) == "ab"
+
+
+@contextmanager
+def pause_after_commit(condition):
+    """Commit a block, and wait for a condition before Django calls any callback."""
+    commit = connection.commit
+    connection.commit = lambda: (commit(), wait_until(condition))
+    try:
+        with transaction.atomic():
+            yield
+    finally:
+        del connection.commit
+
+
+def check_stamps_are_revoked_with_the_commit():
+    for block, commits in {transaction.atomic: True, rolled_back: False}.items():
+        customer = new_id()
+        with block():
+            app.control.revoke_by_stamped_headers({"customer": customer}, timeout=WAIT_S)
+        call = join.s("ab")
+        call.stamp(customer=customer)
+        result = call.delay()
+        result.get(WAIT_S, propagate=False)
+        assert is_revoked(result) == commits
+
+
+def check_an_open_transaction_blocks_no_worker_or_scheduler():
+    if connection.vendor == "sqlite":
+        return
+
+    name = schedules.add(new_id(), join.s("ab"), 0.2).name
+    waiting = album.delay()
+    until_suspended(waiting)
+    with rolled_back():
+        schedules.pause(name)
+        waiting.revoke()
+        waiting.notify("review", "rolled back")
+        join.delay("ab").revoke()
+
+        elsewhere(lambda: schedules.edit(name, args=["cd"]))
+        wait_until(lambda: app.AsyncResult(elsewhere(schedules.get, name).last_task_id or "none").result == "cd")
+        elsewhere(waiting.notify, "review", "published")
+        assert waiting.get(WAIT_S) == "published"
+        assert elsewhere(lambda: approval.delay(datetime.now(timezone.utc)).get(WAIT_S)) == "timed out"
+        elsewhere(waiting.revoke)
+    schedules.remove(name)
+
+
+def check_progress_and_output_act_at_once():
+    if connection.vendor != "sqlite":
+        result = report_progress.delay()
+        assert result.get(WAIT_S) == "PROGRESS"
+        assert [event.value for event in result.stream(timeout=WAIT_S)] == ["line"]
+
+
+def check_a_retry_acts_at_once():
+    if connection.vendor == "sqlite":
+        return
+
+    def run_count():
+        return len(app.operations.tasks.describe(failed.id).attempts)
+
+    failed = join.delay(404)
+    wait_until(lambda: run_count() == 1)
+    with rolled_back():
+        assert app.operations.failures.retrying(failed.id).run().count == 1
+        wait_until(lambda: run_count() == 2)
+
+
+def check_the_console_acts_at_once_and_reports():
+    if connection.vendor == "sqlite":
+        return
+    from celeriac.console.django import console_urls
+
+    view = console_urls(app)[1].callback
+
+    def post(action, **body):
+        request = RequestFactory().post("/", json.dumps(body), "application/json", HTTP_HOST="localhost")
+        request.user = SimpleNamespace(is_authenticated=True, is_active=True, is_staff=True, get_username=lambda: "ann")
+        request._dont_enforce_csrf_checks = True
+        response = view(request, f"api/{action}")
+        assert response.status_code == 200, response.content
+        return json.loads(response.content)
+
+    result, name = waiting_task(), new_entry()
+    with rolled_back():
+        assert post("task/revoke", id=result.id, terminate=True) == {"terminated": False}
+        post("schedules/pause", name=name)
+    assert (is_revoked(result), stored_entry(name).enabled) == (True, False)
+
+
+def check_where_no_commit_can_be_followed():
+    if connection.vendor == "sqlite":
+        return
+
+    other = Celeriac("other", broker="sqlite:///other-broker.db", set_as_current=False)
+    with rolled_back():
+        result = other.send_task("join", queue="unconsumed")
+        result.revoke()
+        other.schedules.add("kept", "celery.accumulate", NIGHTLY)
+    assert (result.state, other.schedules.get("kept").source) == ("REVOKED", "store")
+
+    result = waiting_task()
+    transaction.set_autocommit(False)
+    with transaction.atomic():
+        result.revoke()
+    transaction.rollback()
+    transaction.set_autocommit(True)
+    assert is_revoked(result)
+
+
+def check_a_sender_that_dies_after_its_commit_loses_its_revocation_but_not_its_approval():
+    task_id = new_id()
+    unrevoked = waiting_task()
+    app.operations.queues.pause("celery")  # so no worker delivers the event
+    sender = subprocess.run(
+        [sys.executable, __file__, "commit_and_die", task_id, unrevoked.id], timeout=WAIT_S, check=False
+    )
+    assert sender.returncode == -signal.SIGKILL
+    result = approval.apply_async([datetime.now(timezone.utc)], task_id=task_id, queue="orders")
+    assert result.get(WAIT_S) == "approved"
+    assert not is_revoked(unrevoked)
+    app.operations.queues.resume("celery")
+
+
+def commit_and_die(task_id, revoked_id):
+    with pause_after_commit(lambda: os.kill(os.getpid(), signal.SIGKILL)):
+        app.AsyncResult(task_id).notify("approval", "approved")
+        app.revoke(revoked_id)
+
+
+def in_production():
+    for check in CHECKS:
+        check()
+    check_an_album_is_deleted_only_by_a_committed_revocation(until_suspended)
+    check_an_event_follows_its_transaction(until_suspended)
+    check_the_callbacks_of_the_user_and_ours_do_not_stop_each_other()
+    check_a_task_that_is_sent_and_revoked_in_one_block_never_starts()
+    check_stamps_are_revoked_with_the_commit()
+    check_an_open_transaction_blocks_no_worker_or_scheduler()
+    check_progress_and_output_act_at_once()
+    check_a_retry_acts_at_once()
+    check_the_console_acts_at_once_and_reports()
+    check_where_no_commit_can_be_followed()
+    assert not [name for name in query("SELECT name FROM celeriac_kv") if bytes(name).startswith(b"pending-changes:")]
+    check_a_sender_that_dies_after_its_commit_loses_its_revocation_but_not_its_approval()
+
+
+def with_signing(settings):
+    app.conf.update(json.loads(settings))
+    app.setup_security()
+    check_a_block_sees_its_own_schedules()
+    rows = app.schedules._store.entries.read()
+    assert any(row.fields.startswith(b"\xc1signed") for row in rows.values())
+
+
+if __name__ == "__main__":
+    django.setup()
+    globals()[sys.argv[1]](*sys.argv[2:])
