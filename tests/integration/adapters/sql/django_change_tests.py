@@ -13,6 +13,7 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext, suppress
 from datetime import datetime, timezone
+from pathlib import Path
 from types import SimpleNamespace
 
 import django
@@ -385,14 +386,12 @@ def check_a_retry_acts_at_once():
     if connection.vendor == "sqlite":
         return
 
-    def run_count():
-        return len(app.operations.tasks.describe(failed.id).attempts)
-
-    failed = join.delay(404)
-    wait_until(lambda: run_count() == 1)
+    failed = app.send_task("read", ["repaired"])
+    failed.get(WAIT_S, propagate=False)
+    Path("repaired").write_text("text")
     with rolled_back():
         assert app.operations.failures.retrying(failed.id).run().count == 1
-        wait_until(lambda: run_count() == 2)
+        wait_until(lambda: app.AsyncResult(failed.id).result == "text")
 
 
 def check_the_console_acts_at_once_and_reports():

@@ -76,6 +76,11 @@ def approval(deadline):
         return "timed out"
 
 
+@app.task(name="read")
+def read(path):
+    return Path(path).read_text()
+
+
 @app.task(name="throttled", limits=[Limit("throttle", rate="1/s")])
 def throttled():
     pass
