@@ -49,6 +49,7 @@ _THREAD = Private("_thread", "")
 _WINAPI = Private("_winapi", "", when=IS_WINDOWS)
 _ATOMIC = "django.db.transaction:Atomic"
 _CONNECTIONS = Patch("django.db", "connections")
+_DATABASE_WRAPPER = "django.db.backends.base.base:BaseDatabaseWrapper"
 _KAFKA_ERROR = "confluent_kafka:KafkaError"
 _KOMBU_REGISTRY = "kombu.serialization:registry"
 _LOCK_METHODS = "acquire release locked __enter__ __exit__"
@@ -86,8 +87,13 @@ FOREIGN_NAMES: dict[str, list[Use]] = {
     ],
     "adapters/sql/deadlines.py": [Private("pg8000:Connection", "_usock"), Private("pymysql:Connection", "_sock")],
     "adapters/sql/django.py": [
-        Patch("django.db.backends.base.base:BaseDatabaseWrapper", "connect"),
+        Patch(_DATABASE_WRAPPER, "connect"),
         Patch("sqlite3:Cursor", "row_factory"),
+    ],
+    "adapters/sql/django_pending.py": [Patch(_DATABASE_WRAPPER, "run_on_commit")],
+    "adapters/sql/django_test_case.py": [
+        Private(_ATOMIC, "_from_testcase"),
+        Patch(_DATABASE_WRAPPER, "savepoint savepoint_commit savepoint_rollback"),
     ],
     "adapters/sql/pool.py": [Private("sqlalchemy.pool:QueuePool", "_max_overflow")],
     "adapters/sql/pymysql_connection.py": [Private("pymysql:Connection", "_create_ssl_ctx")],
@@ -183,7 +189,11 @@ FOREIGN_NAMES: dict[str, list[Use]] = {
     ],
     "_core/system/windows/signals.py": [_THREAD, _WINAPI],
     "testing/alchemy.py": [Patch("sqlalchemy.engine:Transaction", "commit")],
-    "testing/django.py": [Private(_ATOMIC, "_from_testcase"), Patch(_ATOMIC, "__enter__ __exit__")],
+    "testing/django.py": [
+        Private(_ATOMIC, "_from_testcase"),
+        Patch(_ATOMIC, "__enter__ __exit__"),
+        Patch(_DATABASE_WRAPPER, "_savepoint _savepoint_rollback"),
+    ],
     "testing/django_test_case.py": [
         _CONNECTIONS,
         Private(_ATOMIC, "_from_testcase"),

@@ -543,7 +543,7 @@ class MessageProducer:
     def pending_changes(self) -> PendingChanges | None:
         """Return the changes that wait for the caller's implicit transaction, or None if a change is to be made now."""
         transactions = self.transactions()
-        return None if transactions is None else transactions.pending_changes(self.broker)
+        return None if transactions is None else transactions.pending_changes(lambda: self.broker().transactions)
 
     def at_once(self) -> AbstractContextManager[None]:
         """Return a block whose sends and changes do not follow the caller's implicit transaction."""

@@ -21,7 +21,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.transaction import Atomic
 
 from celeriac._core.model.message import Message
-from celeriac._core.model.ports import Broker, PendingChange, PendingChanges
+from celeriac._core.model.ports import PendingChange, PendingChanges, Transactions
 from celeriac._core.runtime.pending_changes import apply_changes
 
 T = TypeVar("T")
@@ -80,9 +80,9 @@ class SandboxTransactions:
         """Return a block that changes nothing."""
         return nullcontext()
 
-    def pending_changes(self, open_broker: Callable[[], Broker]) -> PendingChanges | None:
+    def pending_changes(self, open_part: Callable[[], Transactions | None]) -> PendingChanges | None:
         """Return the changes that wait for the end of the caller's outermost block, if there is one."""
-        del open_broker
+        del open_part
         return _SandboxChanges(self._open.stack) if self._open.stack else None
 
     def run_sync(self, call: Callable[[], T]) -> Awaitable[T]:

@@ -27,7 +27,7 @@ from sqlalchemy import exc as sa_exc
 from celeriac._core.model.context import TASK_SCOPED
 from celeriac._core.model.errors import TransactionBroken
 from celeriac._core.model.message import Message
-from celeriac._core.model.ports import Broker, PendingChanges, TaskTransaction
+from celeriac._core.model.ports import PendingChanges, TaskTransaction, Transactions
 from celeriac._core.model.state_keys import SCOPE_PREFIX
 from celeriac._core.runtime.django_tests import is_testing
 from celeriac._core.runtime.event_loop import running_loop
@@ -84,12 +84,12 @@ class DjangoImplicitTransactions:
         """Make the broker use its own connections, except where every write joins; see `_join`."""
         return _setting(_apart_alias, self.alias)
 
-    def pending_changes(self, open_broker: Callable[[], Broker]) -> PendingChanges | None:
+    def pending_changes(self, open_part: Callable[[], Transactions | None]) -> PendingChanges | None:
         """Return the changes that wait for the end of this thread's outermost ``atomic()`` block, if it is in one."""
         connection = connections[self.alias]
         if _apart_alias.get() == self.alias or not will_commit(connection):
             return None
-        return DjangoPendingChanges(connection, open_broker)
+        return DjangoPendingChanges(connection, open_part)
 
     def run_sync(self, call: Callable[[], T]) -> Awaitable[T]:
         """Run `call` where the ORM runs awaited queries."""

@@ -19,7 +19,7 @@ from django.db import Error as DjangoError
 from celeriac._core.model.cancel_scope import REVOKED_ID_S, revocable_ids
 from celeriac._core.model.ids import new_id
 from celeriac._core.model.message import Message
-from celeriac._core.model.ports import Broker, PendingChange
+from celeriac._core.model.ports import PendingChange, Transactions
 from celeriac._core.runtime.pending_changes import apply_changes
 from celeriac.adapters.sql import django_test_case, schema
 from celeriac.adapters.sql.dialects import MYSQL
@@ -83,12 +83,12 @@ class DjangoPendingChanges:
 
     Args:
         connection: Django's connection.
-        open_broker: Returns the open broker in the same database.
+        open_part: Returns the `Broker.transactions` of the open broker in the same database.
     """
 
-    def __init__(self, connection: Any, open_broker: Callable[[], Broker]) -> None:
+    def __init__(self, connection: Any, open_part: Callable[[], Transactions | None]) -> None:
         self._connection = connection
-        self._open_broker = open_broker
+        self._open_part = open_part
 
     def add(self, change: PendingChange) -> None:
         """See `PendingChanges`."""
@@ -121,7 +121,7 @@ class DjangoPendingChanges:
                     cursor.execute(insert, [task_id, now, REVOKED_ID_S, now + REVOKED_ID_S])
 
     def _name_of(self, table: sa.Table) -> str:
-        transactions = self._open_broker().transactions
+        transactions = self._open_part()
         assert isinstance(transactions, SqlTransactions)
         return transactions.name_of(table)
 

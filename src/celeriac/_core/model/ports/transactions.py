@@ -5,13 +5,10 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from celeriac._core.model.atomic import AtomicCall
 from celeriac._core.model.message import Message, Record
-
-if TYPE_CHECKING:
-    from celeriac._core.model.ports.broker import Broker
 
 T = TypeVar("T")
 
@@ -102,11 +99,11 @@ class ImplicitTransactions(Protocol):
         """Return a block in which the caller counts as outside its transaction, so that all it does takes effect at once."""
         ...
 
-    def pending_changes(self, open_broker: Callable[[], Broker]) -> PendingChanges | None:
+    def pending_changes(self, open_part: Callable[[], Transactions | None]) -> PendingChanges | None:
         """Return the changes that wait for the caller's commit, or None if there will be no commit to wait for.
 
         Args:
-            open_broker: Returns the open broker that joins these transactions.
+            open_part: Opens the broker that joins these transactions, and returns its `Broker.transactions`.
         """
         ...
 
