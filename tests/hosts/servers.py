@@ -170,11 +170,68 @@ class Valkey:
         eventually(lambda: any("Failover election won" in host.output() for host in others), 60, "an election")
 
 
+class Sentinel:
+    """A Redis master with two replicas, and three Sentinels."""
+
+    url = "sentinel://sentinel1:26379;sentinel://sentinel2:26379;sentinel://sentinel3:26379/0"
+    url += "?master_name=tasks&publish_replicas=1"
+    backend_url = url
+
+    SETTINGS = (
+        "appendonly yes",
+        "min-replicas-to-write 1",
+        "min-replicas-max-lag 2",
+    )
+
+    def __init__(self, network: Network) -> None:
+        self._bin = install("redis-8.8", "redis-server=8.8") / "bin"
+        self.master = network.add("redis1")
+        self.replicas = [network.add("redis2"), network.add("redis3")]
+        self.sentinels = [network.add(f"sentinel{number}") for number in (1, 2, 3)]
+        self.hosts = [self.master, *self.replicas, *self.sentinels]
+
+        settings = [*self.SETTINGS, "repl-diskless-sync-delay 0"]
+        self._start(self.master, settings)
+        for replica in self.replicas:
+            self._start(replica, [*settings, f"replicaof {self.master.address} 6379"])
+        eventually(self._has_both_replicas, _START_S, "the replicas are online")
+
+        monitor = [
+            f"sentinel monitor tasks {self.master.address} 6379 2",
+            "sentinel down-after-milliseconds tasks 5000",
+        ]
+        # After a split vote, the next election comes after twice this time. By default that is six minutes.
+        monitor.append("sentinel failover-timeout tasks 10000")
+        for sentinel in self.sentinels:
+            self._start(sentinel, monitor, "--sentinel")
+        for sentinel in self.sentinels:
+            eventually(lambda host=sentinel: self._knows_all_others(host), _START_S, f"{sentinel.name} is ready")
+
+    def _start(self, host: Host, settings: list[str], *options: str) -> None:
+        path = host.network.folder / f"{host.name}.conf"  # a Sentinel rewrites these files
+        path.write_text("\n".join([*settings, f"bind {host.address}", f"dir {host.disk}", "protected-mode no\n"]))
+        host.start(self._bin / "redis-server", path, *options)
+        _await_log(host, "Sentinel ID is" if options else "Ready to accept connections")
+
+    def _has_both_replicas(self) -> bool:
+        info = self.master.run(self._bin / "redis-cli", "-h", self.master.address, "INFO", "replication")
+        return info.count("state=online") == len(self.replicas)
+
+    def _knows_all_others(self, sentinel: Host) -> bool:
+        log = sentinel.output()
+        return log.count("+slave ") == len(self.replicas) and log.count("+sentinel ") == len(self.sentinels) - 1
+
+    def await_election(self) -> None:
+        """Wait until every Sentinel names a replica as the new master."""
+        eventually(lambda: all("+switch-master" in host.output() for host in self.sentinels), 90, "an election")
+
+
 class RabbitMq:
     """Three nodes and a state store. A node counts as down after it has been silent for about `net_ticktime_s`."""
 
     url = "amqp://shop:secret@mq1:5672//;amqp://shop:secret@mq2:5672//;amqp://shop:secret@mq3:5672//"
     backend_url = "rpc://"
+    state_url = "redis://state:6379/0"
 
     def __init__(self, network: Network, net_ticktime_s: int) -> None:
         prefix = install("rabbitmq-4.2", "rabbitmq-server=4.2")

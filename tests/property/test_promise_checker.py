@@ -1,7 +1,8 @@
 """The checker of `support.shop` finds each kind of breach in a written history, and allows the listed limits.
 
 A history is written as operations, one each second. ``a charge`` is work of the job ``a``, which may be followed by
-``refused``, ``marked``, ``begins`` or ``ends``. ``a SUCCESS`` is what a client sees. Other words are the actions in `history.py`.
+``refused``, ``marked``, ``begins`` or ``ends``. ``a SUCCESS`` and ``a present`` are what a client sees, and ``a cancel undone`` is
+a transaction that is rolled back. Other words are the actions in `history.py`. A job is sent first unless its send is written.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from support.apps.promise_jobs import Entry, Job
 from support.paths import ROOT
 from support.shop.checker import find_breaches, report
 from support.shop.history import History
+from support.shop.plans import CLIENT_ACTIONS
 
 ORDER = Job("a", "order", parts=("charge",), timeout_s=3, on_error="undo")
 FALLBACK = replace(ORDER, on_error="fallback")
@@ -24,6 +26,7 @@ EXPORT = Job("a", "export", parts=("one", "two"))
 UNIQUE = replace(EXPORT, kind="unique_sync")
 PERIODIC = replace(EXPORT, kind="sync", period_s=3)
 DEPOSIT = Job("a", "deposit", parts=("read", "write"))
+LIMITED_DEPOSIT = replace(DEPOSIT, rate_limited_parts=("write",))
 SAVE = Job("a", "save", parts=("index",))
 
 # The promise, the job, a history that breaks the promise, and a similar one that is allowed.
@@ -49,6 +52,8 @@ CASES = [
     (4, DEPOSIT, "a read, deploy, b read, a write", "a read, kill, b read, a write"),
     (4, DEPOSIT, "a read begins, b read, a read ends", "a read refused, b read, a read"),
     (4, DEPOSIT, "a read begins, kill, a read marked, b read, a write", "a announce, b read, a read"),
+    (4, DEPOSIT, "failover, a read, b read, a write", "a read, failover, b read, a write"),
+    (4, LIMITED_DEPOSIT, "a read, a write begins, b read, a write ends", "a read, b read, a write"),
     (5, ORDER, "a charge refused, a charge, retry, a charge", "a charge refused, retry, a charge"),
     (5, ORDER, "a charge refused, a undo, retry, a charge", "a charge refused, a undo refused, retry, a undo"),
     (5, FALLBACK, "a charge refused, a fallback, retry, a charge", "a charge refused, a fallback, retry"),
@@ -56,28 +61,49 @@ CASES = [
     (6, EXPORT, "a one, a SUCCESS", "a one, a two, a SUCCESS"),
     (6, EXPORT, "a one, a FAILURE", "a one refused, a FAILURE"),
     (6, PERIODIC, "a/1 one, calm", "a/1 one, calm, a/2 one"),
+    (6, PERIODIC, "failover, a absent", "failover, a unschedule, a absent, calm"),
+    (7, ORDER, "a charge, failover, a charge", "a charge, failover, a charge marked"),
+    (7, ORDER, "a charge, deploy, failover, a charge marked", "a charge begins, deploy, failover, a charge marked"),
     (7, ORDER, "a charge, kill, a charge", "a charge, kill, a charge marked"),
     (7, ORDER, "a charge, deploy, kill, a charge marked", "a charge begins, deploy, kill, a charge marked"),
     (8, EXPORT, "a one, a two refused, a FAILURE, retry, a two, rest", "a one, a two refused, a FAILURE, rest"),
     (8, EXPORT, "a one refused, a FAILURE, repair", "a one refused, a FAILURE, discard, repair"),
     (9, EXPORT, "a cancel, deploy, a one", "a cancel, a one"),
     (9, EXPORT, "b cancel, a REVOKED", "a cancel, a REVOKED"),
+    (9, EXPORT, "a cancel, failover, a one", "a cancel, failover, a one marked"),
+    (9, PERIODIC, "a unschedule, failover, a present", "failover, a present"),
     (10, ORDER, "a charge, a cancel, a REVOKED", "a charge, a terminate, a REVOKED"),
     (11, SAVE, "b cancel", "b index"),
+    (11, SAVE, "a send", "a send undone"),
+    (12, EXPORT, "a send undone, a one", "a send undone"),
+    (12, EXPORT, "a one, a send", "a send, a one"),
+    (12, PERIODIC, "a send undone, a/1 one", "a send undone, calm"),
+    (12, PERIODIC, "a send undone, a present", "a send undone, a absent"),
+    (12, PERIODIC, "a unschedule undone, a absent", "a unschedule undone, a present"),
+    (12, APPROVAL, "a approve undone, a ship", "a approve undone, a approve, a ship"),
+    (12, EXPORT, "a cancel undone, a REVOKED, a cancel", "a cancel undone, a cancel, a REVOKED"),
+    (12, ORDER, "a cancel undone, a undo, a cancel", "a cancel undone, a charge refused, a undo"),
 ]
 
 
 def history_of(job, text):
     names = ["a", "b"] if re.search(r"\bb ", text) else ["a"]
-    entries = [Entry(name, 0, "send", name, outcome="done", request=replace(job, name=name)) for name in names]
+    entries = []
+    for name in names:
+        action = "request" if f"{name} send" in text else "send"
+        entries.append(Entry(name, 0, action, name, outcome="done", request=replace(job, name=name)))
 
     for second, line in enumerate(text.split(", "), start=1):
         entry = Entry(str(second), second, "work", outcome="done", processes=(1,))
         match line.split():
             case [action]:
                 entry = replace(entry, action=action)
-            case [name, "wait" | "timeout" | "approve" | "cancel" | "terminate" as action]:
+            case [name, action] if action in {"wait", "timeout", *CLIENT_ACTIONS}:
                 entry = replace(entry, action=action, job=name)
+            case [name, action, "undone"]:
+                entry = replace(entry, action="transaction", job=name, subject=action, outcome="rolled back")
+            case [name, "present" | "absent" as presence]:
+                entry = replace(entry, action="list", job=name, subject=presence)
             case [name, state] if state.isupper():
                 entry = replace(entry, action="see", job=name, subject=state)
             case [name, part, "begins" | "ends" as phase]:

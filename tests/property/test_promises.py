@@ -44,3 +44,4 @@ def test_the_fixed_seeds_draw_every_kind_of_job_and_every_incident():
 
     assert {event.job.kind for event in events} >= set(KINDS)
     assert {event.action for event in events} >= set(INCIDENTS)
+    assert any(event.job.rate_limited_parts for event in events)

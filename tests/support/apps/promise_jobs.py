@@ -21,6 +21,8 @@ from msgspec.structs import replace
 from celeriac import Celeriac, Limit, chain, chord, current_task, durable, group
 
 HISTORY_FILE = "history.jsonl"
+SETTINGS_VARIABLE = "SHOP_SETTINGS"
+"""The environment variable with further settings of the app, as JSON."""
 PAUSE_S = 1.0
 """How long a retry, a durable sleep or a debounced call waits."""
 
@@ -40,6 +42,10 @@ class Job(msgspec.Struct, frozen=True, omit_defaults=True, repr_omit_defaults=Tr
     """How long each part takes."""
     refusals: tuple[str, ...] = ()
     """The provider refuses a part as often as it is named here."""
+    rate_limited_parts: tuple[str, ...] = ()
+    """The steps that share the provider's rate limit with those of other jobs."""
+    is_urgent: bool = False
+    """Whether it has a high priority, so that it overtakes a backlog."""
     retried_by: Literal["operator", "task", "caller"] = "operator"
     timeout_s: float | None = None
     on_error: Literal["fail", "undo", "fallback"] = "fail"
@@ -55,7 +61,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     action: str
     job: str = ""
     subject: str = ""
-    """The part that is worked on, the state that a client has seen, or the task that a filter selects."""
+    """The part that is worked on, what a client has seen or does in a transaction, or the task that a filter selects."""
     tenant: str = ""
     outcome: str | None = None
     processes: tuple[int, ...] = ()
@@ -158,6 +164,7 @@ class Provider:
 
 
 _RETRIES = {"autoretry_for": (ProviderError,), "max_retries": 2, "default_retry_delay": PAUSE_S}
+_PROVIDER_RATE = Limit("provider", rate="30/m")
 
 
 def part_task_of(job: Job) -> str:
@@ -195,13 +202,15 @@ def workflow_of(app: Celeriac, job: Job) -> Any:
 def signature_of(app: Celeriac, job: Job) -> Any:
     """Return what a client sends for a job. A kind that has no task of its own is a plain workflow."""
     if job.kind in app.tasks:
-        return app.tasks[job.kind].si(job.tenant, job)
+        options = {"priority": "high"} if job.is_urgent else {}
+        return app.tasks[job.kind].si(job.tenant, job).set(**options)
     return workflow_of(app, job)
 
 
 def make_app(recorder: Recorder, broker: str | None = None, backend: str | None = None) -> Celeriac:
     """Return the shop's app."""
     app = Celeriac("promise_jobs", broker=broker, backend=backend, set_as_current=False)
+    app.conf.update(msgspec.json.decode(os.environ.get(SETTINGS_VARIABLE, "{}")))
     provider = Provider(recorder)
 
     def note(action: str, job: Job) -> None:
@@ -216,7 +225,8 @@ def make_app(recorder: Recorder, broker: str | None = None, backend: str | None 
     def steps(tenant: str, job: Job):
         options = _RETRIES if job.retried_by == "task" else {}
         for name in job.parts:
-            durable.step(durable.Step(name, **options), provider.work, job, name)
+            limits = [_PROVIDER_RATE] if name in job.rate_limited_parts else []
+            durable.step(durable.Step(name, limits=limits, **options), provider.work, job, name)
             if name == "announce":
                 durable.sleep("notice", PAUSE_S)
 

@@ -8,6 +8,8 @@ only that. It knows nothing of journals or messages, so it cannot share a mistak
 - `support/apps/promise_jobs.py` has the tasks.
 - `plans.py` draws a plan from a seed.
 - `worlds.py` plays a plan, in a sandbox or with real workers.
+- `clients.py` has the worlds whose clients use transactions, or meet a failover.
+- `program.py` plays those in a process of its own, which can set Django up or run on another host.
 - `history.py` lists what a history contains, and answers questions about it.
 - `checker.py` finds the *breaches* of each promise. It allows only the limits that are listed below the promises.
 

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import pairwise
+from pathlib import Path
 from typing import NamedTuple
+
+import pytest
 
 from support.shop.history import FINAL_STATES, History, Operation
 
@@ -37,6 +40,12 @@ def report(seed: int, history: History) -> str:
     return "\n".join(lines)
 
 
+def fail_on_breach(seed: int, history: History, folder: Path) -> None:
+    """Fail the test if a play with real workers, which ran in `folder`, has broken a promise."""
+    if text := report(seed, history):
+        pytest.fail(f"{text}\nThe whole history and the logs are in {folder}", pytrace=False)
+
+
 class _JobChecker:
     """Checks all promises for one job, or for one run of a periodic job."""
 
@@ -58,11 +67,14 @@ class _JobChecker:
         yield from self._check_repeats()
         yield from self._check_end()
         yield from self._check_schedule_goes_on()
+        yield from self._check_schedule_is_kept()
         yield from self._check_retry_resumes()
         yield from self._check_cancellation()
         yield from self._check_cause_of_end()
         yield from self._check_clean_up()
         yield from self._check_debounced_run()
+        yield from self._check_work_follows_commit()
+        yield from self._check_revocation_follows_commit()
 
     def _breach(self, promise: int, text: str, *others: str) -> Breach:
         return Breach(promise, f"{self._name} {text}", (self._name, *others))
@@ -95,15 +107,19 @@ class _JobChecker:
         return is_deleted and seen.subject == "REVOKED" and self._job.kind not in _DURABLE_KINDS
 
     def _is_killed(self, work: Operation) -> bool:
-        """Return whether the process of some work was killed before its outcome was certainly stored."""
-        for kill in self._of("kill"):
+        """Return whether the process of some work was killed or cut off before its outcome was certainly stored.
+
+        A failover cuts every worker off from its server.
+        """
+        for kill in self._of("kill", "failover"):
+            is_hit = kill.action == "failover" or work.processes[0] in kill.processes
             is_stored = work.outcome is not None and work.ended_at_s + self._history.lag_s < kill.began_at_s
-            if work.processes[0] in kill.processes and work.began < kill.ended and not is_stored:
+            if is_hit and work.began < kill.ended and not is_stored:
                 return True
         return False
 
     def _is_marked_repeat(self, work: Operation) -> bool:
-        return work.is_marked and any(kill.began < work.began for kill in self._of("kill"))
+        return work.is_marked and self._history.has_begun(self._name, "kill", "failover", before=work.began)
 
     def _is_revived_by_kill(self, work: Operation) -> bool:
         """Return whether work is the repeat of a part that had ended, or follows because that has ended otherwise."""
@@ -214,9 +230,12 @@ class _JobChecker:
 
         held_spans = [(work.began, work.ended) for work in self._work]
         for work, next_work in pairwise(self._work):
-            waits = work.subject == "announce" or work.outcome == "refused"
+            is_rate_limited = next_work.subject in self._job.rate_limited_parts
+            waits = work.subject == "announce" or work.outcome == "refused" or is_rate_limited
             # Between two steps, the history does not show which worker has the task.
-            may_be_killed = self._history.between(self._name, "kill", work.ended, next_work.began)
+            may_be_killed = any(
+                self._history.between(self._name, fault, work.ended, next_work.began) for fault in ("kill", "failover")
+            )
             if not (waits or may_be_killed):
                 held_spans.append((work.ended, next_work.began))
 
@@ -264,8 +283,26 @@ class _JobChecker:
         runs = self._history.with_same_key(self._name)
         starts = [work.began for run in runs for work in self._history.work(run)[:1]]
         for calm in self._of("calm"):
-            if max(starts, default=0) < calm.began:
+            if self._is_scheduled_at(calm.began) and max(starts, default=0) < calm.began:
                 yield self._breach(6, "never runs again", *runs[-1:])
+
+    def _is_scheduled_at(self, position: int) -> bool:
+        is_added = self._history.has_begun(self._name, "send", before=position)
+        return is_added and not self._history.has_begun(self._name, "unschedule", before=position)
+
+    def _check_schedule_is_kept(self) -> Iterator[Breach]:
+        """A lost schedule loses calls, and one that comes back starts work that was called off."""
+        for listing in self._of("list"):
+            is_present = listing.subject == "present"
+            if is_present == self._is_scheduled_at(listing.began):
+                continue
+
+            if self._of("transaction"):
+                yield self._breach(12, f"is {listing.subject}, contrary to what was committed")
+            elif is_present:
+                yield self._breach(9, "is present after its removal")
+            else:
+                yield self._breach(6, "is absent, although nobody has removed it")
 
     # 8. A failure is kept, and its retry lets the job go on.
 
@@ -323,11 +360,38 @@ class _JobChecker:
     def _check_debounced_run(self) -> Iterator[Breach]:
         history = self._history
         is_deleted = any(not deletion.subject for deletion in self._of("delete"))
-        if self._job.kind != "save" or is_deleted:
+        sends = [send for send in self._of("send") if send.outcome == "done"]
+        if self._job.kind != "save" or is_deleted or not sends:
             return
 
-        (send,) = self._of("send")
+        (send,) = sends
         names = [name for name, job in history.jobs.items() if job.tenant == self._job.tenant and "index" in job.parts]
         runs = [work for name in names for work in history.work(name) if work.subject == "index"]
         if not any(run.began > send.began for run in runs):
             yield self._breach(11, "is never indexed", *(name for name in names if name != self._name))
+
+    # 12. What a client does in a transaction takes effect with the commit. The checks above demand that effect.
+
+    def _check_work_follows_commit(self) -> Iterator[Breach]:
+        history = self._history
+        sender = self._name.partition("/")[0]  # a periodic run is sent by its schedule
+        for work in self._of("work")[:1]:
+            if not history.has_begun(sender, "send", before=work.began):
+                yield Breach(12, f"{sender} runs, although no send is committed", (sender, self._name))
+
+        for work in self._work[:1]:
+            if self._job.kind == "approval" and not history.has_begun(self._name, "approve", before=work.began):
+                yield self._breach(12, "goes on, although no approval is committed")
+
+    def _check_revocation_follows_commit(self) -> Iterator[Breach]:
+        is_revoked_in_transaction = any(each.subject in {"cancel", "terminate"} for each in self._of("transaction"))
+        if not is_revoked_in_transaction or self._job.kind == "save":  # a later save supersedes it
+            return
+
+        effects = [seen for seen in self._of("see") if seen.subject == "REVOKED"]
+        if not self._of("timeout") and not any(work.outcome == "refused" for work in self._work):
+            effects += self._handlers
+
+        for effect in effects:
+            if not self._history.has_begun(self._name, "cancel", "terminate", "delete", before=effect.began):
+                yield self._breach(12, f"comes to {effect.subject}, although no revocation is committed")

@@ -4,10 +4,14 @@ These are the actions in it:
 
 - Of tasks: ``work`` on a part, which ends as ``done`` or ``refused``, or never if it is stopped. The parts ``undo`` and
   ``fallback`` handle an error. ``wait`` comes just before a wait with a timeout, and ``timeout`` after it has run out.
-- Of clients: ``send``, ``approve``, ``cancel``, ``terminate``, and ``see`` whenever a job's state has changed.
+- Of clients: ``send``, ``approve``, ``cancel``, ``terminate`` and ``unschedule``. A send ends as ``in doubt`` if its error
+  says that the broker may have it. ``see`` is written whenever a job's state has changed, and ``list`` says whether a
+  schedule is ``present`` or ``absent``.
+- A client's ``transaction`` has one of these actions as its subject, and ends as ``done`` or ``rolled back``. The action
+  itself begins just before the commit, because it must have no effect until then. After a rollback it is missing.
 - Of the operator: ``retry``, ``delete`` and ``discard`` by a filter, which end as ``missed`` if they change nothing.
 - Of the world: ``deploy``, ``downtime``, ``kill``, ``calm`` after the last incident, the ``repair`` of the provider, and
-  ``rest`` when nothing runs any more.
+  ``rest`` when nothing runs any more. A ``failover`` lasts from a server's fault until the others have taken over.
 """
 
 from __future__ import annotations
@@ -93,6 +97,10 @@ class History:
     def between(self, name: str, action: str, first: int, last: int) -> list[Operation]:
         """Return those of `of` that may have had their effect between two positions."""
         return [operation for operation in self.of(name, action) if operation.ended > first and operation.began < last]
+
+    def has_begun(self, name: str, *actions: str, before: int) -> bool:
+        """Return whether one of `of` has begun before a position."""
+        return any(operation.began < before for operation in self.of(name, *actions))
 
     def with_same_key(self, name: str) -> list[str]:
         """Return the other jobs of the same kind and tenant."""

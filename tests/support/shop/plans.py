@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
 from random import Random
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from msgspec.structs import replace
 
@@ -25,6 +26,8 @@ KINDS = (
 )
 INCIDENTS = ("cancel", "terminate", "retry", "delete", "discard", "deploy", "downtime", "kill child", "kill worker")
 """``delete`` removes waiting tasks, and ``discard`` removes failures."""
+CLIENT_ACTIONS = ("send", "approve", "cancel", "terminate", "unschedule")
+"""What a client can do in a transaction. Sending a periodic job adds its schedule, and ``unschedule`` removes that."""
 
 _KIND_WEIGHTS = (6, 5, 2, 4, 1, 1, 1, 1, 1, 3, 1)
 _INCIDENT_WEIGHTS = (5, 1, 5, 3, 1, 3, 1, 2, 2)
@@ -32,6 +35,7 @@ _FAN_OUTS = ("group", "chord", "chain", "chain to group", "steps", "replaced by 
 _TENANTS = ("acme", "globex", "initech", "hooli")
 _KILLS_MAX = 2
 """A third crash would make a task a dead letter."""
+_FAILOVER_SLOT_COUNT = 4
 
 
 class Size(NamedTuple):
@@ -48,10 +52,27 @@ class Size(NamedTuple):
 
 SMALL = Size(draw_count=3, incident_count=3, backlog_count=1, tenant_count=2, duration_s=6.0)
 LARGE = Size(draw_count=16, incident_count=14, backlog_count=3, tenant_count=4, duration_s=25.0)
+MEDIUM = Size(draw_count=8, incident_count=4, backlog_count=1, tenant_count=2, duration_s=10.0)
+BUSY = Size(draw_count=60, incident_count=30, backlog_count=1, tenant_count=4, duration_s=30.0)
+"""Several jobs are in progress at any moment, so that a short fault meets some of them."""
+
+
+class Transaction(NamedTuple):
+    """The database transaction in which a client acts."""
+
+    ending: Literal["commit", "rollback"]
+    savepoint_ending: Literal["release", "rollback"] | None
+    """If it is set, the client acts inside a savepoint."""
+    open_s: float
+    """How long the transaction stays open after the action."""
+
+    @property
+    def takes_effect(self) -> bool:
+        return "rollback" not in {self.ending, self.savepoint_ending}
 
 
 class Event(NamedTuple):
-    """What is to happen: ``send``, ``approve``, or one of `INCIDENTS`."""
+    """What is to happen: one of `CLIENT_ACTIONS` or `INCIDENTS`, or a ``failover``."""
 
     at_s: float
     action: str
@@ -63,6 +84,7 @@ class Event(NamedTuple):
     """The task that a filter selects, or nothing for all."""
     moment: str = "during"
     """When a kill in the sandbox comes: ``during`` a piece of work, or ``before`` or ``after`` its outcome is stored."""
+    transaction: Transaction | None = None
 
 
 class Plan(NamedTuple):
@@ -87,7 +109,7 @@ def chosen_seeds(default: range) -> range:
 def draw_plan(seed: int, size: Size) -> Plan:
     """Return the plan of a seed."""
     random = Random(seed)
-    drawing = _Drawing(random, size)
+    drawing = _Drawing(random, size, limit_random=Random(f"rate limits {seed}"))
     slot_count = random.choice([1, 1, 2])
 
     for kind in random.choices(KINDS, _KIND_WEIGHTS, k=size.draw_count):
@@ -99,14 +121,87 @@ def draw_plan(seed: int, size: Size) -> Plan:
     for _ in range(size.backlog_count):
         drawing.add_backlog(random.choice(sends))
 
-    return Plan(seed, slot_count, tuple(sorted(drawing.events, key=lambda event: event.at_s)))
+    return Plan(seed, slot_count, _in_order(drawing.events))
+
+
+def draw_plan_with_transactions(seed: int, size: Size) -> Plan:
+    """Return a plan whose clients act in transactions. Beside those that commit, it has some that are rolled back."""
+    plan = draw_plan(seed, size)
+    random = Random(f"transactions {seed}")
+    urgent_jobs = {event.job for event in plan.events if event.action == "approve" and random.random() < 0.5}
+
+    events = []
+    for event in plan.events:
+        job = replace(event.job, is_urgent=event.job in urgent_jobs)
+        events.extend(_in_transactions(random, event._replace(job=job)))
+
+    return plan._replace(events=_in_order(events))
+
+
+def draw_plan_with_failover(seed: int, size: Size) -> Plan:
+    """Return a plan in which a server fails while jobs are being sent.
+
+    It has no kills, which would be a second rare fault. It has no ``terminate`` either, because a client whose send is in
+    doubt does not know its call, and so the history could not say which jobs a termination concerns.
+    """
+    plan = draw_plan(seed, size)
+    random = Random(f"failover {seed}")
+    events = [event for event in plan.events if event.action not in {"kill child", "kill worker", "terminate"}]
+
+    sends = [event for event in events if event.action == "send"]
+    send = random.choice(sends[len(sends) // 4 : -len(sends) // 4])
+    events.append(Event(send.at_s, "failover", send.job))
+    return Plan(seed, _FAILOVER_SLOT_COUNT, _in_order(events))
+
+
+def _in_order(events: list[Event]) -> tuple[Event, ...]:
+    return tuple(sorted(events, key=lambda event: event.at_s))
+
+
+def _in_transactions(random: Random, event: Event) -> Iterator[Event]:
+    """Yield an event in a transaction if it is a client's. For a send, also yield other actions on the same job."""
+    job = event.job
+    if event.action not in CLIENT_ACTIONS or job.kind == "mail":
+        yield event
+        return
+
+    is_undone = event.action == "approve" and random.random() < 0.3
+    yield event._replace(transaction=_draw_transaction(random, takes_effect=not is_undone))
+    if event.action != "send":
+        return
+
+    # An equal call comes before or after the real one, so that it competes for the same key.
+    if random.random() < 0.4:
+        at_s = round(event.at_s + random.uniform(-1, 1), 2)
+        twin = replace(job, name=f"{job.name}-undone")
+        yield Event(at_s, "send", twin, transaction=_draw_transaction(random, takes_effect=False))
+
+    later = Event(round(event.at_s + random.uniform(0, 2), 2), "", job, awaited_entries=random.choice([0, 0, 1, 2]))
+    if job.period_s:
+        transaction = _draw_transaction(random, takes_effect=random.random() < 0.4)
+        yield later._replace(action="unschedule", transaction=transaction)
+    elif random.random() < 0.4:
+        action = random.choice(["cancel", "cancel", "terminate"])
+        yield later._replace(action=action, transaction=_draw_transaction(random, takes_effect=False))
+
+
+def _draw_transaction(random: Random, *, takes_effect: bool) -> Transaction:
+    if takes_effect:
+        endings = [("commit", None), ("commit", "release")]
+    else:
+        endings = [("rollback", None), ("rollback", "release"), ("commit", "rollback")]
+    return Transaction(*random.choice(endings), open_s=random.choice([0.0, 0.0, 0.2, 0.8]))
 
 
 class _Drawing:
-    """Collects the events of one plan."""
+    """Collects the events of one plan.
 
-    def __init__(self, random: Random, size: Size) -> None:
+    Rate limits are drawn from a sequence of their own, so that they do not decide which jobs and incidents a seed has.
+    """
+
+    def __init__(self, random: Random, size: Size, limit_random: Random) -> None:
         self._random = random
+        self._limit_random = limit_random
         self._size = size
         self.events: list[Event] = []
 
@@ -177,6 +272,9 @@ class _Drawing:
         if refused_part != "index":  # its outcome is shared with other jobs
             job = replace(job, refusals=(refused_part,) * random.choice([0, 0, 0, 1, 2, 3]))
 
+        if kind == "deposit":
+            limited_parts = self._limit_random.choice([(), (), (), ("check",), ("read", "write")])
+            return replace(job, rate_limited_parts=limited_parts)
         if kind == "approval":
             return replace(job, timeout_s=random.choice([2.0, 6.0]))
         if kind in {"order", "import"}:

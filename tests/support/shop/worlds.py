@@ -6,13 +6,16 @@ import os
 import signal
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from contextvars import Context
+from functools import partial
+from typing import TypeVar
 
 import msgspec
 
 from celeriac import Celeriac, current_task
+from celeriac.beat import EntryNotFound
 from celeriac.operations import FailureFilter, WaitingFilter
 from celeriac.testing import Sandbox
 from support.apps.promise_jobs import PAUSE_S, Entry, Job, Recorder, make_app, part_task_of, signature_of
@@ -20,6 +23,8 @@ from support.shop.history import FINAL_STATES, History
 from support.shop.plans import Event, Plan
 from support.waiting import SCALE
 from support.workers import Site, Worker
+
+T = TypeVar("T")
 
 QUEUE = "celery"
 _DOWNTIME_S = 5.0
@@ -44,6 +49,8 @@ class World(ABC):
         self._began_at_s = 0.0
         self._task_ids: dict[str, str] = {}
         self._states: dict[str, str] = {}
+        self._scheduled_jobs: dict[str, Job] = {}
+        """The periodic jobs for which a client has tried to add a schedule."""
 
     @abstractmethod
     def pass_time(self, idle_s: float) -> None:
@@ -65,10 +72,30 @@ class World(ABC):
     def kill(self, event: Event) -> None:
         """Kill a child or a worker, and record that."""
 
+    def ask(self, request: Callable[[], T]) -> T:
+        """Return the answer to a request that is safe to repeat."""
+        return request()
+
+    def perform(self, event: Event, names: Sequence[str], request: Callable[[], object]) -> bool:
+        """Make a client's request, and record it for these jobs. Return whether it has certainly taken effect."""
+        entries = self.begin_action(event, names)
+        self.ask(request)
+        for begun in entries:
+            self.recorder.end(begun)
+        return True
+
+    def begin_action(self, event: Event, names: Sequence[str]) -> list[Entry]:
+        job = event.job if event.action == "send" else None
+        return [self.recorder.begin(event.action, job=name, request=job) for name in names]
+
+    def is_calm(self) -> bool:
+        """Return whether all incidents are over."""
+        return not self._agenda
+
     def play(self) -> History:
         """Play the plan. Then repair the provider and retry what has failed, as an operator would."""
         self._began_at_s = self.recorder.now_s()
-        self._wait_until(lambda: not self._agenda)
+        self._wait_until(self.is_calm)
         self._end_schedules()
         self._come_to_rest()
 
@@ -104,18 +131,18 @@ class World(ABC):
         entries = self.recorder.entries()
         calm = max(position for position, entry in enumerate(entries) if entry.action == "calm")
         earlier_runs = {entry.job for entry in entries[:calm]}
-        remaining = {event.job.name for event in self.plan.events if event.job.period_s}
+        remaining = self._list_schedules()
 
         def remove_those_that_have_run() -> bool:
             new_runs = {entry.job for entry in self.recorder.entries()} - earlier_runs
             for name in remaining & {run.partition("/")[0] for run in new_runs}:
-                self.app.schedules.remove(name)
+                self._unschedule(Event(0.0, "unschedule", self._scheduled_jobs[name]))
                 remaining.remove(name)
             return not remaining
 
         self._wait_until(remove_those_that_have_run)
         for name in remaining:
-            self.app.schedules.remove(name)
+            self._unschedule(Event(0.0, "unschedule", self._scheduled_jobs[name]))
 
     def _come_to_rest(self) -> None:
         self._wait_until(self._is_at_rest)
@@ -126,7 +153,7 @@ class World(ABC):
         if self._idle_s() < _QUIET_S or not all(state in FINAL_STATES for state in self._states.values()):
             return False
 
-        (counts,) = self.app.operations.queues.list(QUEUE, exact=True)
+        (counts,) = self.ask(partial(self.app.operations.queues.list, QUEUE, exact=True))
         return not (counts.ready or counts.running)
 
     def until_next_event_s(self) -> float:
@@ -137,17 +164,30 @@ class World(ABC):
     # Clients and the operator.
 
     def read_states(self) -> None:
-        """Record the states that have changed. A new result object has no cached state."""
+        """Record the states that have changed."""
         for name, task_id in self._task_ids.items():
-            state = self.app.AsyncResult(task_id).state
+            state = self.ask(partial(self._state_of, task_id))
             if state != self._states.get(name):
                 self._states[name] = state
                 self.recorder.note("see", job=name, subject=state)
 
+    def _state_of(self, task_id: str) -> str:
+        return self.app.AsyncResult(task_id).state  # a new result object has no cached state
+
+    def _list_schedules(self) -> set[str]:
+        """Record which of the clients' schedules exist, and return their names."""
+        if not self._scheduled_jobs:
+            return set()
+
+        names = {entry.name for entry in self.ask(self.app.schedules.list)}
+        for name in self._scheduled_jobs:
+            self.recorder.note("list", job=name, subject="present" if name in names else "absent")
+        return names & self._scheduled_jobs.keys()
+
     def apply_due_events(self) -> None:
         while event := next(filter(self._is_due, self._agenda), None):
             self._agenda.remove(event)
-            self._apply(event)
+            self.apply(event)
 
     def work_entries(self, job: Job) -> list[Entry]:
         entries = self.recorder.entries()
@@ -159,17 +199,22 @@ class World(ABC):
             return False
         return late_s > _PUT_OFF_S_MAX or len(self.work_entries(event.job)) >= event.awaited_entries
 
-    def _apply(self, event: Event) -> None:
+    def apply(self, event: Event) -> None:
         job = event.job
         match event.action:
+            case "send" if job.period_s:
+                self._schedule(event)
             case "send":
-                self._send(job)
+                self._send(event)
+            case "unschedule":
+                self._unschedule(event)
+            case "approve" | "cancel" | "terminate" if job.name not in self._task_ids:
+                pass  # its send is in doubt, so the client has no id
             case "approve":
-                begun = self.recorder.begin("approve", job=job.name)
-                self.app.AsyncResult(self._task_ids[job.name]).notify("approved", "ann")
-                self.recorder.end(begun)
+                result = self.app.AsyncResult(self._task_ids[job.name])
+                self.perform(event, [job.name], partial(result.notify, "approved", "ann", key=job.name))
             case "cancel" | "terminate":
-                self._revoke(event.action, self._task_ids[job.name])
+                self._revoke(event)
             case "retry" | "delete" | "discard":
                 self._apply_filter(event.action, job.tenant, event.task)
             case "deploy":
@@ -187,25 +232,36 @@ class World(ABC):
     def start_workers_in(self, delay_s: float, job: Job) -> None:
         self._agenda.append(Event(self.recorder.now_s() - self._began_at_s + delay_s, "start workers", job))
 
-    def _send(self, job: Job) -> None:
-        begun = self.recorder.begin("send", job=job.name, request=job)
-        if job.period_s is None:
-            task_id = signature_of(self.app, job).delay().id
-            self._task_ids[job.name] = task_id
-            self.recorder.end(begun, task_id)
-        else:
-            overlap = "skip" if job.kind == "sync" else "allow"  # the others are unique tasks
-            args = [job.tenant, msgspec.to_builtins(job)]
-            self.app.schedules.add(job.name, job.kind, job.period_s, args=args, overlap=overlap)
-            self.recorder.end(begun)
+    def _send(self, event: Event) -> None:
+        job = event.job
+        task_ids = []
+        if self.perform(event, [job.name], lambda: task_ids.append(signature_of(self.app, job).delay().id)):
+            (self._task_ids[job.name],) = task_ids
 
-    def _revoke(self, action: str, task_id: str) -> None:
+    def _schedule(self, event: Event) -> None:
+        job = event.job
+        overlap = "skip" if job.kind == "sync" else "allow"  # the others are unique tasks
+        fields = {"args": [job.tenant, msgspec.to_builtins(job)], "overlap": overlap}
+        add = partial(self.app.schedules.add, job.name, job.kind, job.period_s, replace=True, **fields)
+
+        self.perform(event, [job.name], add)
+        self._scheduled_jobs[job.name] = job
+        self._list_schedules()
+
+    def _unschedule(self, event: Event) -> None:
+        def remove() -> None:
+            with suppress(EntryNotFound):  # a try that raised has removed it, or the checker will report its loss
+                self.app.schedules.remove(event.job.name)
+
+        self._list_schedules()
+        self.perform(event, [event.job.name], remove)
+        self._list_schedules()
+
+    def _revoke(self, event: Event) -> None:
+        task_id = self._task_ids[event.job.name]
         # Equal calls of a unique task can have the same id.
         names = [name for name, other_id in self._task_ids.items() if other_id == task_id]
-        entries = [self.recorder.begin(action, job=name) for name in names]
-        self.app.AsyncResult(task_id).revoke(terminate=action == "terminate")
-        for begun in entries:
-            self.recorder.end(begun)
+        self.perform(event, names, partial(self.app.AsyncResult(task_id).revoke, terminate=event.action == "terminate"))
         self.read_states()
 
     def _apply_filter(self, action: str, tenant: str, task: str) -> int:
@@ -219,12 +275,20 @@ class World(ABC):
         else:
             bulk_action = operations.queues.deleting(QUEUE, WaitingFilter(**selection))
 
+        def run() -> int:
+            # A try that raises may have changed some tasks, so each one is an operation of its own.
+            begun = self.recorder.begin(action, tenant=tenant, subject=task)
+            outcome = "in doubt"
+            try:
+                count = bulk_action.run().count
+                outcome = "done" if count else "missed"
+            finally:
+                self.read_states()
+                self.recorder.end(begun, outcome)
+            return count
+
         self.read_states()
-        begun = self.recorder.begin(action, tenant=tenant, subject=task)
-        count = bulk_action.run().count
-        self.read_states()
-        self.recorder.end(begun, "done" if count else "missed")
-        return count
+        return self.ask(run)
 
 
 class SandboxWorld(World):
