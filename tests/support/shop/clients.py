@@ -16,6 +16,9 @@ from support.shop.worlds import RealWorld
 T = TypeVar("T")
 
 _REPEAT_PAUSE_S = 0.2
+_BUSY_COUNT = 4
+_BUSY_S = 0.5
+"""A failover is put off until `_BUSY_COUNT` pieces of work have begun within this time."""
 
 
 class TransactionWorld(RealWorld):
@@ -57,6 +60,14 @@ class FailoverWorld(RealWorld):
             self.recorder.begin("failover")
         else:
             super().apply(event)
+
+    def would_hit(self, event: Event) -> bool:
+        if event.action != "failover":
+            return super().would_hit(event)
+
+        since_s = self.recorder.now_s() - _BUSY_S
+        recent = [entry for entry in self.recorder.entries() if entry.at_s > since_s]
+        return sum(entry.action == "work" and entry.outcome is None for entry in recent) >= _BUSY_COUNT
 
     def is_calm(self) -> bool:
         is_over = any(entry.action == "failover" and entry.outcome for entry in self.recorder.entries())

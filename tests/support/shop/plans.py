@@ -36,6 +36,7 @@ _TENANTS = ("acme", "globex", "initech", "hooli")
 _KILLS_MAX = 2
 """A third crash would make a task a dead letter."""
 _FAILOVER_SLOT_COUNT = 4
+_NOT_WITH_FAILOVER = ("kill child", "kill worker", "downtime", "terminate")
 
 
 class Size(NamedTuple):
@@ -141,12 +142,12 @@ def draw_plan_with_transactions(seed: int, size: Size) -> Plan:
 def draw_plan_with_failover(seed: int, size: Size) -> Plan:
     """Return a plan in which a server fails while jobs are being sent.
 
-    It has no kills, which would be a second rare fault. It has no ``terminate`` either, because a client whose send is in
-    doubt does not know its call, and so the history could not say which jobs a termination concerns.
+    It has no kills, which would be a second rare fault, and no downtime, in which the fault would meet no work. It has no
+    ``terminate`` either: a client whose send is in doubt has no id, so it is unknown which equal calls would be terminated.
     """
     plan = draw_plan(seed, size)
     random = Random(f"failover {seed}")
-    events = [event for event in plan.events if event.action not in {"kill child", "kill worker", "terminate"}]
+    events = [event for event in plan.events if event.action not in _NOT_WITH_FAILOVER]
 
     sends = [event for event in events if event.action == "send"]
     send = random.choice(sends[len(sends) // 4 : -len(sends) // 4])

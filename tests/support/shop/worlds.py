@@ -197,7 +197,11 @@ class World(ABC):
         late_s = self.recorder.now_s() - self._began_at_s - event.at_s
         if late_s < 0:
             return False
-        return late_s > _PUT_OFF_S_MAX or len(self.work_entries(event.job)) >= event.awaited_entries
+        return late_s > _PUT_OFF_S_MAX or self.would_hit(event)
+
+    def would_hit(self, event: Event) -> bool:
+        """Return whether the work for which an event is put off has come far enough."""
+        return len(self.work_entries(event.job)) >= event.awaited_entries
 
     def apply(self, event: Event) -> None:
         job = event.job
