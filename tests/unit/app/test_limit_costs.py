@@ -467,3 +467,23 @@ def test_an_outage_loses_the_correction_and_not_the_answer(caplog):
         with under_limits([call]):
             BUDGET.correct(5)
     assert "A correction of the limit 'model' is lost" in caplog.text
+
+
+def test_a_step_that_waits_for_its_limit_after_a_crash_is_marked_as_a_repeat(app):
+    marks = []
+
+    @app.task(bind=True, durable=True, shared=False)
+    def pay(self):
+        def charge():
+            marks.append((self.request.attempt, self.request.delivery_info["redelivered"]))
+            if len(marks) == 1:
+                sandbox.kill()
+
+        durable.step(durable.Step("charge", limits=[REQUESTS]), charge)
+        durable.step(durable.Step("charge the fee", limits=[REQUESTS]), charge)
+
+    with Sandbox(app) as sandbox:
+        pay.delay()
+        sandbox.advance(60)
+
+    assert marks == [(1, False), (2, True), (1, False)]

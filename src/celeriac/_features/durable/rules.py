@@ -564,8 +564,10 @@ def with_refusal(journal: Journal, event_id: int, refusal: str) -> Journal:
 
 
 def suspended(journal: Journal, wait: Wait) -> Journal:
-    """Record a suspension."""
-    return replace(between_steps(journal), wait=wait, has_timers=True)
+    """Record a suspension. A lost step that has to wait for its limit is still to be repeated afterwards."""
+    if wait.kind != "limit" or journal.revocation:
+        journal = between_steps(journal)
+    return replace(journal, wait=wait, has_timers=True)
 
 
 def ended(journal: Journal, state: str, copy: str, now: float, result: Payload | None = None) -> Journal:

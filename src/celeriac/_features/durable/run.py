@@ -405,6 +405,13 @@ class DurableRun:
             return False
         return self.task.app._celeriac.times.monotonic() >= self._pause_at
 
+    def mark_as_repeat(self) -> None:
+        """Tell the task that its step may have run before, although a wait for a limit has given it a new message."""
+        context = self.run.context
+        if context.attempt == 1:
+            context.attempt = 2
+            context.delivery_info = {**(context.delivery_info or {}), "redelivered": True}
+
     def note_progress(self) -> None:
         """Reset the retry count, and allow `should_pause` to reset the crash count."""
         self._has_progress = True

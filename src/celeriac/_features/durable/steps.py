@@ -218,6 +218,8 @@ class _Work(DurableCall):
         if retry_at is not None:
             self._keep_open(retry_at=None)
             await run.suspend(self._driver, Suspension("limit", self.key, retry_at))
+        if run.repeats_lost_steps:
+            run.mark_as_repeat()
 
     async def _leave_limits(self) -> None:
         run = self.run
