@@ -31,9 +31,10 @@ _MOVE_S = 10.0
 """By then, every process has moved to a server that has taken over."""
 _RABBITMQ_MOVE_S = 35.0
 """The same, counted from the fault."""
-_RABBITMQ_STALL_S = 240.0
-"""A delay queue repeats an unconfirmed message after three minutes."""
-_PLAY_S_MAX = 1200.0
+_STALL_S = 360.0
+"""If the end of a debounced run could not be stored, the equal calls that wait for it go on after five minutes. A delay
+queue of RabbitMQ repeats an unconfirmed message after three."""
+_PLAY_S_MAX = 3 * _STALL_S
 
 Failover = Callable[..., AbstractContextManager[None]]
 
@@ -43,9 +44,9 @@ def failover(request: pytest.FixtureRequest, network: Network, record_property) 
     """A context manager that plays a seed. Its block runs when the failover is due, and the history is checked after it."""
 
     @contextmanager
-    def play_around_block(broker: str, backend: str, **options: object) -> Iterator[None]:
+    def play_around_block(broker: str, backend: str, **settings: object) -> Iterator[None]:
         plan = draw_plan_with_failover(request.param, BUSY)
-        play = Play(plan, broker, backend, lag_s=_LAG_S, lease_s=_LEASE_S, **options)
+        play = Play(plan, broker, backend, lag_s=_LAG_S, lease_s=_LEASE_S, stall_s=_STALL_S, settings=settings)
         recorder = Recorder(network.folder)
 
         host = network.add("shop")
@@ -103,8 +104,7 @@ def test_the_shop_on_postgresql_goes_on_with_the_promoted_standby(network: Netwo
 def test_the_shop_on_rabbitmq_loses_the_leader_of_its_queue(network: Network, failover: Failover, fault: str):
     """The results are in the state store, because the shop reads them in several processes."""
     servers = RabbitMq(network, net_ticktime_s=15)
-    settings = {"task_default_queue_type": "quorum", "state_backend": servers.state_url}
-    with failover(servers.url, servers.state_url, settings=settings, stall_s=_RABBITMQ_STALL_S):
+    with failover(servers.url, servers.state_url, task_default_queue_type="quorum", state_backend=servers.state_url):
         leader = servers.leader_of("celery")
         network.cut(leader, network.hosts if fault == "silent" else servers.hosts)
         time.sleep(_RABBITMQ_MOVE_S)

@@ -98,15 +98,18 @@ class World(ABC):
         self._wait_until(self.is_calm)
         self._end_schedules()
         self._come_to_rest()
+        if self._have_all_ended():  # otherwise a promise is broken already, and each further wait would stall too
+            self._repair()
 
+        return History(self.recorder.entries(), self.lag_s)
+
+    def _repair(self) -> None:
         self.recorder.note("repair")
         part_tasks = sorted({part_task_of(event.job) for event in self.plan.events if event.job.refusals})
         # The failed parts are retried either before their jobs or together with them.
         for tasks in [part_tasks, [""]] if self.plan.seed % 2 else [[""]]:
             if sum(self._apply_filter("retry", tenant="", task=task) for task in tasks):
                 self._come_to_rest()
-
-        return History(self.recorder.entries(), self.lag_s)
 
     # Waiting.
 
@@ -149,8 +152,11 @@ class World(ABC):
         self.read_states()
         self.recorder.note("rest")
 
+    def _have_all_ended(self) -> bool:
+        return all(state in FINAL_STATES for state in self._states.values())
+
     def _is_at_rest(self) -> bool:
-        if self._idle_s() < _QUIET_S or not all(state in FINAL_STATES for state in self._states.values()):
+        if self._idle_s() < _QUIET_S or not self._have_all_ended():
             return False
 
         (counts,) = self.ask(partial(self.app.operations.queues.list, QUEUE, exact=True))
