@@ -10,7 +10,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 
 import pytest
 
@@ -18,6 +18,7 @@ from hosts.network import Network
 from hosts.servers import Postgres, RabbitMq, Sentinel
 from support.apps.promise_jobs import Entry, Recorder
 from support.shop.checker import fail_on_breach
+from support.shop.history import History
 from support.shop.plans import BUSY, chosen_seeds, draw_plan_with_failover
 from support.shop.program import Play
 from support.waiting import SCALE, eventually
@@ -36,76 +37,105 @@ _STALL_S = 360.0
 queue of RabbitMQ repeats an unconfirmed message after three."""
 _PLAY_S_MAX = 3 * _STALL_S
 
-Failover = Callable[..., AbstractContextManager[None]]
+
+class Shop:
+    """One play on a host of its own. What is counted is passed to `report`, with a name."""
+
+    def __init__(self, network: Network, seed: int, report: Callable[[str, object], None]) -> None:
+        self._network = network
+        self._plan = draw_plan_with_failover(seed, BUSY)
+        self._report = report
+        self._recorder = Recorder(network.folder)
+        self._host = network.add("shop")
+
+    def start(self, broker: str, backend: str, **settings: object) -> None:
+        """Return when the workers are ready, and the first job is being sent."""
+        play = Play(self._plan, broker, backend, lag_s=_LAG_S, lease_s=_LEASE_S, stall_s=_STALL_S, settings=settings)
+        self._host.environment |= play.environment()
+        self._host.start(sys.executable, *play.prepare(self._network.folder))
+        self._program = self._network.processes[-1]
+        self._await_entry("send")
+
+    def _await_entry(self, action: str) -> Entry:
+        def find() -> Entry | None:
+            assert self._program.poll() is None, self._host.output()
+            return next((entry for entry in self._recorder.entries() if entry.action == action), None)
+
+        return eventually(find, _STALL_S, f"a {action} in the history")
+
+    @contextmanager
+    def failover(self) -> Iterator[None]:
+        """Run the block when the failover is due. It causes the fault, and waits until that is over."""
+        begun = self._await_entry("failover")
+        yield
+        self._recorder.end(begun)
+
+    def check(self) -> None:
+        """Wait for the end of the play, and check its history."""
+        assert self._program.wait(_PLAY_S_MAX) == 0, self._host.output()
+        history = History(self._recorder.entries(), _LAG_S)
+
+        counts = Counter((operation.action, operation.outcome) for operation in history.operations)
+        self._report("jobs", len(history.jobs))
+        self._report("work_done", counts["work", "done"])
+        self._report("marked", sum(operation.is_marked for operation in history.operations))
+        self._report("sends_in_doubt", counts["send", "in doubt"])
+        fail_on_breach(self._plan.seed, history, self._network.folder)
 
 
 @pytest.fixture(params=chosen_seeds(range(2)))
-def failover(request: pytest.FixtureRequest, network: Network, record_property) -> Failover:
-    """A context manager that plays a seed. Its block runs when the failover is due, and the history is checked after it."""
-
-    @contextmanager
-    def play_around_block(broker: str, backend: str, **settings: object) -> Iterator[None]:
-        plan = draw_plan_with_failover(request.param, BUSY)
-        play = Play(plan, broker, backend, lag_s=_LAG_S, lease_s=_LEASE_S, stall_s=_STALL_S, settings=settings)
-        recorder = Recorder(network.folder)
-
-        host = network.add("shop")
-        host.environment |= play.environment()
-        host.start(sys.executable, *play.prepare(network.folder))
-        program = network.processes[-1]
-
-        def due_failover() -> Entry | None:
-            assert program.poll() is None, host.output()
-            return next((entry for entry in recorder.entries() if entry.action == "failover"), None)
-
-        begun = eventually(due_failover, 4 * BUSY.duration_s, "the failover is due")
-        yield
-        recorder.end(begun)
-
-        assert program.wait(_PLAY_S_MAX) == 0, host.output()
-        history = play.history(network.folder)
-        counts = Counter((each.action, each.outcome) for each in history.operations)
-        record_property("jobs", len(history.jobs))
-        record_property("work_done", counts["work", "done"])
-        record_property("sends_in_doubt", counts["send", "in doubt"])
-        record_property("marked", sum(each.is_marked for each in history.operations))
-        fail_on_breach(plan.seed, history, network.folder)
-
-    return play_around_block
+def shop(request: pytest.FixtureRequest, network: Network, record_property) -> Shop:
+    return Shop(network, seed=request.param, report=record_property)
 
 
-def test_the_shop_on_sentinel_loses_its_master(network: Network, failover: Failover):
+def test_the_shop_on_sentinel_loses_its_master(network: Network, shop: Shop):
     servers = Sentinel(network)
-    with failover(servers.url, servers.backend_url):
+    shop.start(servers.url, servers.backend_url)
+
+    with shop.failover():
         servers.master.power_off()
         servers.await_election()
         time.sleep(_MOVE_S)
 
+    shop.check()
 
-def test_the_shop_on_sentinel_has_its_master_in_the_minority(network: Network, failover: Failover):
+
+def test_the_shop_on_sentinel_has_its_master_in_the_minority(network: Network, shop: Shop):
     """The shop still reaches the old master, which accepts writes that its successor will never have."""
     servers = Sentinel(network)
-    with failover(servers.url, servers.backend_url):
+    shop.start(servers.url, servers.backend_url)
+
+    with shop.failover():
         network.cut(servers.master, servers.hosts)
         servers.await_election()
         time.sleep(_MOVE_S)
         network.heal()
 
+    shop.check()
 
-def test_the_shop_on_postgresql_goes_on_with_the_promoted_standby(network: Network, failover: Failover):
+
+def test_the_shop_on_postgresql_goes_on_with_the_promoted_standby(network: Network, shop: Shop):
     servers = Postgres(network)
-    with failover(servers.url, servers.backend_url):
+    shop.start(servers.url, servers.backend_url)
+
+    with shop.failover():
         servers.primary.silence()
         servers.promote()
         time.sleep(_MOVE_S)
 
+    shop.check()
+
 
 @pytest.mark.parametrize("fault", ["silent", "minority"])
-def test_the_shop_on_rabbitmq_loses_the_leader_of_its_queue(network: Network, failover: Failover, fault: str):
+def test_the_shop_on_rabbitmq_loses_the_leader_of_its_queue(network: Network, shop: Shop, fault: str):
     """The results are in the state store, because the shop reads them in several processes."""
     servers = RabbitMq(network, net_ticktime_s=15)
-    with failover(servers.url, servers.state_url, task_default_queue_type="quorum", state_backend=servers.state_url):
-        leader = servers.leader_of("celery")
+    shop.start(servers.url, servers.state_url, task_default_queue_type="quorum", state_backend=servers.state_url)
+    leader = servers.leader_of("celery")
+
+    with shop.failover():
         network.cut(leader, network.hosts if fault == "silent" else servers.hosts)
         time.sleep(_RABBITMQ_MOVE_S)
         network.heal()
+
+    shop.check()

@@ -15,6 +15,7 @@ from support.paths import APPS
 from support.processes import start_python
 from support.proof_size import sized
 from support.shop.checker import fail_on_breach
+from support.shop.history import History
 from support.shop.plans import (
     CLIENT_ACTIONS,
     LARGE,
@@ -80,7 +81,7 @@ def check_on_django(request, folder, plan, **times):
         process.wait(WAIT_S)
 
     assert process.returncode == 0, log.read_text()
-    fail_on_breach(plan.seed, play.history(folder), folder)
+    fail_on_breach(plan.seed, History(Recorder(folder).entries(), play.lag_s), folder)
 
 
 @pytest.mark.parametrize(("broker", "seed"), [("redis", 34)])

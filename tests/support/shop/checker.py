@@ -131,8 +131,10 @@ class _JobChecker:
             ]
             has_succeeded = any(repeat.outcome == "done" and repeat.ended < work.began for repeat in repeats)
             if (killed.outcome is not None and work in repeats) or (killed.outcome == "refused" and has_succeeded):
-                # A single task that has ended its member of a call does not repeat.
-                return self._job.shape.endswith(("chord", " group"))
+                # A single task that has ended its member of a call does not repeat. Without a durable caller it may,
+                # if a failover has come between its result and its acknowledgement.
+                is_cut_off = self._job.kind not in _DURABLE_KINDS and bool(self._of("failover"))
+                return is_cut_off or self._job.shape.endswith(("chord", " group"))
         return False
 
     # 1. What happened in time counts.

@@ -20,7 +20,6 @@ from django.core.management import call_command
 from support.apps.promise_jobs import SETTINGS_VARIABLE, Recorder, make_app
 from support.paths import APPS, ROOT
 from support.shop.clients import FailoverWorld, TransactionWorld
-from support.shop.history import History
 from support.shop.plans import Plan
 from support.shop.worlds import RealWorld
 from support.workers import Site
@@ -59,10 +58,6 @@ class Play(msgspec.Struct, frozen=True):
         if self.django_database:
             variables["DJANGO_SETTINGS_MODULE"] = _DJANGO_SETTINGS
         return variables
-
-    def history(self, folder: Path) -> History:
-        """Return what has happened in a working directory."""
-        return History(Recorder(folder).entries(), self.lag_s)
 
 
 def main() -> None:
