@@ -91,6 +91,7 @@ class _JobChecker:
         return [self._name, *(self._history.with_same_key(self._name) if is_unique else ())]
 
     # The limits of the promises. The shop has no expired results, no states of its own and no compatibility package.
+    # Its clients do not die, and meet no failover in a transaction.
 
     def _has_plain_timeout(self) -> bool:
         return self._job.on_error == "fallback" and bool(self._of("timeout"))
