@@ -43,6 +43,12 @@ CASES = [
     (2, EXPORT, "a cancel, a one begins, a REVOKED, a one ends", "a terminate, a one begins, a REVOKED, a one ends"),
     (2, EXPORT, "delete, a FAILURE, a two", "delete, a REVOKED, a two"),
     (2, SAVE, "a index, failover, a SUCCESS, a one", "a index, failover, a SUCCESS, a index marked"),
+    (
+        2,
+        DEPOSIT,
+        "a read refused, failover, retry, a read refused, a FAILURE, a read",
+        "a read refused, failover, retry, a read refused marked, a FAILURE, a read",
+    ),
     (2, UNIQUE, "a one, b one, a two", "a one, a two, b one"),
     (2, UNIQUE, "a one refused, b one, a one", "a one refused, b one, retry, a one"),
     (2, PERIODIC, "a/1 one, a/2 one, a/1 two", "a/1 one, a/1 two, a/2 one"),

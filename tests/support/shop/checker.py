@@ -130,6 +130,13 @@ class _JobChecker:
                 for repeat in self._work
                 if repeat.subject == killed.subject and repeat.is_marked and repeat.began > killed.ended
             ]
+
+            # The retry of a failure and the repeat of its unacknowledged message are two runs, and either may be last.
+            begun_repeats = [repeat for repeat in repeats if repeat.began <= work.began]
+            is_retried_too = any(self._is_retried_between(killed.ended, repeat.ended) for repeat in begun_repeats)
+            if killed.outcome == "refused" and is_retried_too:
+                return True
+
             has_succeeded = any(repeat.outcome == "done" and repeat.ended < work.began for repeat in repeats)
             if (killed.outcome is not None and work in repeats) or (killed.outcome == "refused" and has_succeeded):
                 # A single task that has ended its member of a call does not repeat. Without a durable caller it may,
