@@ -142,6 +142,7 @@ def test_the_search_finds_the_faults_of_other_rules(rules: type[Rules], scenario
 # ------------------------------------------------------------------------------------------------ through a real store
 
 MESSAGE = Message("a", "t", "q", b'{"retries":0}', b"[]")
+PARENT = Message("parent", "t", "q", b"{}", b"[]")
 _numbers = count()
 
 
@@ -201,18 +202,18 @@ def test_follow_ups_are_distinguished_from_their_siblings_and_from_the_next_atte
     replaced = Message("a", "t", "q", b'{"retries":0,"replaced_task_nesting":1}', b"[]")
     for expected in ("runs", "discarded"):
         for messages in ([MESSAGE, MESSAGE], [again], [replaced]):
-            requests = list(map(request, follow_copies("parent", messages), messages))
+            requests = list(map(request, follow_copies(PARENT, CopyId("sent"), "parent", messages), messages))
             assert fates(store, requests) == [expected] * len(messages)
 
 
 @pytest.mark.parametrize("order", [1, -1])
 def test_only_one_of_two_duplicates_runs_however_often_one_is_moved_unclaimed(store: StateStore, order: int) -> None:
-    names = follow_copies("parent", [MESSAGE])
+    names = follow_copies(PARENT, CopyId("sent"), "parent", [MESSAGE])
     for _ in range(3):
         name = alias_of(identify(names[-1]))
         assert name not in names
         names.append(name)
-    (other,) = follow_copies("parent", [MESSAGE])
+    (other,) = follow_copies(PARENT, CopyId("sent"), "parent", [MESSAGE])
     assert fates(store, [request(names[-1]), request(other)][::order]) == ["runs", "discarded"]
 
 

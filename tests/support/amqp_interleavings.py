@@ -370,7 +370,8 @@ class Search:
                 follow_up = Stored(FOLLOW_UP, "", history=_MARKED)
             else:
                 lineage = dedupe.lineage_of(_MESSAGES[TASK], held.copy)
-                follow_up = Stored(FOLLOW_UP, *dedupe.follow_copies(lineage, [_MESSAGES[FOLLOW_UP]]))
+                copies = dedupe.follow_copies(_MESSAGES[TASK], held.copy, lineage, [_MESSAGES[FOLLOW_UP]])
+                follow_up = Stored(FOLLOW_UP, *copies)
             world = world._replace(queue=_plus(world.queue, follow_up))
             if self._may_fail(world):
                 yield "lose the confirm for the follow-up of", _holding(_fault(world), held)

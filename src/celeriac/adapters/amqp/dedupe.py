@@ -31,6 +31,9 @@ roots share one claim for each task id, through which they can still mark each o
 Follow-ups (the next step of a chain, callbacks, a retry) are published before their parent is acknowledged, so a parent
 that runs again publishes them again. Their root derives from that of the parent (`lineage_of`), which makes them copies
 of one generation: the first that is claimed runs.
+
+A parent that has published its retry may run again too, and then succeed. The parent and the retry would each send the
+next step. A retry therefore keeps the lineage of the call's first try in its root, and passes that on to other calls.
 """
 
 from __future__ import annotations
@@ -61,6 +64,9 @@ _LATE_PREFIX = "_"
 _AFTER_ORIGINAL_ROOT = ":0:"
 _TEXT = re.compile(r"([A-Za-z0-9._-]{1,32}):([0-9]{1,9}):([A-Za-z0-9._-]{0,32})(?::[A-Za-z0-9._-]{1,32})?")
 """The root, the generation, the nonce, and the suffix of an alias."""
+_RETRY_SUFFIX = "t"
+_RETRY_ROOT = re.compile(rf"([0-9a-f]{{{_LINEAGE_CHARS}}}){_RETRY_SUFFIX}")
+"""The root of a task's own retry, such as ``3f9c0a1b5d7e2c48t``. It begins with the lineage of the first try."""
 _IN_DOUBT = b"?"
 
 
@@ -199,10 +205,33 @@ def lineage_of(parent: Message, copy: CopyId) -> str:
     return sha256(name.encode("utf-8", "surrogatepass")).hexdigest()[:_LINEAGE_CHARS]
 
 
-def follow_copies(lineage: str, messages: Sequence[Message]) -> list[str]:
-    """Return the names of all follow-ups of one parent: the same roots if it is repeated, with other nonces."""
+def follow_copies(parent: Message, copy: CopyId, lineage: str, messages: Sequence[Message]) -> list[str]:
+    """Return the names of all follow-ups of one parent: the same roots if it is repeated, with other nonces.
+
+    Args:
+        parent: The message of the parent.
+        copy: Its copy id.
+        lineage: Its `lineage_of`.
+        messages: The follow-ups.
+    """
+    retry_root = _RETRY_ROOT.fullmatch(copy.root)
+    first_lineage = lineage if retry_root is None else retry_root[1]
+    if len(messages) == 1 and _is_retry(messages[0], parent):
+        return [CopyId(first_lineage + _RETRY_SUFFIX, nonce=_nonce()).text()]
+
     ordinals: defaultdict[str, count[int]] = defaultdict(count)
-    return [CopyId(f"{lineage}f{next(ordinals[message.id])}", nonce=_nonce()).text() for message in messages]
+    copies = []
+    for message in messages:
+        # The call itself may go on differently after each try, as a durable task does.
+        origin = lineage if message.id == parent.id else first_lineage
+        copies.append(CopyId(f"{origin}f{next(ordinals[message.id])}", nonce=_nonce()).text())
+    return copies
+
+
+def _is_retry(message: Message, parent: Message) -> bool:
+    if message.id != parent.id:
+        return False
+    return (_run_headers(message).retries or 0) == (_run_headers(parent).retries or 0) + 1
 
 
 def retry_copy(failed_at: float) -> str:
@@ -296,9 +325,13 @@ class _RunHeaders(Struct):
 _decode_run_headers = msgspec.json.Decoder(_RunHeaders).decode
 
 
-def _run_name(message: Message) -> str:
+def _run_headers(message: Message) -> _RunHeaders:
     try:
-        names = _decode_run_headers(message.headers or b"{}")
+        return _decode_run_headers(message.headers or b"{}")
     except msgspec.MsgspecError:
-        names = _RunHeaders()
+        return _RunHeaders()
+
+
+def _run_name(message: Message) -> str:
+    names = _run_headers(message)
     return f"{message.queue}:{message.id}:{names.retries or 0}:{names.replaced_task_nesting or 0}"

@@ -124,6 +124,36 @@ def test_a_batch_is_one_publish_and_its_follow_ups_run_once_if_the_parents_run_a
 
 
 @pytest.mark.never_rerun
+@pytest.mark.parametrize("retry_count", [1, 2])
+def test_the_next_step_runs_once_if_a_parent_succeeds_both_in_its_retry_and_in_its_repeat(
+    rabbit_vhost, state, tmp_path, open_broker, retry_count
+):
+    """The worker is cut off between publishing the retry and acknowledging the parent."""
+
+    def retry(number):
+        return Message("parent", "t", "retries", b'{"retries":%d}' % number, b"[]")
+
+    def finish(queue, follow_up):
+        (delivery,) = take(second, queue, bool)
+        committer_of(second).commit([Settlement(delivery.receipt, Ack(), follow_ups=(follow_up,))], None)
+
+    first = open_broker(rabbit_vhost.url(), state=state)
+    first.publish([message("parent", "q")])
+    (parent,) = take(first, "q", bool)
+    first.publish_follow_ups([(parent.receipt, [retry(1)])])
+    first.close()
+
+    second = open_broker(rabbit_vhost.url(), state=SqliteBackend(f"sqlite:///{tmp_path}/state.db", {}))
+    for number in range(2, retry_count + 1):
+        finish("retries", retry(number))
+    for queue in ("retries", "q"):
+        finish(queue, message("body", "next"))
+
+    assert stored(rabbit_vhost) == {"body": 2}
+    assert runs(second) == {"body": 1}
+
+
+@pytest.mark.never_rerun
 def test_parents_that_are_sent_again_on_purpose_have_their_follow_ups_run_again(rabbit_url, make_state, open_broker):
     for _ in range(2):
         broker = open_broker(rabbit_url, state=make_state())

@@ -206,7 +206,8 @@ class Republisher:
             if held.lineage is None:
                 held.lineage = self._lineage(held, is_repeat=is_repeat)
             if held.lineage:
-                marks += [DeliveryMarks(copy=copy) for copy in follow_copies(held.lineage, messages)]
+                copies = follow_copies(held.message, held.copy_id, held.lineage, messages)
+                marks += [DeliveryMarks(copy=copy) for copy in copies]
             elif is_repeat:
                 marks += [DeliveryMarks(history=after(0, Cause.SENT_TWICE))] * len(messages)
             elif self._deduplicator.has_store:
