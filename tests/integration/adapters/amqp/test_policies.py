@@ -194,13 +194,17 @@ def test_a_queue_is_used_once_another_process_has_declared_it_and_not_after_its_
     worker.publish_topology.declare_for_publishing(["q"])
     keeper = QueueKeepAlive(worker.address, worker.publish_topology)
 
-    def errors_of_round() -> int:
-        before = log.count_errors()
-        keeper.run_round([QueueFeed("q", deque())], lambda: False)
-        marker = f"marker-{time.monotonic_ns()}"  # the log is written in the background
+    def count_errors_after_a_marker() -> int:
+        """The log is written in the background, so cause one more error and wait for that."""
+        marker = f"marker-{time.monotonic_ns()}"
         worker.admin.count_ready(marker)
         eventually(lambda: log.count(marker))
-        return log.count_errors() - before - 1
+        return log.count_errors()
+
+    def errors_of_round() -> int:
+        before = count_errors_after_a_marker()
+        keeper.run_round([QueueFeed("q", deque())], lambda: False)
+        return count_errors_after_a_marker() - before - 1
 
     def declare_and_await_use() -> None:
         open_broker(vhost.url()).publish_topology.delay_route("q", 1)
