@@ -545,6 +545,12 @@ class MessageProducer:
         transactions = self.transactions()
         return None if transactions is None else transactions.pending_changes(lambda: self.broker().transactions)
 
+    def await_committed_changes(self) -> None:
+        """See `ImplicitTransactions.await_committed_changes`. It does nothing if the broker has no such transactions."""
+        transactions = self.transactions()
+        if transactions is not None:
+            transactions.await_committed_changes(lambda: self.broker().transactions)
+
     def at_once(self) -> AbstractContextManager[None]:
         """Return a block whose sends and changes do not follow the caller's implicit transaction."""
         transactions = self.transactions()

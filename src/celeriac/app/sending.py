@@ -18,6 +18,7 @@ usual, and a worker compares it with the equal ones.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
@@ -33,12 +34,19 @@ from celeriac._client.resolved import ResolvedOptions
 from celeriac._core.model.context import is_in_dry_run, peek_run
 from celeriac._core.model.durable import cancelled_id_error
 from celeriac._core.model.errors import BackendError, ImproperlyConfigured, JournalLost
+from celeriac._core.model.ports import PendingChanges
 from celeriac._core.model.ticks import TICK_HEADER
 from celeriac._core.wire.serialization.models import holds_model
 from celeriac._features.equal_calls.stamps import CallOrder, check_times, new_stamp
 from celeriac._features.equal_calls.unique import call_key, send_once
 from celeriac.result import AsyncResult
 
+log = logging.getLogger("celeriac.client")
+
+_REVOKED_ID = (
+    "Task %s[%s] is going to be discarded, because its transaction has revoked that id. Such an id stays revoked for a "
+    "day; give a new call another task_id."
+)
 _NEEDS_OWN_MESSAGE = ("task_id", "link", "link_error", "chain", "chord", "group_id", "retries")
 """The options of a call that its sender must not drop, because something depends on it."""
 
@@ -67,6 +75,9 @@ def publish_call(
         producer = producer_for(app, options)
     if resolved.is_stamped and task is not None:
         _refuse_if_futile(task, options)
+    revoking_changes = _changes_that_revoke(producer, options["task_id"]) if "task_id" in options else None
+    if revoking_changes is not None and policy.is_durable and task is not None:
+        _refuse_begun_id(app, task.name, options["task_id"])
 
     first_id = None
     if is_in_task and is_in_dry_run():
@@ -82,6 +93,10 @@ def publish_call(
         producer.send(encoded.message, encoded.retries, encoded.on_published)
 
     message = encoded.message
+    if revoking_changes is not None:
+        revoking_changes.cancel_sent([message.id])
+        log.warning(_REVOKED_ID, message.task, message.id, extra={"action": "revoked_id_reused"})
+
     task_id = first_id or message.id
     result = AsyncResult(task_id, task_name=message.task, app=app, ignored=encoded.ignores_result, sent=True)
     if task_id == message.id and not message.exchange:  # with an exchange, the queue is only a label
@@ -109,6 +124,21 @@ def _refuse_cancelled_id(app: AppLike, name: str, task_id: str) -> None:
 
     with suppress(BackendError, ImproperlyConfigured, JournalLost):  # the worker checks it too
         if find_stored(app, task_id, name).journal.is_cancelled:
+            raise cancelled_id_error(name, task_id)
+
+
+def _changes_that_revoke(producer: MessageProducer, task_id: str) -> PendingChanges | None:
+    """Return the changes of the caller's transaction if they revoke this id, which no store shows before the commit."""
+    pending = producer.pending_changes()
+    return pending if pending is not None and pending.revokes(task_id) else None
+
+
+def _refuse_begun_id(app: AppLike, name: str, task_id: str) -> None:
+    """Raise TaskRevokedError if a durable task with this id has begun, so that a revocation is going to cancel it."""
+    from celeriac._features.durable.journals.store import find_stored  # imported lazily: not every app needs it
+
+    with suppress(BackendError, ImproperlyConfigured, JournalLost):  # the call is then discarded like any other
+        if find_stored(app, task_id, name).journal.is_unfinished:
             raise cancelled_id_error(name, task_id)
 
 

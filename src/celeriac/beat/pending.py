@@ -3,7 +3,7 @@
 Entries share keys, so a change that was written in the caller's transaction would make the scheduler wait for its
 commit. Instead, the change is tried at the call, on the rows as they would be, which validates it and gives the caller
 its answer. It is then kept in memory, and made on the stored rows after the commit. Until then, only the caller's own
-reads show it.
+reads show it. After the commit, the reads and changes of others wait until it is made.
 """
 
 from __future__ import annotations
@@ -59,6 +59,7 @@ class _TransactionalTable(BucketTable[_Row]):
 
     def read(self, names: Iterable[str] | None = None) -> dict[str, _Row]:
         """Return the rows as `BucketTable.read` does, with the changes of the caller's transaction."""
+        self._app._celeriac.producer.await_committed_changes()
         rows = self._stored.read(names)
         pending = self._app._celeriac.producer.pending_changes()
         if pending is None:
@@ -75,6 +76,7 @@ class _TransactionalTable(BucketTable[_Row]):
         """Do as `BucketTable.update`. In a transaction, `change` is called now, and again after the commit."""
         pending = self._app._celeriac.producer.pending_changes()
         if pending is None:
+            self._app._celeriac.producer.await_committed_changes()
             self._stored.update(names, change)
             return
 

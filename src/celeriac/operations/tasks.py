@@ -453,7 +453,8 @@ class TaskOperations:
             revoke_now()
         else:
             pending.cancel_sent(ids)
-            pending.add(PendingChange(f"the revocation of {', '.join(ids):.1000}", revoke_now))
+            description = f"the revocation of {', '.join(ids):.1000}"
+            pending.add(PendingChange(description, revoke_now, revoked_ids=frozenset(ids)))
 
     def _revoke_now(
         self,

@@ -49,6 +49,9 @@ class _SandboxChanges:
     def surviving(self) -> Sequence[PendingChange]:
         return [each for block in self._blocks for each in block.held if isinstance(each, PendingChange)]
 
+    def revokes(self, task_id: str) -> bool:
+        return any(task_id in change.revoked_ids for change in self.surviving())
+
     def cancel_sent(self, ids: Sequence[str]) -> None:
         """Do nothing, because no task runs between the commit and the changes."""
 
@@ -84,6 +87,9 @@ class SandboxTransactions:
         """Return the changes that wait for the end of the caller's outermost block, if there is one."""
         del open_part
         return _SandboxChanges(self._open.stack) if self._open.stack else None
+
+    def await_committed_changes(self, open_part: Callable[[], Transactions | None]) -> None:
+        """Do nothing, because no task runs between a commit and its changes."""
 
     def run_sync(self, call: Callable[[], T]) -> Awaitable[T]:
         """Run `call` where the ORM runs awaited queries."""

@@ -39,7 +39,7 @@ from celeriac.adapters.sql.backend import SqlBackend
 from celeriac.adapters.sql.broker import SqlBroker
 from celeriac.adapters.sql.database import Database, import_driver
 from celeriac.adapters.sql.dialects import MYSQL, POSTGRESQL, SQLITE, STALL_S
-from celeriac.adapters.sql.django_pending import DjangoPendingChanges, note_sent, will_commit
+from celeriac.adapters.sql.django_pending import DjangoPendingChanges, await_committed_changes, note_sent, will_commit
 from celeriac.adapters.sql.django_test_case import is_in_own_block, is_in_test_case, own_blocks
 from celeriac.adapters.sql.kv import SqlKv
 from celeriac.adapters.sql.transactions import SqlTransactions
@@ -90,6 +90,11 @@ class DjangoImplicitTransactions:
         if _apart_alias.get() == self.alias or not will_commit(connection):
             return None
         return DjangoPendingChanges(connection, open_part)
+
+    def await_committed_changes(self, open_part: Callable[[], Transactions | None]) -> None:
+        """Wait until no process is between a commit on this database and its changes."""
+        if not is_testing():  # a test may not be allowed to use the database, and makes its changes on its own thread
+            await_committed_changes(connections[self.alias], open_part)
 
     def run_sync(self, call: Callable[[], T]) -> Awaitable[T]:
         """Run `call` where the ORM runs awaited queries."""

@@ -4,29 +4,50 @@ The changes are kept in a list in memory, which one callback of ``on_commit`` ap
 ``atomic()`` block that is rolled back, but not those that ``transaction.savepoint_rollback()`` should undo. So the
 database decides: the transaction writes the length of the list to a row of its own, the *counter*. Any rollback restores
 an earlier length, and the changes beyond it are forgotten. No other transaction uses that row, so nobody waits for it.
+
+The commit frees the user's row locks and shows the transaction's messages before the callback has run. The next request,
+or a task of that transaction, could then overtake the changes. But the counter is visible from the commit until they are
+made, so whoever is about to rely on them first waits for the counters that it can see (`await_committed_changes`).
 """
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from contextvars import ContextVar
 from typing import Any
 
 import sqlalchemy as sa
 from django.db import Error as DjangoError
 
 from celeriac._core.model.cancel_scope import REVOKED_ID_S, revocable_ids
+from celeriac._core.model.errors import OperationalError
 from celeriac._core.model.ids import new_id
 from celeriac._core.model.message import Message
 from celeriac._core.model.ports import PendingChange, Transactions
+from celeriac._core.runtime.backoff import Backoff
 from celeriac._core.runtime.pending_changes import apply_changes
+from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.sql import django_test_case, schema
-from celeriac.adapters.sql.dialects import MYSQL
+from celeriac.adapters.sql.database import Database
+from celeriac.adapters.sql.dialects import MYSQL, SQLITE
 from celeriac.adapters.sql.transactions import SqlTransactions
 
 _COUNTER_S = 30 * 86400.0
 """The lifetime of a counter. One is left behind only by a process that dies just after its commit."""
+_COUNTER_PREFIX = b"pending-changes:"
+_COUNTERS_END = b"pending-changes;"
+_AWAIT_S_MAX = 5.0
+"""A process that has not made its changes by then is taken to have died."""
+_ABANDONED_S = 3600.0
+"""The remaining lifetime of such a process's counter, by which others know not to wait for it again."""
+_POLL_FIRST_S = 0.002
+_POLL_MAX_S = 0.1
+
+log = logging.getLogger("celeriac.client")
+_is_applying: ContextVar[bool] = ContextVar("celeriac_is_applying_changes", default=False)
 
 
 class _TransactionRecord:
@@ -38,10 +59,15 @@ class _TransactionRecord:
         self._connection = connection
         self._changes: list[PendingChange] = []
         self._table = ""
-        self._key = f"pending-changes:{new_id()}".encode()
+        self._key = _COUNTER_PREFIX + new_id().encode()
 
     def add(self, change: PendingChange, table: str) -> None:
         """Append a change, and write the new length to the counter in `table`."""
+        if self._connection.needs_rollback:  # Django refuses every query then
+            text = "The atomic() block is going to be rolled back after an error, so %s is not made"
+            log.warning(text, change.description, extra={"action": "change_rolled_back"})
+            return
+
         self._table = table
         count = len(self.surviving())
 
@@ -55,11 +81,16 @@ class _TransactionRecord:
 
     def surviving(self) -> Sequence[PendingChange]:
         """Forget the changes that were rolled back, and return the others."""
-        if self._changes:
+        if self._changes and not self._connection.needs_rollback:
             row = self._execute("SELECT data FROM {} WHERE name = %s", self._key)
             count = 0 if row is None else int(bytes(row[0]))
             del self._changes[count:]
         return self._changes
+
+    def revokes(self, task_id: str) -> bool:
+        """Return whether a surviving change revokes this id. That takes a query only if some change has named it."""
+        is_named = any(task_id in change.revoked_ids for change in self._changes)
+        return is_named and any(task_id in change.revoked_ids for change in self.surviving())
 
     def __call__(self) -> None:
         # As a change of its own, so that an error in reading the counter is logged like the others.
@@ -67,10 +98,17 @@ class _TransactionRecord:
 
     def _apply(self) -> None:
         changes = self.surviving()
-        if changes:
+        if not changes:
+            return
+
+        token = _is_applying.set(True)
+        try:
             apply_changes(changes)
-            with suppress(DjangoError):  # the counter expires by itself
-                self._execute("DELETE FROM {} WHERE name = %s", self._key)
+        finally:
+            _is_applying.reset(token)
+
+        with suppress(DjangoError):  # the counter expires by itself
+            self._execute("DELETE FROM {} WHERE name = %s", self._key)
 
     def _execute(self, statement: str, *parameters: object) -> Any:
         with self._connection.cursor() as cursor:
@@ -98,11 +136,15 @@ class DjangoPendingChanges:
         """See `PendingChanges`."""
         return _record_of(self._connection).surviving()
 
+    def revokes(self, task_id: str) -> bool:
+        """See `PendingChanges`."""
+        return _record_of(self._connection).revokes(task_id)
+
     def cancel_sent(self, ids: Sequence[str]) -> None:
         """See `PendingChanges`."""
         sent_ids = _record_of(self._connection).sent_ids
         own_ids = [task_id for task_id in ids if task_id in sent_ids]
-        if not own_ids:
+        if not own_ids or self._connection.needs_rollback:
             return
 
         table = self._name_of(schema.cancellation)
@@ -124,6 +166,45 @@ class DjangoPendingChanges:
         transactions = self._open_part()
         assert isinstance(transactions, SqlTransactions)
         return transactions.name_of(table)
+
+
+def await_committed_changes(connection: Any, open_part: Callable[[], Transactions | None]) -> None:
+    """See `ImplicitTransactions.await_committed_changes`. `connection` is the caller's own connection of Django."""
+    # The changes would have to wait for the caller: as SQLite's only writer, or because it is making some itself.
+    if _is_applying.get() or (connection.vendor == SQLITE and connection.in_atomic_block):
+        return
+
+    # The caller may need only another store, and reports an outage of this one where it needs it.
+    with suppress(OperationalError, *STORE_ERRORS):
+        transactions = open_part()
+        assert isinstance(transactions, SqlTransactions)
+        _await_counters(transactions.database)
+
+
+def _await_counters(db: Database) -> None:
+    """Wait for the counters that are visible now. Later ones do not count, or a busy site would keep the caller waiting."""
+    counters = db.read(_visible_counters)
+    backoff = Backoff(_POLL_FIRST_S, _POLL_MAX_S)
+    ends_at = time.monotonic() + _AWAIT_S_MAX
+    while counters and time.monotonic() < ends_at:
+        time.sleep(backoff.next_delay())
+        counters &= db.read(_visible_counters)
+
+    if counters:
+        text = "%d committed transactions have not made their revocations or changes of schedules; their processes may have died"
+        log.warning(text, len(counters), extra={"action": "change_after_commit_missing"})
+        db.write(_abandon_counters, sorted(counters))
+
+
+def _visible_counters(conn: sa.Connection) -> set[bytes]:
+    kv = schema.kv.c
+    is_awaited = kv.expires_at + 0 > time.time() + 2 * _ABANDONED_S  # the sum keeps the server from using that index
+    query = sa.select(kv.name).where(kv.name >= _COUNTER_PREFIX, kv.name < _COUNTERS_END, is_awaited)
+    return set(map(bytes, conn.scalars(query)))
+
+
+def _abandon_counters(conn: sa.Connection, names: Sequence[bytes]) -> None:
+    conn.execute(sa.update(schema.kv).where(schema.kv.c.name.in_(names)).values(expires_at=time.time() + _ABANDONED_S))
 
 
 def will_commit(connection: Any) -> bool:

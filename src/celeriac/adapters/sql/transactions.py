@@ -61,6 +61,11 @@ class SqlTransactions(Transactions):
         self._insert = ""
         self._packet_bytes: int | None = None
 
+    @property
+    def database(self) -> Database:
+        """The broker's database."""
+        return self._db
+
     def publish_in(self, transaction: Any, messages: Sequence[Message]) -> None:
         """Store messages on a SQLAlchemy session or connection, or a DB-API connection. Never ends its transaction.
 

@@ -10,6 +10,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext, suppress
 from datetime import datetime, timezone
@@ -26,6 +27,7 @@ from django_jobs import WAIT_S, album, app, approval, join, query, report_progre
 from celeriac import Celeriac, group
 from celeriac._core.model.ids import new_id
 from celeriac.beat import EntryNotFound, InvalidEntry
+from celeriac.exceptions import TaskRevokedError
 from celeriac.testing import Sandbox
 
 NIGHTLY = "30 2 * * *"
@@ -341,6 +343,64 @@ def pause_after_commit(condition):
         del connection.commit
 
 
+def check_nobody_overtakes_the_changes_of_a_commit():
+    """Another request and a worker learn of the commit, while its process has yet to make the changes."""
+    name, order, removals = new_id(), album.delay(), []
+    until_suspended(order)
+
+    with ThreadPoolExecutor(1) as next_request:
+
+        def let_others_go_first():
+            removals.append(next_request.submit(schedules.remove, name))
+            time.sleep(1)
+            return True
+
+        with pause_after_commit(let_others_go_first):
+            schedules.add(name, join.s("ab"), NIGHTLY)
+            order.revoke()
+            order.notify("review", "published")
+        removals[0].result(WAIT_S)
+
+    order.get(WAIT_S, propagate=False)
+    assert (stored_entry(name), order.state) == (None, "REVOKED")
+
+
+def check_a_call_under_an_id_that_its_block_has_revoked_is_reported():
+    order = album.delay()
+    until_suspended(order)
+    with rolled_back():
+        order.revoke()
+        with pytest.raises(TaskRevokedError, match="use a new id"):
+            album.apply_async(task_id=order.id)
+
+    task_id = new_id()
+    with client_log() as log, pause_after_commit(lambda: app.AsyncResult(task_id).ready()):
+        app.revoke(task_id)
+        result = join.apply_async(["ab"], task_id=task_id)
+    assert is_revoked(result)
+    assert [record.action for record in log] == ["revoked_id_reused"]
+
+
+def check_a_revocation_in_a_doomed_block_is_left_out():
+    result = waiting_task()
+    with client_log() as log, transaction.atomic():
+        transaction.set_rollback(True)  # as an IntegrityError does that the view has caught
+        result.revoke()
+    assert not is_revoked(result)
+    assert [record.action for record in log] == ["change_rolled_back"]
+
+
+@contextmanager
+def client_log():
+    handler = logging.handlers.BufferingHandler(capacity=100)
+    logger = logging.getLogger("celeriac.client")
+    logger.addHandler(handler)
+    try:
+        yield handler.buffer
+    finally:
+        logger.removeHandler(handler)
+
+
 def check_stamps_are_revoked_with_the_commit():
     for block, commits in {transaction.atomic: True, rolled_back: False}.items():
         customer = new_id()
@@ -447,6 +507,11 @@ def check_a_sender_that_dies_after_its_commit_loses_its_revocation_but_not_its_a
     result = approval.apply_async([datetime.now(timezone.utc)], task_id=task_id, queue="orders")
     assert result.get(WAIT_S) == "approved"
     assert not is_revoked(unrevoked)
+
+    with client_log() as log:
+        schedules.list()
+        schedules.list()
+    assert [record.action for record in log] == ["change_after_commit_missing"]
     app.operations.queues.resume("celery")
 
 
@@ -463,6 +528,9 @@ def in_production():
     check_an_event_follows_its_transaction(until_suspended)
     check_the_callbacks_of_the_user_and_ours_do_not_stop_each_other()
     check_a_task_that_is_sent_and_revoked_in_one_block_never_starts()
+    check_nobody_overtakes_the_changes_of_a_commit()
+    check_a_call_under_an_id_that_its_block_has_revoked_is_reported()
+    check_a_revocation_in_a_doomed_block_is_left_out()
     check_stamps_are_revoked_with_the_commit()
     check_an_open_transaction_blocks_no_worker_or_scheduler()
     check_progress_and_output_act_at_once()

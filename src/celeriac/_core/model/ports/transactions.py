@@ -60,6 +60,8 @@ class PendingChange(NamedTuple):
     apply: Callable[[], object]
     key: Hashable = None
     """If it is not None, this change includes the earlier ones with an equal key, which are then left out."""
+    revoked_ids: frozenset[str] = frozenset()
+    """The ids that it revokes."""
 
 
 class PendingChanges(Protocol):
@@ -71,6 +73,10 @@ class PendingChanges(Protocol):
 
     def surviving(self) -> Sequence[PendingChange]:
         """Return the changes that have not been rolled back, in order."""
+        ...
+
+    def revokes(self, task_id: str) -> bool:
+        """Return whether a change that has not been rolled back revokes this id."""
         ...
 
     def cancel_sent(self, ids: Sequence[str]) -> None:
@@ -104,6 +110,14 @@ class ImplicitTransactions(Protocol):
 
         Args:
             open_part: Opens the broker that joins these transactions, and returns its `Broker.transactions`.
+        """
+        ...
+
+    def await_committed_changes(self, open_part: Callable[[], Transactions | None]) -> None:
+        """Wait, for a few seconds at most, until the transactions that have committed have made their changes.
+
+        Whoever has seen a commit, for example by getting its row lock or its message, then also sees those changes.
+        It never waits for an open transaction. `open_part` is as for `pending_changes`.
         """
         ...
 

@@ -69,6 +69,8 @@ def _event_id(name: str, key: object) -> int:
 
 def _add(stored: StoredJournal, recipient: Recipient, event: Event) -> bool:
     """Put an event into the mailbox and wake the task. Return whether the event is new."""
+    # A revocation that was committed before the event, or with it, has to reach the journal first.
+    stored.app._celeriac.producer.await_committed_changes()
     is_added = False
 
     def add(journal: Journal) -> Journal | None:
