@@ -34,7 +34,7 @@ from celeriac._client.resolved import ResolvedOptions
 from celeriac._core.model.context import is_in_dry_run, peek_run
 from celeriac._core.model.durable import cancelled_id_error
 from celeriac._core.model.errors import BackendError, ImproperlyConfigured, JournalLost
-from celeriac._core.model.ports import PendingChanges
+from celeriac._core.model.message import Message
 from celeriac._core.model.ticks import TICK_HEADER
 from celeriac._core.wire.serialization.models import holds_model
 from celeriac._features.equal_calls.stamps import CallOrder, check_times, new_stamp
@@ -75,9 +75,6 @@ def publish_call(
         producer = producer_for(app, options)
     if resolved.is_stamped and task is not None:
         _refuse_if_futile(task, options)
-    revoking_changes = _changes_that_revoke(producer, options["task_id"]) if "task_id" in options else None
-    if revoking_changes is not None and policy.is_durable and task is not None:
-        _refuse_begun_id(app, task.name, options["task_id"])
 
     first_id = None
     if is_in_task and is_in_dry_run():
@@ -93,9 +90,8 @@ def publish_call(
         producer.send(encoded.message, encoded.retries, encoded.on_published)
 
     message = encoded.message
-    if revoking_changes is not None:
-        revoking_changes.cancel_sent([message.id])
-        log.warning(_REVOKED_ID, message.task, message.id, extra={"action": "revoked_id_reused"})
+    if "task_id" in options:
+        _cancel_if_revoked_by_transaction(producer, message)
 
     task_id = first_id or message.id
     result = AsyncResult(task_id, task_name=message.task, app=app, ignored=encoded.ignores_result, sent=True)
@@ -119,27 +115,24 @@ def _refuse_if_futile(task: TaskLike, options: Mapping[str, Any]) -> None:
 
 
 def _refuse_cancelled_id(app: AppLike, name: str, task_id: str) -> None:
-    """Raise TaskRevokedError if a durable task with this id was cancelled."""
+    """Raise TaskRevokedError if a durable task with this id was cancelled, or is going to be by the caller's commit."""
     from celeriac._features.durable.journals.store import find_stored  # imported lazily: not every app needs it
+
+    pending = app._celeriac.producer.pending_changes()
+    is_being_revoked = pending is not None and pending.revokes(task_id)
 
     with suppress(BackendError, ImproperlyConfigured, JournalLost):  # the worker checks it too
-        if find_stored(app, task_id, name).journal.is_cancelled:
+        journal = find_stored(app, task_id, name).journal
+        if journal.is_cancelled or (is_being_revoked and journal.is_unfinished):
             raise cancelled_id_error(name, task_id)
 
 
-def _changes_that_revoke(producer: MessageProducer, task_id: str) -> PendingChanges | None:
-    """Return the changes of the caller's transaction if they revoke this id, which no store shows before the commit."""
+def _cancel_if_revoked_by_transaction(producer: MessageProducer, message: Message) -> None:
+    """Keep a call from starting if the caller's transaction has revoked its id, which no store shows before the commit."""
     pending = producer.pending_changes()
-    return pending if pending is not None and pending.revokes(task_id) else None
-
-
-def _refuse_begun_id(app: AppLike, name: str, task_id: str) -> None:
-    """Raise TaskRevokedError if a durable task with this id has begun, so that a revocation is going to cancel it."""
-    from celeriac._features.durable.journals.store import find_stored  # imported lazily: not every app needs it
-
-    with suppress(BackendError, ImproperlyConfigured, JournalLost):  # the call is then discarded like any other
-        if find_stored(app, task_id, name).journal.is_unfinished:
-            raise cancelled_id_error(name, task_id)
+    if pending is not None and pending.revokes(message.id):
+        pending.cancel_sent([message.id])
+        log.warning(_REVOKED_ID, message.task, message.id, extra={"action": "revoked_id_reused"})
 
 
 def _send_to_other_broker(
