@@ -27,6 +27,7 @@ from celeriac._core.limits.definitions import (
 )
 from celeriac._core.limits.keys import Key
 from celeriac._core.limits.table import LimitTable
+from celeriac._core.model.best_effort import best_effort_writes
 from celeriac._core.model.context import get_current_run, get_worker_run, limited_calls
 from celeriac._core.model.errors import BackendError, BrokerUnavailable, NoEffectWarning
 from celeriac._core.model.policy import TaskLimits, key_label
@@ -208,7 +209,8 @@ def _by_key(name: str, calls: Sequence[LimitedCall]) -> Mapping[str, list[Limite
 def _tolerating_outage(name: str, change: str) -> Generator[None]:
     """Log an error of the store. Raising it would discard an answer that the caller has paid for."""
     try:
-        yield
+        with best_effort_writes():
+            yield
     except (BackendError, BrokerUnavailable) as exc:
         log.warning("A %s of the limit %r is lost, because the state store fails: %s", change, name, exc)
 

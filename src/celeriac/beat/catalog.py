@@ -195,11 +195,13 @@ class Schedules:
         stored = self._store.entries.read([name]).get(name)
         if declared is not None:
             if stored is None or stored.changes_nothing:
+                self._store.entries.confirm(name)  # as below
                 raise InvalidEntry(f"periodic task {name!r} is declared in the code; remove it there, or pause it")
             # The empty row keeps the time, so that the runs of a pause do not count as missed.
             self._change(name, lambda old, _refusal: self._row(old, b"{}", is_override=True))
             return
         if stored is None:
+            self._store.entries.confirm(name)  # an earlier call may have removed it, and raised for lack of replicas
             raise _not_found(name)
         self._store.entries.update([name], lambda _name, _row: None)
         self._store.announce_change()

@@ -140,6 +140,12 @@ class BucketTable(Generic[_Row]):
         for bucket, value in self.read_buckets(by_bucket).items():
             self._update_bucket(bucket, value, by_bucket[bucket], change)
 
+    def confirm(self, name: str) -> None:
+        """Make the present state of a row, or its absence, as safe as if the caller had written it."""
+        bucket = bucket_of(name)
+        value = self.read_buckets([bucket])[bucket]
+        self._kv().confirm(f"{self._prefix}{bucket}", value)  # if it has changed again, that later state is safe
+
     def _update_bucket(
         self, bucket: int, old: bytes | None, names: list[str], change: Callable[[str, _Row | None], _Row | None]
     ) -> None:

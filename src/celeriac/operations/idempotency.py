@@ -18,6 +18,7 @@ import msgspec
 from celeriac._client.key_secret import key_secret
 from celeriac._client.overrides import keeping_own_headers
 from celeriac._client.protocols import TaskLike
+from celeriac._core.model.best_effort import best_effort_writes
 from celeriac._core.model.errors import BackendError
 from celeriac._core.model.ids import new_id
 from celeriac._core.model.ports import AtomicKvStore
@@ -108,15 +109,16 @@ class KeyedCall:
         """
         old = msgspec.json.encode(self._record)
         try:
-            if sent_id is not None:
-                new = msgspec.json.encode(_Record(self._record.fingerprint, sent_id, is_sent=True))
-                self._store().compare_and_set(self._name, old, new, self._ttl_s)
-            elif is_refused and self._record is self._fresh:
-                self._store().compare_and_set(self._name, old, None, None)
+            with best_effort_writes():
+                if sent_id is not None:
+                    new = msgspec.json.encode(_Record(self._record.fingerprint, sent_id, is_sent=True))
+                    self._store().compare_and_set(self._name, old, new, self._ttl_s)
+                elif is_refused and self._record is self._fresh:
+                    self._store().compare_and_set(self._name, old, None, None)
         except BackendError as exc:
             text = "The idempotency key of task %s was not updated: %s"
             log.warning(text, self.task_id, exc, extra={"action": "key_not_updated"})
-        with suppress(BackendError):  # the lock expires by itself
+        with suppress(BackendError), best_effort_writes():  # the lock expires by itself
             self._store().compare_and_set(*self._lock, None, None)
 
     def _store(self) -> AtomicKvStore:

@@ -7,7 +7,7 @@ import os
 import time
 from pathlib import Path
 
-from celeriac import Celeriac, Limit, durable
+from celeriac import Celeriac, Limit, durable, emit
 
 app = Celeriac("replica_jobs")
 app.conf.update(json.loads(os.environ.get("REPLICA_SETTINGS", "{}")))
@@ -50,3 +50,21 @@ def fulfil(name: str) -> None:
 @app.task(limits=[Limit("one at a time", max_concurrency=1)])
 def exclusive(name: str) -> None:
     await_release(name)
+
+
+@app.task(unique_for=600)
+def once(name: str) -> None:
+    await_release(name)
+
+
+provider = Limit("provider", rate="100/s")
+
+
+@app.task(limits=[provider])
+def answer(name: str) -> None:
+    await_release(name)
+    for number in range(3):
+        emit(number)
+        time.sleep(0.3)  # each value gets a write of its own
+    provider.hold(3600)
+    note("answered")

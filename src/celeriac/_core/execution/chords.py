@@ -25,6 +25,7 @@ from celeriac._core.logs.errors import log_server_error
 from celeriac._core.model import states
 from celeriac._core.model.canvas import NODES, FollowingSteps, Node
 from celeriac._core.model.chords import ChordHeader, CompletedHeader, HeaderResult
+from celeriac._core.model.context import Run, peek_run
 from celeriac._core.model.derived_ids import DerivedIds
 from celeriac._core.model.dumped import PassedResult, dumped_as
 from celeriac._core.model.errors import (
@@ -65,6 +66,8 @@ have a later ETA. A chord that has succeeded is always removed.
 """
 _UNAVAILABLE_S_MAX = 300.0
 """How long a finished run waits for the result store before its message is requeued and run again."""
+_STOPPING_UNCONFIRMED_S_MAX = 4.0
+"""How long it waits for absent replicas once its worker is stopping. The node's last commit waits as long."""
 
 _BODY_REVOKED = "revoked with its workflow"
 
@@ -348,14 +351,24 @@ def _count(workflow: ChordWorkflow, end: HeaderOutcome) -> CompletedHeader | Non
     return completed
 
 
-def retry_backend_call(do: Callable[[], R]) -> R:
-    """Call `do`, retrying with backoff while the result store is down. Raises BackendUnavailable after five minutes."""
+def retry_backend_call(do: Callable[[], R], run: Run | None = None) -> R:
+    """Call `do`, retrying with backoff while the result store is down.
+
+    Args:
+        do: The call.
+        run: The run for which it is made, if that is not the current run.
+
+    Raises:
+        BackendUnavailable: After five minutes, or after a few seconds if the worker is stopping and replicas are absent.
+    """
     ends_at = time.monotonic() + _UNAVAILABLE_S_MAX
     pause_s = _RETRY_FIRST_S
     while True:
         try:
             return do()
         except BackendUnavailable as exc:
+            if exc.lacks_replicas and _is_worker_stopping(run or peek_run()):
+                ends_at = min(ends_at, time.monotonic() + _STOPPING_UNCONFIRMED_S_MAX)
             if isinstance(exc, SchemaTooNew) or time.monotonic() + pause_s > ends_at:
                 raise
             if pause_s == _RETRY_FIRST_S:
@@ -364,6 +377,10 @@ def retry_backend_call(do: Callable[[], R]) -> R:
                 )
         time.sleep(pause_s)
         pause_s = min(2 * pause_s, _RETRY_MAX_S)
+
+
+def _is_worker_stopping(run: Run | None) -> bool:
+    return run is not None and run.context.is_stopping
 
 
 def header_outcome(

@@ -165,6 +165,9 @@ class BackendError(CeleriacError):
 class BackendUnavailable(BackendError, OperationalError):
     """The result backend is unavailable. Retrying later may succeed."""
 
+    lacks_replicas = False
+    """Whether the server works, but too few of its replicas confirm writes."""
+
 
 class BackendRejected(BackendError, OperationalError):
     """The result backend refused the request. Retrying will not help."""

@@ -77,7 +77,16 @@ KEY_FAMILIES: Mapping[str, Owner] = {
 }
 """By the beginning of their keys. No family begins with another."""
 
-REPORTING_FAMILIES = ("history:", "stats:", "warnings:", "warnings-probe", "workers:")
+REPORTING_FAMILIES = (
+    "history:",
+    "members:",
+    "stats:",
+    "stream:",
+    "stream-page:",
+    "warnings:",
+    "warnings-probe",
+    "workers:",
+)
 """The families that only report on tasks and workers. No job relies on them, so their writes need not wait for replicas."""
 
 SEALED_FAMILIES = ("durable-offer:", "equal:", "equal-run:", "exposed:", "idempotency:", "replacement:", "unique:")

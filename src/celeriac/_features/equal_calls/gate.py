@@ -26,9 +26,11 @@ from msgspec.structs import replace
 from celeriac._client.protocols import AppLike, TaskLike
 from celeriac._core.execution.chords import resolve_next_step, retry_backend_call
 from celeriac._core.limits.lanes import ORDER
+from celeriac._core.model.best_effort import best_effort_writes
 from celeriac._core.model.call import RequestFields
 from celeriac._core.model.cancel_scope import decode_scope
 from celeriac._core.model.canvas import Chain, Chord, Leaf, Node, parts_of
+from celeriac._core.model.context import Run
 from celeriac._core.model.durable import COPY_PROPERTY, caller_of
 from celeriac._core.model.equal_calls import (
     WAITING_PROPERTY,
@@ -220,7 +222,8 @@ class CallGate:
     thread-safe.
     """
 
-    def __init__(self, task: TaskLike, fields: RequestFields) -> None:
+    def __init__(self, task: TaskLike, fields: RequestFields, run: Run | None = None) -> None:
+        self._worker_run = run
         rule = task._celeriac.policy.unique or task._celeriac.policy.debounce
         assert rule is not None
         self._task = task
@@ -450,7 +453,8 @@ class CallGate:
     def _mark_skipped(self, mark: bytes = b"1") -> None:
         """Keep senders from dropping equal calls in favor of this one, which does not run."""
         if isinstance(self._rule, Uniqueness):
-            self._store.set(self._mark_key, mark, self._rule.for_s + LEASE_S)
+            with best_effort_writes():
+                self._store.set(self._mark_key, mark, self._rule.for_s + LEASE_S)
 
     def _outcome_of(self, run: _Run, owner: ComparedCall) -> SharedOutcome:
         if run.outcome is not None:
@@ -595,12 +599,12 @@ class CallGate:
     def record_superseded(self, successor_id: str) -> None:
         """Leave the work to a later call, and name that for operators."""
         self.withdraw()
-        with self._logging_errors():
+        with self._logging_errors(), best_effort_writes():
             store_successor(self._store, self._call, successor_id, _EXPLAIN_S)
 
     def withdraw(self) -> None:
         """Leave the work to an equal call."""
-        with self._logging_errors():
+        with self._logging_errors(), best_effort_writes():
             if self._own_run is not None:
                 self._store.delete_many([self._run_key])
         self._own_run = None
@@ -613,9 +617,10 @@ class CallGate:
         write = partial(self._write_run, self._own_run, run, ttl_s)
         # An extra run does no harm to a debounced task, which therefore does not wait for the store.
         if isinstance(self._rule, Uniqueness):
-            retry_backend_call(write)
+            retry_backend_call(write, self._worker_run)
         else:
-            write()
+            with best_effort_writes():
+                write()
         self._own_run = run
 
     def _write_run(self, old_run: _Run, run: _Run, ttl_s: float) -> None:

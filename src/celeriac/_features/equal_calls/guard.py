@@ -36,7 +36,7 @@ class EqualCallGuard(RunGuard):
     def __init__(self, delivery: DeliveredCall, task: TaskLike) -> None:
         self._delivery = delivery
         self._builder = delivery.builder
-        self._gate = CallGate(task, delivery.builder.fields)
+        self._gate = CallGate(task, delivery.builder.fields, delivery.builder.run)
 
     def admit(self, final_state: FinalState | None) -> JobResult | FinalState | None:
         """Let the call run, delay it, revoke it in favor of a later one, or end it with the outcome of its owner."""

@@ -11,6 +11,7 @@ from celeriac._client.protocols import AppLike
 from celeriac._core.engine.effects import FinalState
 from celeriac._core.execution.chords import retry_backend_call
 from celeriac._core.model import states
+from celeriac._core.model.best_effort import best_effort_writes
 from celeriac._core.model.cancel_scope import decode_scope
 from celeriac._core.model.context import cleared_links
 from celeriac._core.model.errors import BackendError, ImproperlyConfigured, OperationalError, Replaced
@@ -54,7 +55,7 @@ class ReplacementGuard(RunGuard):
     def start(self) -> None:
         """Show that a task of the replacement is running, until `stop`."""
         if not self._is_store_down:
-            with self._logging_errors():
+            with self._logging_errors(), best_effort_writes():
                 for task_id in self._scope.watched:
                     lease = Lease(self._store, ACTIVE_KEY + task_id, ACTIVE, replacements.ACTIVE_S)
                     self._store.set_many([(lease.key, lease.value)], lease.ttl_s)
@@ -106,14 +107,15 @@ class ReplacementGuard(RunGuard):
         with self._logging_errors():
             # An extra run does no harm to a debounced task, which therefore does not wait for the store.
             if policy.debounce is None:
-                retry_backend_call(begin)
+                retry_backend_call(begin, self._builder.run)
             else:
-                begin()
+                with best_effort_writes():
+                    begin()
 
     def _record(
         self, state: str, records: Sequence[Record], follow_ups: Sequence[Message], runtime_s: float = 0.0
     ) -> None:
-        with self._logging_errors():
+        with self._logging_errors(), best_effort_writes():
             for task_id in self._scope.watched:
                 replacement = WatchedReplacement(self._app, self._store, task_id)
                 if end := self._end_of(task_id, state, records, runtime_s):

@@ -35,6 +35,7 @@ from celeriac._client.calls import EncodedCall
 from celeriac._client.key_secret import key_secret
 from celeriac._client.protocols import AppLike, TaskLike
 from celeriac._core.limits.keys import argument_key, digest_of
+from celeriac._core.model.best_effort import best_effort_writes
 from celeriac._core.model.equal_calls import Moment
 from celeriac._core.model.errors import (
     BackendError,
@@ -178,10 +179,10 @@ def _publish_claimed(
         purge = last_purge(store, message.queue)
         publish()
     except BaseException:
-        with suppress(BackendError):
+        with suppress(BackendError), best_effort_writes():
             store.compare_and_set(key, _CLAIMED + task_id.encode(), None, None)
         raise
-    with suppress(BackendError):
+    with suppress(BackendError), best_effort_writes():
         call = json.dumps([message.queue, purge[0]]).encode()
         marks = [(CALL_KEY + task_id, call)]
         if encoded.expires is not None:
@@ -273,7 +274,9 @@ def update_state(app: AppLike, change: Callable[[AtomicKvStore], object], conseq
     """Change the state store, if there is one. A failure is only logged, because the app may have no unique task."""
     shield.mine.enter()
     try:
-        change(app._celeriac.state_store.open("unique tasks"))
+        store = app._celeriac.state_store.open("unique tasks")
+        with best_effort_writes():
+            change(store)
     except (OperationalError, BackendError) as exc:
         text = "The state store was not updated, so %s: %s"
         log.warning(text, consequence, exc, extra={"action": "unique_not_freed"})

@@ -4,7 +4,7 @@ The conditional writes succeed even at ``maxmemory``. Workers take permits and l
 full server otherwise.
 
 With ``publish_replicas``, each write waits for the replicas, also one that finds nothing to change. The exceptions are
-`renew_lease` and the keys that only report on workers and tasks.
+`renew_lease` and the keys that only report on workers and tasks. Within `best_effort_writes`, a failed wait is no error.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
+from celeriac._core.model.best_effort import is_best_effort
 from celeriac._core.model.ports import AtomicKvStore
 from celeriac._core.model.state_keys import REPORTING_FAMILIES
 from celeriac._core.runtime.batches import batched
@@ -67,7 +68,13 @@ class RedisKv(AtomicKvStore):
             return []
         shared = self._connection.shared
         must_wait = shared.address.replicas and not all(key.startswith(REPORTING_FAMILIES) for key in keys)
-        return check_replies(shared.write(commands) if must_wait else shared.run(commands), shared.conn.where)
+        if not must_wait:
+            replies = shared.run(commands)
+        elif is_best_effort():
+            replies = shared.write_best_effort(commands)
+        else:
+            replies = shared.write(commands)
+        return check_replies(replies, shared.conn.where)
 
     def scan(self, prefix: str) -> Iterator[str]:
         """Yield each key that starts with `prefix`, in the server's order, reading in chunks."""

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from celeriac._core.engine.effects import FinalState
 from celeriac._core.logs import tasks as log_tasks
 from celeriac._core.model import states
+from celeriac._core.model.best_effort import best_effort_writes
 from celeriac._core.model.durable import COPY_BYTES, TIMER_S_MAX
 from celeriac._core.model.errors import BackendError, BackendUnavailable, DecodeError, ImproperlyConfigured
 from celeriac._core.model.message import Ack, Message, Release
@@ -141,7 +142,8 @@ class TickGuard:
         if result is not None:
             wait_s = self._wait_s(self._task, result)
             has_ended = result.state in states.READY_STATES or result.state == states.IGNORED
-            with suppress(BackendError, ImproperlyConfigured):  # runs may then overlap, or the key expires
+            # After an error, runs may overlap, or the key expires.
+            with suppress(BackendError, ImproperlyConfigured), best_effort_writes():
                 if wait_s > 0:
                     kv = self._task._celeriac.open_state_store("periodic tasks")
                     _claim(kv, waiting_key(lock.key), mark.id.encode(), wait_s)
@@ -154,7 +156,7 @@ class TickGuard:
                         kv.set(continued_key(lock.key), replaced.encode(), _RETRY_WAIT_MAX_S)
                     kv.compare_and_set(waiting_key(lock.key), mark.id.encode(), None, None)
         if self._held_in is not None:  # last, so that a run which goes on always has one of its keys
-            with suppress(BackendError):  # the node tries again
+            with suppress(BackendError), best_effort_writes():  # the node tries again
                 self._held_in.compare_and_set(lock.key, lock.value, None, None)
 
     def _wait_s(self, task: Runnable, result: JobResult) -> float:

@@ -25,6 +25,7 @@ from celeriac._core.limits.definitions import check_same_definitions
 from celeriac._core.limits.kept_places import lanes_of_holders
 from celeriac._core.limits.table import RECENT_KEYS_MAX, LimitTable, StoredBucket, shown_key
 from celeriac._core.logs.errors import log_server_error
+from celeriac._core.model.best_effort import best_effort_writes
 from celeriac._core.model.errors import ImproperlyConfigured
 from celeriac._core.model.ids import new_id
 from celeriac._core.model.policy import TaskLimits, TaskPolicy
@@ -351,7 +352,7 @@ class PermitService:
             elif wait_s is not None:
                 wait_s = 0.0
         if self._permits is not None:
-            with suppress(Exception):  # the lease ends by itself
+            with suppress(Exception), best_effort_writes():  # the lease ends by itself
                 self._permits.flush()
                 self._permits.close()
         if self._store is not None:
@@ -378,7 +379,8 @@ class PermitService:
     def _return_turns(self, effect: ReturnTurns) -> None:
         assert self._permits is not None, "a turn was returned that was never granted"
         try:
-            self._permits.return_turns(effect)
+            with best_effort_writes():
+                self._permits.return_turns(effect)
         except Exception as exc:  # noqa: BLE001 - not repeated, because the write may have succeeded
             self._note_failure(exc)
 

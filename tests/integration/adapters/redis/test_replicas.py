@@ -14,9 +14,11 @@ import pytest
 
 from celeriac import Celeriac, Limit, chord
 from celeriac._core.limits.table import LimitTable
+from celeriac._core.model.best_effort import best_effort_writes
 from celeriac._core.model.chords import ChordHeader, HeaderResult
 from celeriac._core.model.errors import BackendUnavailable, BrokerUnavailable, ImproperlyConfigured, OperationalError
 from celeriac._core.model.message import Ack, Message, Record, Settlement
+from celeriac._core.model.policy import SharedLimit
 from celeriac._features.durable.journals.store import find_stored
 from celeriac.adapters.redis.backend import RedisBackend
 from celeriac.beat.catalog import EntryNotFound
@@ -352,6 +354,32 @@ def test_reads_reports_and_renewals_go_on_without_the_replica(pair, open_backend
         assert backend.read(["t"])[0].state == "PROGRESS"
 
 
+def test_a_repeated_removal_reports_a_missing_entry_only_when_the_replica_has_the_removal(pair, make_app):
+    app = make_app(pair.master.url(publish_replicas=1))
+    repeated(lambda: app.schedules.add("earlier", app.signature("report"), "0 1 * * *", replace=True))
+
+    with pair.without_replica():
+        for _ in range(2):
+            with pytest.raises(OperationalError, match=UNCONFIRMED):
+                app.schedules.remove("earlier")
+
+    with pytest.raises(EntryNotFound):
+        repeated(lambda: app.schedules.remove("earlier"))
+
+
+def test_a_best_effort_write_waits_for_the_replica_and_is_made_without_it(pair, open_backend):
+    kv = open_backend(pair.master.url(publish_replicas=1)).kv
+    with best_effort_writes():
+        kv.set("limit:count", b"0", None)
+    assert wait_count(pair.master) == 1
+
+    with pair.without_replica():
+        with best_effort_writes():
+            assert [kv.incr("limit:count", 1, None) for _ in range(3)] == [1, 2, 3]
+        with pytest.raises(BackendUnavailable, match=UNCONFIRMED):
+            kv.incr("limit:count", 1, None)
+
+
 def test_a_value_that_has_changed_is_not_confirmed(pair, open_backend):
     backend = open_backend(pair.master.url(publish_replicas=1))
     repeated(lambda: backend.kv.set("durable:new", b"1", None))
@@ -526,3 +554,41 @@ def test_an_absent_replica_costs_a_worker_neither_its_task_nor_its_place_under_a
         for result in results:
             result.get(timeout=30 * SCALE)
         assert sorted(site.lines("begun")) == ["first", "second", "short"], site.logs()
+
+
+@pytest.mark.never_rerun
+def test_a_task_keeps_its_output_and_its_hold_while_the_replica_is_absent(pair, tmp_path):
+    with site_at(tmp_path, pair.master.url(publish_replicas=1), worker_lease_s=4 * SCALE) as site:
+        site.start_worker("-c", "1")
+        result = site.send("answer", "question")
+        eventually(lambda: site.lines("begun"))
+
+        with pair.without_replica():
+            site.release("question")
+            eventually(lambda: site.lines("answered"), 30)
+            eventually(lambda: len(ask(pair.master, "KEYS", "*:stream-page:*")) >= 3, 30)
+
+        result.get(timeout=30 * SCALE)
+        assert [event.value for event in result.stream()] == [0, 1, 2]
+        (bucket,) = LimitTable(state_of(site.app)).read_buckets([(SharedLimit("provider", 0.01), "")])
+        assert bucket.record.next_turn_at(0.01) > time.time() + 600, site.logs()
+        assert "is lost" not in site.logs()
+
+
+@pytest.mark.never_rerun
+def test_a_worker_does_not_spend_its_grace_period_on_an_absent_replica(pair, tmp_path):
+    with site_at(tmp_path, pair.master.url(publish_replicas=1), worker_lease_s=4 * SCALE) as site:
+        worker = site.start_worker("-c", "2")
+        member = site.app.signature("replica_jobs.part", ("member",))
+        chord([member], site.app.signature("replica_jobs.total"), app=site.app).delay()
+        site.send("once", "unique")
+        eventually(lambda: len(site.lines("begun")) == 2)
+
+        with pair.without_replica():
+            site.release("member")
+            site.release("unique")
+            eventually(lambda: len(site.lines("ended")) == 2)
+            exit_code = worker.stop(within_s=40)
+
+        assert exit_code == 0, site.logs()
+        assert "stopped by the shutdown" not in site.logs()

@@ -11,6 +11,7 @@ one that confirms this write has everything that the request has seen.
 A WAIT occupies its connection and its thread, which may also have to renew leases. It is therefore short in relation to
 a lease. After one has failed, the connection refuses further writes without sending them: at once during a short pause,
 and after that if another WAIT fails. An absent replica thus leaves one write of each connection in doubt, and not all.
+The exception is `SharedRedisConnection.write_best_effort`, whose caller would not repeat a refused write.
 """
 
 from __future__ import annotations
@@ -86,7 +87,12 @@ class ReplicaWait:
             f"only {confirmed} of {self._address.replicas} Redis replicas (publish_replicas) "
             f"confirmed the writes to {self._conn.where} in time"
         )
-        raise connection_error(self._failure, maybe_done=True)
+        raise self._error(maybe_done=True)
+
+    def _error(self, *, maybe_done: bool) -> StoreUnavailable:
+        error = connection_error(self._failure, maybe_done=maybe_done)
+        error.lacks_replicas = True
+        return error
 
     def _note_failure(self, reason: str) -> None:
         self._failure = reason
@@ -106,7 +112,7 @@ class ReplicaWait:
         is_pausing = time.monotonic() < self._failed_at + _PAUSE_S
         lacks_time = timeout_s < min(_REPLY_S, self._address.timeout_s / 2)  # a timeout would cost the connection
         if is_pausing or lacks_time:
-            raise connection_error(self._failure, maybe_done=False)
+            raise self._error(maybe_done=False)
 
         try:
             self.wait(run, timeout_s)

@@ -168,6 +168,12 @@ class SharedRedisConnection:
         return self._lock.run(bound_s, self._exchange_and_wait, commands, data, deadline, needs_wait)
 
     @shielded
+    def write_best_effort(self, commands: Sequence[Command]) -> list[Any]:
+        """Do as `write`, but send the commands and return their replies even if the replicas are absent."""
+        bound_s = self.address.timeout_s
+        return self._lock.run(bound_s, self._exchange_and_try_wait, commands, time.monotonic() + bound_s)
+
+    @shielded
     def close(self) -> None:
         """Close the connection; the next use opens it again. Idempotent."""
         with suppress(StoreUnavailable):  # another thread waits for a silent server, and disconnects at its timeout
@@ -233,6 +239,17 @@ class SharedRedisConnection:
         # After an error, a command may have been loaded or redirected, and so have run after the wait.
         if (needs_wait or _is_accepted)(replies):
             replica_wait.wait(self._run_on_same_server, left_s)
+        return replies
+
+    def _exchange_and_try_wait(self, commands: Sequence[Command], deadline: float) -> list[Any]:
+        """Do the work of `write_best_effort` while holding the lock."""
+        left_s = _time_left(deadline)
+        replies = self._exchange(commands, pack(commands), time.monotonic(), left_s)
+
+        replica_wait = self._replica_wait
+        wait = replica_wait.check_recovered if replica_wait.has_failed else replica_wait.wait
+        with suppress(StoreUnavailable):
+            wait(self._run_on_same_server, left_s)
         return replies
 
     def _run_on_same_server(self, commands: Sequence[Command], timeout_s: float) -> list[Any]:
