@@ -20,6 +20,7 @@ from typing import NamedTuple, Protocol
 from celeriac._core.model.message import DeadLetter, Depth, MessageState, PeekedMessage
 from celeriac._core.model.ports import BrokerAdmin
 from celeriac.adapters.amqp.browse import QueueBrowser
+from celeriac.adapters.amqp.catalog import MissingQueueCheck
 from celeriac.adapters.amqp.client.channel import parse_reply
 from celeriac.adapters.amqp.client.errors import NOT_FOUND, ChannelRefused
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher
@@ -69,6 +70,7 @@ class BrokerComponents(Protocol):
     failures: StateFailures | None
     delayed_ids: DelayedIds
     refused: RefusedTasks
+    missing_queues: MissingQueueCheck
     wakeups: AmqpWakeups
 
     def known_queues(self) -> Iterable[str]:
@@ -127,9 +129,8 @@ class AmqpAdmin(BrokerAdmin):
         failed = {} if self._broker.failures is None else self._broker.failures.count_by_queue()
         names = sorted(set(queues) or {*self._known(), *failed})
         self._broker.sync_acks()
-        counts = self._browser.counts(
-            [*map(self._server_name, names), *(dead_queue(self._server_name(name)) for name in names), PARKED]
-        )
+        server_names = [self._server_name(name) for name in names]
+        counts = self._browser.counts([*server_names, *self._dead_queues_to_count(server_names), PARKED])
         # Ask twice: a classic queue reports its count first and only then takes back just-requeued messages.
         counts = self._browser.counts(counts)
         has_parked = PARKED in counts and counts[PARKED].messages > 0
@@ -155,6 +156,16 @@ class AmqpAdmin(BrokerAdmin):
                 )
             )
         return found
+
+    def _dead_queues_to_count(self, server_names: Sequence[str]) -> list[str]:
+        """Return the dead-letter queues, except those that were missing and still have no entry in the catalog.
+
+        The server logs each request for a missing queue as an error. Each is asked for once, because a queue that an
+        operator has created has no entry.
+        """
+        dead_queues = [dead_queue(name) for name in server_names]
+        missing = self._broker.missing_queues.still_missing(self._browser.last_missing(dead_queues))
+        return [name for name in dead_queues if name not in missing]
 
     def _count_parked(self) -> Counter[str]:
         """Count the parked messages by task queue. If they cannot be read, as during an alarm, only warn."""

@@ -49,6 +49,7 @@ from celeriac._core.model.requirements import BrokerUsage, Requirements
 from celeriac._core.model.shield import shielded
 from celeriac.adapters.amqp.admin import AmqpAdmin
 from celeriac.adapters.amqp.bus import AmqpBus
+from celeriac.adapters.amqp.catalog import MissingQueueCheck
 from celeriac.adapters.amqp.client import publisher
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
@@ -162,6 +163,7 @@ class AmqpBroker(Broker):
         self._is_open = False
         self.topology = self.consume_topology
         self.wakeups = AmqpWakeups(self.consume_connection, self._due_times, self._check_open)
+        self.missing_queues = MissingQueueCheck(address)
         self.admin = AmqpAdmin(self)
         self.bus = AmqpBus(self.consume_connection, self.publish_connection, options)
         self._reset_consumers()
@@ -276,6 +278,7 @@ class AmqpBroker(Broker):
         """
         publisher.unregister(self.address, self.publisher)
         self.bus.close()
+        self.missing_queues.close()
         if not self._is_open:
             return
         self._is_open = False

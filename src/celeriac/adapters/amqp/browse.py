@@ -23,7 +23,7 @@ from celeriac._core.model.errors import DecodeError, EncodeError
 from celeriac._core.model.message import Routing
 from celeriac.adapters.amqp import celery_delays, delays
 from celeriac.adapters.amqp.client.channel import AmqpChannel, AmqpQueueCounts
-from celeriac.adapters.amqp.client.errors import NOT_FOUND, RESOURCE_LOCKED, ChannelRefused, is_queue_limit
+from celeriac.adapters.amqp.client.errors import NOT_FOUND, RESOURCE_LOCKED, ChannelRefused, is_deleted, is_queue_limit
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Nacked, Outgoing, Unroutable
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.codec import methods, spec
@@ -109,6 +109,8 @@ class QueueBrowser:
         self._declarer = Declarer(connection)
         self._existing: set[str] = set()
         """Queues that existed when they were last counted."""
+        self._missing: set[str] = set()
+        """Queues that did not. A queue on a lost node is in neither set."""
 
     # ---------------------------------------------------------------- counting
 
@@ -132,15 +134,23 @@ class QueueBrowser:
             self._existing.update(found)
             return found
 
+    def last_missing(self, names: Iterable[str]) -> set[str]:
+        """Return those of `names` that did not exist when they were last counted."""
+        with self._count_lock:
+            return self._missing.intersection(names)
+
     def _count(self, names: Sequence[str]) -> dict[str, AmqpQueueCounts]:
         return dict(zip(names, self._declarer.counts(names), strict=True))
 
     def _count_if_exists(self, name: str) -> dict[str, AmqpQueueCounts]:
+        self._missing.discard(name)
         try:
             return self._count([name])
         except ChannelRefused as refused:
             if refused.code not in (NOT_FOUND, RESOURCE_LOCKED):
                 raise
+            if is_deleted(refused):
+                self._missing.add(name)
             return {}
 
     # ---------------------------------------------------------------- browsing

@@ -13,6 +13,8 @@ monitor the number of messages that reach none.
 from __future__ import annotations
 
 import secrets
+import threading
+import time
 from collections.abc import Sequence
 from contextlib import closing, suppress
 
@@ -20,17 +22,25 @@ from celeriac.adapters.amqp import delays
 from celeriac.adapters.amqp.client.channel import AmqpChannel
 from celeriac.adapters.amqp.client.errors import ChannelRefused
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Outgoing
+from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
+from celeriac.adapters.amqp.client.url import AmqpAddress
 from celeriac.adapters.amqp.codec import methods, spec
 from celeriac.adapters.amqp.codec.fields import encode_table
 from celeriac.adapters.amqp.codec.frames import GetOk
 from celeriac.adapters.amqp.codec.properties import Properties, encode_properties
 from celeriac.adapters.amqp.declare import BindExchange, BindQueue, DeclareExchange, Declarer, private_queue
-from celeriac.adapters.base.errors import StoreMisconfigured
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreUnavailable
 
 _CATALOG = delays.PREFIX + "catalog"
 """Named like the delay queues, because senders have permissions on those."""
 _FOUND = _CATALOG + ".found"
 _EXCHANGES = (DeclareExchange(_CATALOG, "direct"), DeclareExchange(_FOUND, "fanout"))
+NO_CATALOG_S = 3600.0
+"""How long a process does without the catalog after it was refused the permissions or the room for a lookup."""
+_UNAVAILABLE_S = 60.0
+"""How long counts do without it after a lookup has failed otherwise, as during an alarm."""
+_CONFIRM_S = 1.0
+"""How long a count waits for the confirm of a lookup, which an alarm withholds."""
 
 
 def add_entry(declarer: Declarer, queue: str) -> None:
@@ -48,7 +58,7 @@ class QueueCatalog:
         self._connection = publisher.connection
         self._declarer = Declarer(publisher.connection)
 
-    def find(self, queues: Sequence[str]) -> set[str]:
+    def find(self, queues: Sequence[str], confirm_s: float | None = None) -> set[str]:
         """Return those of `queues` that have an entry. After an error, close the connection."""
         token = secrets.token_hex(8)
         for_found = f"{_FOUND}.{token}"
@@ -68,7 +78,7 @@ class QueueCatalog:
         with closing(self._connection.open_channel()) as channel:
             # One at a time, because a policy may limit the length of the private queues.
             for queue in queues:
-                self._publisher.publish([Outgoing(_CATALOG, queue, properties, queue.encode())])
+                self._publisher.publish([Outgoing(_CATALOG, queue, properties, queue.encode())], confirm_s)
                 found.update(_drain(channel, for_found))
                 _drain(channel, for_all)
             channel.calls([(methods.queue_delete(channel.number, name), spec.Queue.DeleteOk) for name in private])
@@ -82,6 +92,38 @@ class QueueCatalog:
             channel.call(methods.exchange_unbind(channel.number, _FOUND, _CATALOG, queue), spec.Exchange.UnbindOk)
         if not self._declarer.is_missing(queue):
             add_entry(self._declarer, queue)
+
+
+class MissingQueueCheck:
+    """Tells a process that counts repeatedly which missing queues it need not ask for again. Thread-safe.
+
+    It has a connection of its own, opened at the first lookup, because an alarm blocks a connection that publishes.
+    """
+
+    def __init__(self, address: AmqpAddress) -> None:
+        self._connection = SharedAmqpConnection(address, "celeriac-catalog")
+        self._catalog = QueueCatalog(AmqpPublisher(self._connection))
+        self._lock = threading.Lock()
+        self._retry_at = 0.0
+        """The monotonic time before which the catalog is not tried again."""
+
+    def still_missing(self, queues: set[str]) -> set[str]:
+        """Return those of `queues` that have no entry, or none if the catalog cannot be read. Raises no store error."""
+        with self._lock:
+            if not queues or time.monotonic() < self._retry_at:
+                return set()
+
+            try:
+                return queues - self._catalog.find(sorted(queues), _CONFIRM_S)
+            except STORE_ERRORS as exc:
+                self._connection.close()
+                pause_s = _UNAVAILABLE_S if isinstance(exc, StoreUnavailable) else NO_CATALOG_S
+                self._retry_at = time.monotonic() + pause_s
+                return set()
+
+    def close(self) -> None:
+        """Close the connection; the next lookup reopens it. Idempotent."""
+        self._connection.close()
 
 
 def _drain(channel: AmqpChannel, queue: str) -> list[str]:

@@ -187,6 +187,37 @@ def test_a_worker_of_ten_queues_causes_few_errors_on_the_server_and_none_that_re
     assert log.count_errors() == at_start
 
 
+def count_errors_after_a_marker(log: ServerLog, broker: AmqpBroker) -> int:
+    """The log is written in the background, so cause one more error and wait for that."""
+    marker = f"marker-{time.monotonic_ns()}"
+    broker.admin.count_ready(marker)
+    eventually(lambda: log.count(marker))
+    return log.count_errors()
+
+
+def test_repeated_counts_cause_no_errors_and_miss_no_dead_letters(vhost, open_broker):
+    log = ServerLog(vhost)
+    queues = ["by-hand", "idle", "q"]
+    worker = open_broker(vhost.url())
+    worker.admin.revive(parked_tasks=["t"])
+    worker.publish_topology.declare_for_publishing(queues)
+    worker.publish([Message("1", "t", "by-hand.dead", b"{}", b"[]")])  # creates a queue without an entry in the catalog
+    monitor = open_broker(vhost.url())
+
+    def count_dead() -> list[int]:
+        return [depth.dead for depth in monitor.admin.depth(queues)]
+
+    assert count_dead() == [1, 0, 0]
+    before = count_errors_after_a_marker(log, worker)
+    assert count_dead() == [1, 0, 0]
+    assert count_errors_after_a_marker(log, worker) == before + 1
+
+    worker.publish([Message("2", "t", "q", b"{}", b"[]")])
+    (delivery,) = eventually(lambda: worker.take(["q"], 1, 0.5))
+    worker.settle([Settlement(delivery.receipt, Bury("failed"))])
+    assert count_dead() == [1, 0, 1]
+
+
 def test_a_queue_is_used_once_another_process_has_declared_it_and_not_after_its_deletion(vhost, open_broker):
     log = ServerLog(vhost)
     worker = open_broker(vhost.url())
@@ -194,17 +225,10 @@ def test_a_queue_is_used_once_another_process_has_declared_it_and_not_after_its_
     worker.publish_topology.declare_for_publishing(["q"])
     keeper = QueueKeepAlive(worker.address, worker.publish_topology)
 
-    def count_errors_after_a_marker() -> int:
-        """The log is written in the background, so cause one more error and wait for that."""
-        marker = f"marker-{time.monotonic_ns()}"
-        worker.admin.count_ready(marker)
-        eventually(lambda: log.count(marker))
-        return log.count_errors()
-
     def errors_of_round() -> int:
-        before = count_errors_after_a_marker()
+        before = count_errors_after_a_marker(log, worker)
         keeper.run_round([QueueFeed("q", deque())], lambda: False)
-        return count_errors_after_a_marker() - before - 1
+        return count_errors_after_a_marker(log, worker) - before - 1
 
     def declare_and_await_use() -> None:
         open_broker(vhost.url()).publish_topology.delay_route("q", 1)

@@ -167,3 +167,8 @@ def connection_error(text: str, *, maybe_done: bool) -> StoreUnavailable:
     made = StoreUnavailable(text)
     made.maybe_done = maybe_done
     return made
+
+
+def is_deleted(error: Exception) -> bool:
+    """Return whether a queue does not exist. A classic queue on a lost node is refused with the same code."""
+    return isinstance(error, ChannelRefused) and error.code == NOT_FOUND and "no queue" in error.reason

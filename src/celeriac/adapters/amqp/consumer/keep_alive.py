@@ -18,9 +18,9 @@ from functools import partial
 
 from celeriac.adapters.amqp import celery_delays, delays
 from celeriac.adapters.amqp.browse import QueueBrowser
-from celeriac.adapters.amqp.catalog import QueueCatalog
+from celeriac.adapters.amqp.catalog import NO_CATALOG_S, QueueCatalog
 from celeriac.adapters.amqp.client.channel import AmqpQueueCounts
-from celeriac.adapters.amqp.client.errors import NOT_FOUND, ChannelRefused
+from celeriac.adapters.amqp.client.errors import ChannelRefused, is_deleted
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.url import AmqpAddress
@@ -42,8 +42,6 @@ _PAUSE_MAX_S = 600.0
 """Limits the pause, because a policy that is added later deletes at once what has been unused for longer."""
 _RETRIES = 4
 """How often a failed round is repeated within one pause."""
-_NO_CATALOG_S = 3600.0
-"""How long a worker does without the catalog after it was refused the permissions or the room for a lookup."""
 DELAY_GROUPS = (*(delays.QUEUES[levels.start : levels.stop] for levels in delays.TIERS), celery_delays.QUEUES)
 """The delay queues that are declared together, in order. No task waits in a group unless its last queue exists."""
 _HAS_POLICY = (
@@ -169,7 +167,7 @@ class QueueKeepAlive:
         except (ChannelRefused, StoreMisconfigured) as exc:
             log.info("asking for queues that may not exist: %s", exc, extra={"action": "amqp_no_catalog"})
             self._connection.close()
-            self._catalog_at = time.monotonic() + _NO_CATALOG_S
+            self._catalog_at = time.monotonic() + NO_CATALOG_S
             return True
         except StoreUnavailable:
             # An alarm or a silent node prevents lookups, but the existing queues can be used.
@@ -193,7 +191,7 @@ class QueueKeepAlive:
         except (ChannelRefused, StoreMisconfigured) as exc:
             # The round that makes this request may be a whole pause later.
             self._absent_until[name] = now + self._safe_s - _PAUSE_MAX_S
-            if _is_deleted(exc):
+            if is_deleted(exc):
                 self._forget(name)
         except StoreUnavailable:
             return False
@@ -233,8 +231,3 @@ class QueueKeepAlive:
     def _rotate_tasks(self, name: str) -> None:
         if not self._count(name).consumers:
             self._browser.rotate_tasks(name)
-
-
-def _is_deleted(error: Exception) -> bool:
-    """Return whether a queue does not exist. A classic queue on a lost node is refused with the same code."""
-    return isinstance(error, ChannelRefused) and error.code == NOT_FOUND and "no queue" in error.reason
