@@ -29,15 +29,15 @@ def zone_named(name: str) -> tzinfo:
 
     On a system without time zone data, UTC is `datetime.timezone.utc`. Raises the errors of `ZoneInfo`.
     """
-    from zoneinfo import ZoneInfo, ZoneInfoNotFoundError  # imported lazily: settings modules import this package
-
-    if name not in ("UTC", "utc"):
-        return ZoneInfo(name)
-
+    is_utc = name in ("UTC", "utc")
     try:
-        return ZoneInfo("UTC")
-    except ZoneInfoNotFoundError:
-        return timezone.utc
+        from zoneinfo import ZoneInfo  # imported lazily: settings modules import this package
+
+        return ZoneInfo("UTC" if is_utc else name)
+    except (ImportError, KeyError):  # ZoneInfoNotFoundError is a KeyError
+        if is_utc:
+            return timezone.utc
+        raise
 
 
 @lru_cache(maxsize=1)
