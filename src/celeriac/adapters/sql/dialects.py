@@ -339,7 +339,7 @@ def is_lock_timeout(exc: Exception) -> bool:
 
 
 def is_read_only(exc: BaseException) -> bool:
-    """Return whether the server has refused a write because it is not the primary."""
+    """Return whether the server has refused a write because it is not the primary, or the transaction is read-only."""
     return _code(exc) in _READ_ONLY
 
 

@@ -8,6 +8,8 @@ an earlier length, and the changes beyond it are forgotten. No other transaction
 The commit frees the user's row locks and shows the transaction's messages before the callback has run. The next request,
 or a task of that transaction, could then overtake the changes. But the counter is visible from the commit until they are
 made, so whoever is about to rely on them first waits for the counters that it can see (`await_committed_changes`).
+
+A read-only transaction has no data with which a change could be committed, so its changes are made at once.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ from celeriac._core.runtime.pending_changes import apply_changes
 from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.sql import django_test_case, schema
 from celeriac.adapters.sql.database import Database
-from celeriac.adapters.sql.dialects import MYSQL, SQLITE
+from celeriac.adapters.sql.dialects import MYSQL, SQLITE, is_read_only
 from celeriac.adapters.sql.transactions import SqlTransactions
 
 _COUNTER_S = 30 * 86400.0
@@ -74,10 +76,28 @@ class _TransactionRecord:
         # Not an upsert: on MySQL, a statement that finds no row may lock the gap in which workers insert theirs.
         if count:
             self._execute("UPDATE {} SET data = %s WHERE name = %s", b"%d" % (count + 1), self._key)
-        else:
-            expires_at = time.time() + _COUNTER_S
-            self._execute("INSERT INTO {} (name, data, expires_at) VALUES (%s, %s, %s)", self._key, b"1", expires_at)
+        elif not self._create_counter():
+            change.apply()
+            return
         self._changes.append(change)
+
+    def _create_counter(self) -> bool:
+        """Insert the counter with a length of one, and return False if the transaction is read-only."""
+        expires_at = time.time() + _COUNTER_S
+        is_created = True
+
+        # On PostgreSQL, a refused statement would abort the user's transaction.
+        self._execute("SAVEPOINT celeriac_counter")
+        try:
+            self._execute("INSERT INTO {} (name, data, expires_at) VALUES (%s, %s, %s)", self._key, b"1", expires_at)
+        except DjangoError as exc:
+            if not is_read_only(exc.__cause__ or exc):
+                raise
+            self._execute("ROLLBACK TO SAVEPOINT celeriac_counter")
+            is_created = False
+        self._execute("RELEASE SAVEPOINT celeriac_counter")
+
+        return is_created
 
     def surviving(self) -> Sequence[PendingChange]:
         """Forget the changes that were rolled back, and return the others."""

@@ -390,6 +390,20 @@ def check_a_revocation_in_a_doomed_block_is_left_out():
     assert [record.action for record in log] == ["change_rolled_back"]
 
 
+def check_a_read_only_transaction_changes_at_once():
+    if connection.vendor == "sqlite":  # it has no such transactions
+        return
+
+    result = waiting_task()
+    with transaction.atomic(), connection.cursor() as cursor:
+        cursor.execute("SET TRANSACTION READ ONLY")
+        result.revoke()
+        name = new_entry()
+        assert is_revoked(result)
+        cursor.execute("SELECT 1")  # the transaction is still usable
+    assert stored_entry(name) is not None
+
+
 @contextmanager
 def client_log():
     handler = logging.handlers.BufferingHandler(capacity=100)
@@ -531,6 +545,7 @@ def in_production():
     check_nobody_overtakes_the_changes_of_a_commit()
     check_a_call_under_an_id_that_its_block_has_revoked_is_reported()
     check_a_revocation_in_a_doomed_block_is_left_out()
+    check_a_read_only_transaction_changes_at_once()
     check_stamps_are_revoked_with_the_commit()
     check_an_open_transaction_blocks_no_worker_or_scheduler()
     check_progress_and_output_act_at_once()
