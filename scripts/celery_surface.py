@@ -11,7 +11,8 @@ Private names are included. Only names are recorded.
 Celery also hands out objects of kombu. Their public attributes are entries too (``kombu:Producer.batch``), and are checked
 on each class that stands in for them.
 
-The command ``imports`` prints the table from which the package resolves the names that a module of Celery only imports.
+The command ``imports`` prints the table from which the package resolves the names that a module of Celery only imports,
+and each module's ``logger``.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ import ast
 import importlib
 import inspect
 import json
+import logging
 import pkgutil
 import runpy
 import sys
@@ -75,6 +77,10 @@ def list_imports() -> dict[str, dict[str, str]]:
             for alias, home in sorted(_imported_names(module).items())
             if alias in vars(module) and home != f"{name}:{alias}" and not home.startswith("__future__")
         }
+        logger = vars(module).get("logger")
+        if isinstance(logger, logging.Logger):
+            homes.setdefault("logger", f"logger {logger.name}")
+
         if homes:
             table[name] = homes
     return table

@@ -87,6 +87,16 @@ print(denied_join_result is celery.result.denied_join_result)
     assert [project.run("python", "-c", program).split() for project in both] == [["True"] * 6] * 2
 
 
+def test_a_module_has_the_logger_that_it_has_in_celery(both):
+    program = """
+import celery.canvas, celery.concurrency.base
+from celery.utils.functional import logger
+print(logger.name, celery.concurrency.base.logger.name, hasattr(celery.canvas, "logger"))
+"""
+    expected = ["celery.utils.functional", "celery.pool", "False"]
+    assert [project.run("python", "-c", program).split() for project in both] == [expected] * 2
+
+
 def test_utc_has_a_key_like_any_other_zone(both):
     """sqlalchemy-celery-beat 0.9.1 stores `schedule.tz.key` for each crontab."""
     program = """

@@ -16,7 +16,7 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
-from celery._imported import home_of
+from celery._imported import home_of, resolve
 from celery._integrations import exception_bases
 from celery._refused import RULES, Rule, first_rule, rule_for
 
@@ -84,7 +84,7 @@ def _module_getattr(module: ModuleType, own: Any, name: str) -> Any:
     if home := home_of(dotted_name):
         # The home may be refused itself, or belong to a package that is not installed.
         with suppress(ImportError, AttributeError):
-            return _import(home)
+            return resolve(home)
 
     rule = rule_for(module, name)
     caller = sys._getframe(1)  # noqa: SLF001
@@ -93,14 +93,6 @@ def _module_getattr(module: ModuleType, own: Any, name: str) -> Any:
     if rule and caller.f_code.co_code[caller.f_lasti] == _IMPORT_FROM and dotted_name not in sys.modules:
         raise ImportError(_message(f"cannot import name {name!r} from {module.__name__!r}", rule), name=module.__name__)
     raise AttributeError(_message(f"module {module.__name__!r} has no attribute {name!r}", rule), name=name, obj=module)
-
-
-def _import(home: str) -> Any:
-    """Return what ``import module`` gives for ``module``, and ``from module import name`` for ``module:name``."""
-    module, _, name = home.partition(":")
-    if not name:
-        return importlib.import_module(module)
-    return getattr(__import__(module, fromlist=[name]), name)  # the name may be a submodule
 
 
 def _explain_attributes(cls: Any) -> None:

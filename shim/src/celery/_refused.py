@@ -73,7 +73,7 @@ RULES = (
     Rule("celery.worker", "heartbeat loops pidbox", "use a bootstep or a signal"),
     Rule("celery.worker.consumer", "delayed_delivery", "the worker declares what delayed tasks need by itself"),
     # Names in any module
-    Rule("celery.*", "logger debug info warn warning error crit exception", "use logging.getLogger('celery')"),
+    Rule("celery.*", "debug info warn warning error crit exception", "call the method of the module's logger"),
     Rule("celery.app.trace", "LOG_*", "change the worker's lines with a logging filter on the logger `celery`"),
     Rule("celery.app.trace", "*", "use the signals task_prerun, task_postrun and task_failure, or a Task subclass"),
     Rule("celery.app.defaults", "*", "read defaults from DEFAULTS, or from the conf of a new app"),

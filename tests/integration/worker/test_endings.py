@@ -76,6 +76,7 @@ COLD, COLD_EARLY = "cold shutdown", "cold shutdown with acks_late=False"
 ENDINGS = {
     "return": Outcome("SUCCESS", SUCCEEDS, GOES_ON),
     "raise": Outcome("FAILURE KeyError", RAISES, BREAKS),
+    "sys.exit": Outcome("FAILURE TaskError", RAISES, BREAKS),
     "retry": Outcome("SUCCESS", f"{RUNS} on_retry task_retry task_postrun:RETRY {SUCCEEDS}", GOES_ON),
     "replace": Outcome("SUCCESS", f"{RUNS} task_postrun:IGNORED", GOES_ON),
     "ignore": Outcome("PENDING", f"{RUNS} task_postrun:IGNORED", "PENDING", chord=BREAKS),
@@ -106,6 +107,14 @@ RETRIES = "on_retry:no-exc_info task_retry:no-exc_info"
 
 # The migration guide explains each of these, in the same order.
 CELERY = [
+    Difference(
+        ["sys.exit"],
+        ["prefork"],
+        state="FAILURE WorkerLostError",
+        calls=f"{UNWINDS} task_failure:no-exc_info",
+        process="new",
+    ),
+    Difference(["sys.exit"], ["threads", *GREEN], state="PENDING", calls=UNWINDS, workflow="PENDING"),
     Difference(["ignore"], CELERY_POOLS, chord="PENDING"),
     Difference(["reject"], CELERY_POOLS, calls=f"{RUNS} task_postrun:REJECTED task_failure:no-exc_info"),
     Difference(["requeue"], CELERY_POOLS, state="PENDING", calls=f"{RUNS} task_postrun:REJECTED", workflow="PENDING"),
@@ -133,7 +142,7 @@ SAMPLE = {
     "asyncio": ["retry", "soft limit", "terminate", "recycling"],
     "mixed": ["requeue", "expiry", RESISTED],
     "gevent": ["reject", "terminate", "child killed"],
-    "eventlet": ["retry", "soft limit"],
+    "eventlet": ["retry", "soft limit", "sys.exit"],
     "solo": ["raise", HARD, "terminate", COLD],
     "single": ["soft limit", "terminate", RESISTED, COLD_EARLY],
 }
@@ -401,6 +410,7 @@ def test_a_task_whose_lease_is_lost_is_logged_as_stopped_and_does_not_fail(
         for ending in ENDINGS
         for form in ("chain", "chord")
         if pool == "prefork" or ending != "child killed"  # it would be the whole worker
+        if (pool, ending) != ("solo", "sys.exit")  # likewise
     ],
     ids=str,
 )

@@ -118,6 +118,18 @@ def test_a_time_limit_is_also_raised_in_the_call_on_another_thread(project: Proj
     assert project.call("pid") == process
 
 
+@pytest.mark.parametrize(("task", "goes_on"), [("meet", False), ("meet_on_kept_loop", True)])
+def test_a_soft_limit_stops_a_coroutine_task_but_not_a_wrapped_coroutine(
+    tmp_path: Path, task: str, goes_on: bool
+) -> None:
+    with started(tmp_path, "prefork") as project:
+        with pytest.raises(SoftTimeLimitExceeded):
+            project.call(task, False, soft_time_limit=LIMIT_S)
+
+        project.call(task, True)
+        assert bool(project.lines("met")) == goes_on
+
+
 @pytest.mark.proof
 def test_a_soft_limit_frees_the_thread_of_sync_to_async_in_a_function_that_runs_its_own_loop(tmp_path: Path) -> None:
     """In Celery 5.7 the call goes on, and every later `sync_to_async` of that process waits for it."""

@@ -82,6 +82,8 @@ def body(task, how, key):
     try:
         note(request.id, "body")
         note(f"{key}.process", process)
+        if how == "sys.exit":
+            sys.exit(1)
         if how == "retry":
             raise task.retry(countdown=0)
         if how == "replace":

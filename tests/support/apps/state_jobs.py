@@ -235,6 +235,25 @@ def on_thread_of_own_loop(name):
 
 
 @app.task
+async def meet(is_second):
+    """Wait for a second call, and note its arrival. The second call leaves time for that."""
+    arrival = kept.setdefault("arrival", asyncio.Event())
+    if is_second:
+        arrival.set()
+        await asyncio.sleep(0.1)
+    else:
+        await arrival.wait()
+        note("met")
+
+
+@app.task
+def meet_on_kept_loop(is_second):
+    if "wrapper's loop" not in kept:
+        kept["wrapper's loop"] = asyncio.new_event_loop()
+    kept["wrapper's loop"].run_until_complete(meet.run(is_second))
+
+
+@app.task
 async def pid():
     return await sync_to_async(os.getpid)()
 

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any
 
+from celeriac._core.wire.records import ResultMeta
 from celeriac.app.base import Celeriac
 from celeriac.result import AsyncResult, EagerResult, ResultSet
 from celeriac.result.outcomes import as_dict
-from celeriac.states import PROPAGATE_STATES
+from celeriac.states import PROPAGATE_STATES, READY_STATES
 from celery._attributes import extends, positional
 
 _JOIN = "timeout propagate interval callback no_ack on_message"
@@ -27,15 +28,29 @@ class _AsyncResult:
 
     @property
     def _cache(self: Any) -> dict[str, Any] | None:
-        """The record, if this object has it. Assign None to read it again."""
+        """The record, if this object has it. Assign None to read it again, or a record to keep that one."""
         meta = self._meta() if isinstance(self, EagerResult) else self._final
         return None if meta is None else as_dict(meta)
 
     @_cache.setter
-    def _cache(self: Any, meta: None) -> None:
-        if meta is not None:
-            raise ValueError("only None can be assigned to _cache; create an EagerResult for a known outcome")
-        self._final = None
+    def _cache(self: Any, meta: Mapping[str, Any] | None) -> None:
+        if meta is None:
+            self._final = None
+            return
+
+        fields = {name: meta[name] for name in ResultMeta.__struct_fields__ if name in meta}
+        self.cache_final(ResultMeta(**{"task_id": self.id, **fields}))
+
+    def _set_cache(self: Any, d: dict[str, Any]) -> dict[str, Any]:
+        """Keep a record that the caller has read from the store itself, and return it."""
+        self._cache = d
+        return d
+
+    def _maybe_set_cache(self: Any, meta: dict[str, Any] | None) -> dict[str, Any] | None:
+        """Keep such a record if its task has finished, and return it."""
+        if meta and meta["status"] in READY_STATES:
+            self._cache = meta
+        return meta
 
 
 @extends(EagerResult)

@@ -9,7 +9,7 @@ from contextlib import suppress
 from datetime import datetime, timezone
 from functools import cached_property
 from operator import attrgetter
-from typing import Any
+from typing import Any, NamedTuple
 
 from celeriac._core.engine.prefetch import NOMINAL_MULTIPLIER
 from celeriac._core.logs.setup import level_of
@@ -21,6 +21,7 @@ from celeriac.app.base import Celeriac
 from celeriac.app.events import send_from_task
 from celeriac.worker.autoscale import PoolSize
 from celeriac.worker.bootsteps.controller import WorkController, WorkerConsumer
+from celeriac.worker.bootsteps.hub import TimerEntry, WorkerTimer
 from celeriac.worker.bootsteps.messages import ConsumerStep
 from celeriac.worker.control.handlers import CommandHandlers
 from celeriac.worker.request import Request
@@ -168,6 +169,29 @@ class _WorkerConsumer:
     def connect(self: Any) -> Any:
         """Return a new, open connection."""
         return self.connection_for_read()
+
+
+class ScheduledCall(NamedTuple):
+    """An item of ``timer.queue``. `eta` is a value of ``time.monotonic()``."""
+
+    eta: float
+    priority: int
+    entry: TimerEntry
+
+
+@extends(TimerEntry)
+class _TimerEntry:
+    fun, args, kwargs = _path("call.func"), _path("call.args"), _path("call.keywords")
+
+
+@extends(WorkerTimer)
+class _WorkerTimer:
+    schedule = derived(lambda self: self)
+
+    @derived
+    def queue(self: Any) -> list[ScheduledCall]:
+        """The calls that wait. Delayed tasks are not among them, because those wait in the broker."""
+        return [ScheduledCall(due_at, 0, entry) for due_at, entry in self.scheduled()]
 
 
 _start_consumers = ConsumerStep.start

@@ -46,7 +46,7 @@ def name_of(function: Any) -> str:
 class TimerEntry:
     """A scheduled call, which `cancel` withdraws."""
 
-    def __init__(self, call: Callable[[], object], interval_s: float | None = None) -> None:
+    def __init__(self, call: partial[object], interval_s: float | None = None) -> None:
         self.call = call
         self.interval_s = interval_s
         self.canceled = False
@@ -122,6 +122,12 @@ class WorkerTimer:
         """Withdraw all scheduled calls."""
         self._added.clear()
         self._heap = []
+
+    def scheduled(self) -> list[tuple[float, TimerEntry]]:
+        """Return the calls that wait, the next one first, each with the value of ``time.monotonic()`` when it is due."""
+        # The hub may move a call from the first collection to the second while they are copied.
+        waiting = {*self._added.copy(), *self._heap.copy()}
+        return [(due_at, entry) for due_at, _, entry in sorted(waiting) if not entry.canceled]
 
     def _add(self, due_at: float, entry: TimerEntry) -> TimerEntry:
         self._added.append((due_at, next(self._numbers), entry))

@@ -31,6 +31,8 @@ class Liveness(bootsteps.StartStopStep):
 
     def start(self, worker):
         self.entry = worker.timer.call_repeatedly(0.1, self.touch, (worker,), priority=10)
+        (waiting,) = [call.entry for call in worker.timer.schedule.queue if call.entry is self.entry]
+        assert (waiting.args, waiting.kwargs) == ((worker,), {})
 
     def stop(self, worker):
         self.entry.cancel()
