@@ -28,6 +28,7 @@ from support.servers.sql import sql
 
 CPU = "CPU µs"
 SERVER_CPU = "server's CPU µs"
+WORKER_CPU = "workers' CPU µs"
 REQUESTS = "requests"
 WAL = "WAL bytes"
 MANY_QUEUES = 1000
@@ -56,7 +57,8 @@ class Meter:
 
     def _cpu_times(self) -> Costs:
         server_s = sum(map(tree_cpu_s, self._system.servers))
-        return {CPU: self._system.cpu_s() * 1e6, SERVER_CPU: server_s * 1e6}
+        workers_s = self._system.workers_cpu_s()
+        return {CPU: self._system.cpu_s() * 1e6, SERVER_CPU: server_s * 1e6, WORKER_CPU: workers_s * 1e6}
 
     def _server_counts(self) -> Costs:
         url = self._system.url

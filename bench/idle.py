@@ -5,6 +5,7 @@ a probe. Counting begins after the processes have settled, and is extrapolated t
 
 - Redis: the lines of MONITOR. A script counts once as "sent", and the commands that it calls count as "in scripts".
 - PostgreSQL: the entries of ``log_statement = all``, including BEGIN and COMMIT.
+- Bytes: the data that the server has sent on its lasting connections, without TLS and packet headers, as `ss` reports it.
 """
 
 from __future__ import annotations
@@ -50,6 +51,7 @@ START_S = 120
 SETTLE_S = 40
 DAY_S = 86400
 IN_SCRIPTS = "in scripts"
+BYTES = "bytes from the server"
 
 
 def count_commands(port: int, seconds: float) -> Counter[str]:
@@ -77,6 +79,12 @@ def count_statements(server: PostgresServer, seconds: float) -> Counter[str]:
     return Counter(re.findall(r"LOG:  (?:statement|execute [^:]+): (.*)", text))
 
 
+def bytes_sent(port: int) -> Counter[str]:
+    """Return the bytes that the server on a port has sent on each of its open connections, by the client's address."""
+    sockets = subprocess.check_output(["ss", "-Htin", "state", "established", f"sport = :{port}"], text=True)
+    return Counter({client: int(count) for client, count in re.findall(r"(\S+)\s*\n.*bytes_sent:(\d+)", sockets)})
+
+
 def measure(row: str, seconds: float) -> Counter[str]:
     """Start the server and the processes of a row, and count."""
     is_redis = row.startswith("redis")
@@ -99,7 +107,11 @@ def measure(row: str, seconds: float) -> Counter[str]:
         workers = sum(command.startswith("worker") for command in ROWS[row])
         eventually(lambda: Path(log.name).read_text().count(" ready") >= workers, START_S)
         time.sleep(SETTLE_S)
-        counts = count_commands(redis.port, seconds) if is_redis else count_statements(postgres, seconds)
+
+        port = redis.port if is_redis else postgres.port
+        sent_before = bytes_sent(port)
+        counts = count_commands(port, seconds) if is_redis else count_statements(postgres, seconds)
+        counts[BYTES] = (bytes_sent(port) - sent_before).total()
         if any(process.poll() is not None for process in processes):
             raise BenchError(f"{row}: a process has ended: {Path(log.name).read_text()}")
         return counts
@@ -118,7 +130,9 @@ def main() -> None:
     for row, future in futures.items():
         counts = future.result()
         in_scripts = counts.pop(IN_SCRIPTS, 0)
-        print(f"{row:<22}{counts.total() * scale:>10,.0f} sent {in_scripts * scale:>10,.0f} {IN_SCRIPTS}")
+        sent_mb = counts.pop(BYTES) * scale / 1e6
+        commands = f"{counts.total() * scale:>10,.0f} sent {in_scripts * scale:>10,.0f} {IN_SCRIPTS}"
+        print(f"{row:<22}{commands} {sent_mb:>8,.0f} MB from the server")
         for command, count in counts.most_common() if options.details else ():
             print(f"{count * scale:>32,.0f} {command[:170]}")
 

@@ -6,6 +6,7 @@ import contextlib
 import os
 import signal
 import subprocess
+import time
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -42,18 +43,12 @@ def kill_tree(process: subprocess.Popen[bytes]) -> None:
 
 
 def cpu_s(pid: int) -> float:
-    """CPU time of all threads, to the nanosecond where the kernel keeps it so."""
-    total = 0
-    with contextlib.suppress(OSError):
-        for thread in os.listdir(f"/proc/{pid}/task"):
-            with contextlib.suppress(OSError):
-                total += int(Path(f"/proc/{pid}/task/{thread}/schedstat").read_text().split()[0])
-    if total:
-        return total / 1e9
-    with contextlib.suppress(OSError):
-        fields = Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
-        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-    return 0.0
+    """CPU time of all threads, including those that have ended; 0 when there is no such process."""
+    clock_id = ~pid << 3 | 2  # what clock_getcpuclockid(3) returns on Linux
+    try:
+        return time.clock_gettime(clock_id)
+    except OSError:
+        return 0.0
 
 
 def tree_cpu_s(root: int) -> float:

@@ -55,9 +55,6 @@ def ordinary(system: System) -> Rows:
     yield "a task of 0.5 s, 70% busy", singly(system, 120, interval_ms=119, duration_ms=500)
     yield "a task with a countdown", singly(system, 80, interval_ms=200, duration_ms=100, countdown_s=1)
     yield "an idle second", idle_second(system)
-    if system.url.startswith("postgres"):
-        call_costs(system, "transaction", 1, runs=1)
-        yield "an idle second after a send in a transaction", idle_second(system)
 
 
 def often_full(system: System) -> Rows:
@@ -135,7 +132,7 @@ def measure(scenario: Scenario, store: str, python: str, source: Path | None) ->
 
 
 def report(scenario: Scenario, options: argparse.Namespace, trees: dict[str, Path]) -> None:
-    """Print the median of each row, and the multiple of it that each other system has."""
+    """Measure a scenario on each system in turn, and print its rows."""
     systems: dict[str, tuple[str, Path | None]] = {name: (sys.executable, source) for name, source in trees.items()}
     if options.celery is not None and not scenario.pauses:
         systems["Celery"] = (str(Path(options.celery or peers_python()).absolute()), None)
@@ -144,11 +141,16 @@ def report(scenario: Scenario, options: argparse.Namespace, trees: dict[str, Pat
         for subject, costs in measure(scenario, options.store, python, source):
             for unit in filter(costs.__contains__, MEASURES):
                 figures[f"{subject}, {unit}"][name].append(costs[unit])
+    print_medians(f"{options.store}, {scenario.workers} workers", figures)
+
+
+def print_medians(title: str, figures: dict[str, dict[str, list[float]]]) -> None:
+    """Print the median of each row, and the multiple of it that each other system has."""
     for row, by_system in figures.items():
         medians = {name: statistics.median(rounds) for name, rounds in by_system.items()}
         ours = medians.pop(OURS)
         others = [f"{name} {median:,.0f} ({median / ours:.2f} times)" for name, median in medians.items()]
-        print("; ".join([f"{options.store}, {scenario.workers} workers: {row}: {ours:,.0f}", *others]), flush=True)
+        print("; ".join([f"{title}: {row}: {ours:,.0f}", *others]), flush=True)
 
 
 def main() -> None:

@@ -153,7 +153,15 @@ class System:
 
     def cpu_s(self) -> float:
         """Return the CPU time of the client, the workers and the servers so far."""
-        return sum(map(cpu_s, (*self._pids, self.client.pid))) + sum(map(tree_cpu_s, self.servers))
+        return cpu_s(self.client.pid) + self.workers_cpu_s() + sum(map(tree_cpu_s, self.servers))
+
+    def workers_cpu_s(self) -> float:
+        """Return the CPU time so far of the processes that `note_processes` has found."""
+        return sum(map(cpu_s, self._pids))
+
+    def note_processes(self) -> None:
+        """Find the processes of the workers, for measuring and pausing them."""
+        self._pids = self.worker_pids()
 
     def worker_pids(self) -> list[int]:
         """Return the processes of all workers."""
@@ -165,7 +173,7 @@ class System:
             self.call(name, _WARM_UP)
         self.wait_for(_WARM_UP * len(names))
         self.call("trip", 5)
-        self._pids = self.worker_pids()
+        self.note_processes()
 
     @contextmanager
     def paused(self) -> Iterator[None]:
@@ -184,7 +192,7 @@ class System:
 
     def measure(self, name: str, count: int) -> dict[str, Cost]:
         """Run a workload of `count` units, and return the cost per unit of each of its rows."""
-        self._pids = self.worker_pids()
+        self.note_processes()
         scale, before = 1e6 / count, self.cpu_s()
         if name in {"chord", "trip"}:
             wall = (

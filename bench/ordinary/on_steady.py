@@ -55,15 +55,6 @@ def send_singly(count: int, interval_ms: int, duration_ms: int, countdown_s: int
         timed.apply_async((duration_s, time.monotonic() + countdown_s), countdown=countdown_s or None)
 
 
-def send_in_transaction(count: int) -> None:
-    """Send tasks in the caller's own transaction, after which idle workers poll."""
-    import psycopg  # Celery's environment need not have it
-
-    with psycopg.connect(STORE) as connection:
-        for _ in range(count):
-            empty.apply_async(transaction=connection)
-
-
 def send_batch(count: int) -> None:
     """Send a backlog."""
     with app.batch():
@@ -81,7 +72,6 @@ def await_workers(count: int) -> None:
 
 CALLS = {
     "singly": send_singly,
-    "transaction": send_in_transaction,
     "batch": send_batch,
     "large": lambda count: [empty.delay(texts[0]).id for _ in range(count)],
     "trip": lambda count=1: [empty.delay().get(timeout=60) for _ in range(count)],
