@@ -153,6 +153,7 @@ class SqlBroker(Broker):
             self._tables,
             self._listener,
             self._bounds,
+            self._lane_claims,
             outages=self._outages,
             lease_s=self._lease_s,
             timeout=self._lease_timeout,
@@ -256,7 +257,7 @@ class SqlBroker(Broker):
         if wait_s > 0:
             return self._take_waiting(claim, deadline=time.monotonic() + wait_s)
         deliveries = self._take_once(claim)
-        self._end_claim(deliveries, claim)
+        self.wakeups.end_claim(claim, len(deliveries))
         return deliveries
 
     def _take_waiting(self, claim: Claim, deadline: float) -> Sequence[Delivery]:
@@ -312,12 +313,8 @@ class SqlBroker(Broker):
     def _arranged(self, claim: Claim) -> Claim:
         """Return a claim in the order in which it is about to be made."""
         self.wakeups.woken.difference_update(claim.queues)
+        self._lane_claims.left_in.difference_update(claim.queues)
         return Claim(self._queue_order.arrange(claim.queues, claim.limit), claim.limit)
-
-    def _end_claim(self, deliveries: Sequence[Delivery], claim: Claim) -> None:
-        self.wakeups.end_claim(
-            len(deliveries), claim.limit, has_lanes=self._has_lanes(claim), skips_lanes=bool(self._lane_claims.skipped)
-        )
 
     def _has_lanes(self, claim: Claim) -> bool:
         """Return whether one of the queues had messages in lanes when it was last read."""
@@ -363,7 +360,7 @@ class SqlBroker(Broker):
         if claim is not None:
             if is_claim_left:
                 settled = SettleResult(settled.stale, self._claim_after_commit(claim))
-            self._end_claim(settled.deliveries, claim)
+            self.wakeups.end_claim(claim, len(settled.deliveries))
         if _adds_delayed_message(settlements, follow_ups):
             self.wakeups.delays.note_new()
         if self._results is not None:

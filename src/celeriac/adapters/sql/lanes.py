@@ -10,6 +10,9 @@ the turn of the messages without a lane, if they are older than those.
 
 A consumer that has had to pass over many blocked or skipped lanes keeps a shortlist of the others for a while, so that
 it does not read them all for each claim.
+
+A claim that returns fewer messages than it asked for has usually taken all that no other claim has locked. It may have
+*left* some if it has met ordered lanes, passed over paused or skipped ones, or read a shortlist. Only then is the queue polled.
 """
 
 # ruff: noqa: S608 - the statements hold only our own names
@@ -287,6 +290,8 @@ class LaneClaims:
     def __init__(self, db: Database, mark: sa.Update, delivered: Sequence[Any], ordered_priority: Priority) -> None:
         self.queues: set[str] = set()
         """The queues that had ready messages in lanes when they were last read."""
+        self.left_in: set[str] = set()
+        """The queues in which a claim may have left messages. The caller removes a queue before it claims from it."""
         self.skipped: frozenset[str] = frozenset()
         self._last: dict[tuple[str, int], str] = {}
         """By queue and precedence, the lane that was served last."""
@@ -418,6 +423,11 @@ class LaneClaims:
             self._last[queue, ORDERED_PRECEDENCE] = nameless.last_compared
         self._end_walk(walk, values)
         self._end_walk(ordered_walk, of_ordered)
+
+        has_passed_closed_lanes = walk.passed > 0
+        has_shortlist = (queue, level) in self._shortlists
+        if has_ordered or has_passed_closed_lanes or has_shortlist:
+            self.left_in.add(queue)
         return sides.take_turns(plain, keyed)
 
     def _begin_walk(self, conn: sa.Connection, values: Row, closed: frozenset[str], *, has_lanes: bool) -> _Walk:

@@ -359,7 +359,10 @@ class Messages:
         deliveries = self.claim_plain(conn, values)
         if deliveries is not None:
             return deliveries
-        return _deliveries_of(conn, self.lanes.claim(conn, values, is_last=is_last) or ())
+        rows = self.lanes.claim(conn, values, is_last=is_last)
+        if rows is not None:
+            return _deliveries_of(conn, rows)
+        return self.claim_plain(conn, values) or []  # another consumer has just emptied the lanes
 
     def claim_plain(self, conn: sa.Connection, values: Row, is_last: bool = False) -> list[Delivery] | None:
         """Claim from one queue, or return None if it has lanes. `values` are those of `claim_parameters`.

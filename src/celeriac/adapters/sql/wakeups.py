@@ -4,7 +4,8 @@ While notifications arrive, one rare statement, the *probe*, asks whether anythi
 
 - Is a message ready or due? Then its notification was lost, or fell to a dead consumer, and this one claims. Either fault
   therefore delays a message by at most the time between two probes.
-- Can messages become ready without a notification, in lanes or in a sender's transaction? Only then does the consumer poll.
+- Can messages become ready without a notification, in a sender's transaction or in lanes in which the last claim has left
+  some (`lanes.py`)? Only then does the consumer poll.
 - Will a lease or a revocation end before the next probe, or were the tables upgraded? If not, the consumer is *quiet*, and
   leaves out its sweeps. That also holds while it polls or is full.
 
@@ -22,6 +23,7 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy.dialects import postgresql
 
+from celeriac._core.model.message import Claim
 from celeriac._core.model.ports import Wakeups
 from celeriac._core.system.fork import after_fork_each
 from celeriac._core.system.sockets import Wakeup
@@ -32,6 +34,7 @@ from celeriac.adapters.sql.database import Database, put
 from celeriac.adapters.sql.deadlines import Timeout
 from celeriac.adapters.sql.delays import DelayedMessages
 from celeriac.adapters.sql.dialects import NOW, POSTGRESQL, SECONDS
+from celeriac.adapters.sql.lanes import LaneClaims
 from celeriac.adapters.sql.listener import Listener
 from celeriac.adapters.sql.messages import CHANNEL, NEW_DELAY, in_state, m, queue_payload
 from celeriac.adapters.sql.rotation import KEEP_S, Change, Rotation
@@ -99,10 +102,8 @@ _PROBE = sa.select(
     _has_any(READY).label("has_ready"),
     _first_due_at(DELAYED).label("due_at"),
     NOW.label("read_at"),
-    sa.or_(
-        _has_any(IN_LANE),
-        sa.exists().where(subscription.c.subscriber == _TRANSACTIONS, subscription.c.expires_at > NOW),
-    ).label("needs_polls"),
+    _has_any(IN_LANE).label("has_in_lanes"),
+    sa.exists().where(subscription.c.subscriber == _TRANSACTIONS, subscription.c.expires_at > NOW).label("needs_polls"),
     sa.or_(
         _first_due_at(CLAIMED, m.due_at < _SOON, sa.func.coalesce(_LEASE_END, 0.0) <= _SOON).is_not(None),
         sa.exists().where(cancellation.c.expires_at < _SOON),
@@ -147,6 +148,7 @@ class SqlWakeups(Wakeups):
         tables: Tables,
         listener: Listener,
         bounds: ScanBounds,
+        lanes: LaneClaims,
         *,
         outages: OutageWatch,
         lease_s: float,
@@ -156,6 +158,7 @@ class SqlWakeups(Wakeups):
         self._db = db
         self._listener = listener
         self._bounds = bounds
+        self._lanes = lanes
         self._tables = tables
         self._outages = outages
         self._timeout = timeout
@@ -296,16 +299,16 @@ class SqlWakeups(Wakeups):
 
     # ---------------------------------------------------------------- the rotation
 
-    def end_claim(self, count: int, limit: int, *, has_lanes: bool, skips_lanes: bool) -> None:
+    def end_claim(self, claim: Claim, count: int) -> None:
         """Join or leave the rotation, given how many messages a claim has returned. Never raises."""
         now = time.monotonic()
         was_notified = self._was_notified
         self._was_notified = False
         was_full = not self._wants_wakeups
-        if has_lanes and (count or was_notified or was_full):  # a claim from lanes can miss what another has locked
+        if self._has_left_in_lanes(claim.queues) and (count or was_notified or was_full):
             self._poll_for(self._probe_each_s)
         self._empty_claims = 0 if count else self._empty_claims + was_notified
-        if count >= limit or skips_lanes:
+        if count >= claim.limit or self._lanes.skipped:
             self._leave()
         elif (
             self._empty_claims >= _EMPTY_CLAIMS_MAX
@@ -317,6 +320,10 @@ class SqlWakeups(Wakeups):
             self._join_at = now + _JOIN_EACH_S
             self._renew_at = now + KEEP_S / 2
             self._change("join")
+
+    def _has_left_in_lanes(self, queues: Iterable[str]) -> bool:
+        """Return whether the last claim from one of the queues may have left messages in lanes."""
+        return not self._lanes.left_in.isdisjoint(queues)
 
     def _leave(self) -> None:
         """Leave the rotation, which makes other members claim what this one does not. Never raises."""
@@ -360,7 +367,7 @@ class SqlWakeups(Wakeups):
         (found,) = self._db.read(fetch, _PROBE, values, timeout=self._timeout)
         self._tables.note_creation(found.created_at)
         self._tables.note_probe(is_current=not found.needs_sweeps)
-        if found.needs_polls:
+        if found.needs_polls or (found.has_in_lanes and self._has_left_in_lanes(self._queues.values())):
             self._poll_for(holds_s)
         self.delays.note_clock(found.read_at, began_at)
         self.delays.note_probe(found.due_at)
@@ -374,7 +381,9 @@ class SqlWakeups(Wakeups):
         now = time.monotonic()
         self._probe_at = now + self._probe_each_s
         found = self._read_probe()
-        if found.has_ready and now - self._notified_at > _ANSWER_S and self.is_claiming():
+        is_ready = found.has_ready or found.has_in_lanes
+        # If the last claim has left messages in lanes, the consumer polls by now, and they are no sign of a fault.
+        if is_ready and now - self._notified_at > _ANSWER_S and self.is_claiming():
             if now - self._notified_at > self._probe_each_s + _PROBE_LATE_S:
                 # The listener's connection is silent, or a sender could not write its notice.
                 self._poll_for(_FALLBACK_POLLING_S)
@@ -385,7 +394,7 @@ class SqlWakeups(Wakeups):
             if not self._db.execute(self._rotation.renew, timeout=self._timeout):
                 self._change("join")  # for a new list: amid frequent notifications, a dead member shows in no other way
         is_due = found.due_at is not None and found.due_at <= found.read_at
-        return bool(found.has_ready or is_due)
+        return bool(is_ready or is_due)
 
     def _poll_for(self, seconds: float) -> None:
         self._polls_until = max(self._polls_until, time.monotonic() + seconds)
