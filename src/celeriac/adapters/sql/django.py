@@ -6,7 +6,6 @@ Changes that wait for a commit are in `django_pending.py`, and what a `TestCase`
 
 from __future__ import annotations
 
-import math
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
@@ -114,6 +113,10 @@ class _DjangoTransactions(SqlTransactions):
         """Return the transaction of an atomic task, which is an ``atomic()`` block on Django's connection."""
         return _DjangoTaskTransaction(self._db, self.name_of, self.implicit.alias)
 
+    def _may_announce(self) -> bool:
+        """Return False in tests, whose database a connection of the thread would keep from being dropped."""
+        return not is_testing()
+
 
 class DjangoBroker(SqlBroker):
     """A `SqlBroker` that publishes in Django's transaction if the calling thread has one."""
@@ -132,7 +135,6 @@ class DjangoBroker(SqlBroker):
         self.facts = replace(self.facts, store_id=f"django+{self.facts.store_id}")
         if is_testing():
             self._listener.is_possible = False
-            self.transactions.notice.renew_at = math.inf
 
     def _prepare(self) -> None:
         if not self._may_create:

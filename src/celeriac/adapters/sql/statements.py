@@ -34,12 +34,13 @@ Notification = tuple[str, str]
 
 LISTENER_LOCK = "SELECT pg_advisory_lock_shared(hashtextextended(%s, 0))"
 """A session runs this for a channel before it listens. Notifications are sent only to channels that are locked."""
-_IS_HEARD = "NOT pg_try_advisory_xact_lock(hashtextextended(channel, 0))"
+IS_HEARD = "NOT pg_try_advisory_xact_lock(hashtextextended(channel, 0))"
+"""The condition that a session listens to the column ``channel``."""
 _NOTIFY = "SELECT pg_notify(channel, payload) FROM {} AS given(channel, payload)"
 _ONE = _NOTIFY.format("(SELECT CAST(:channel AS text), CAST(:payload AS text))")
 _MANY = _NOTIFY.format("unnest(CAST(:channels AS text[]), CAST(:payloads AS text[]))")
-_NOTIFY_ONE = sa.text(f"{_ONE} WHERE {_IS_HEARD}")
-_NOTIFY_MANY = sa.text(f"{_MANY} WHERE {_IS_HEARD}")
+_NOTIFY_ONE = sa.text(f"{_ONE} WHERE {IS_HEARD}")
+_NOTIFY_MANY = sa.text(f"{_MANY} WHERE {IS_HEARD}")
 _NOTIFY_AT_COMMIT = sa.text(_MANY)
 """For a caller's transaction, in which the test for listeners would keep a new one waiting."""
 _BEGIN = sa.text("BEGIN ISOLATION LEVEL READ COMMITTED")

@@ -1,7 +1,6 @@
 """Publishing on a connection of the caller, so that the messages are committed or rolled back with the caller's data.
 
-No notification is sent, and consumers find these messages by polling. PostgreSQL commits the transactions that have sent
-one in turn, under a lock for the whole server, and cannot prepare them for a two-phase commit.
+The caller's transaction sends no notification. On PostgreSQL, one follows the commit on our own connection (`commits.py`).
 """
 
 from __future__ import annotations
@@ -19,18 +18,20 @@ from celeriac._core.model.message import Message
 from celeriac._core.model.ports import TaskTransaction, Transactions
 from celeriac.adapters.base.errors import StoreRejected
 from celeriac.adapters.sql.atomic import AlchemyTransaction
+from celeriac.adapters.sql.commits import CommitAnnouncer
 from celeriac.adapters.sql.database import Database, Row, fit_mysql_row
 from celeriac.adapters.sql.dialects import MYSQL, POSTGRESQL, SQLITE, family_of
 from celeriac.adapters.sql.messages import NO_LANE, ROW_COLUMNS, decode_message, m, rows_of
 from celeriac.adapters.sql.schema import DEAD, FAILED, message
-from celeriac.adapters.sql.wakeups import TransactionNotice
 
 _IDENTITY = {
-    POSTGRESQL: "SELECT current_database() || ' ' || extract(epoch FROM pg_postmaster_start_time())",
-    MYSQL: "SELECT concat_ws(' ', database(), @@hostname, @@port, @@datadir)",
-    SQLITE: "SELECT file FROM pragma_database_list WHERE name = 'main'",
+    POSTGRESQL: "current_database() || ' ' || extract(epoch FROM pg_postmaster_start_time())",
+    MYSQL: "concat_ws(' ', database(), @@hostname, @@port, @@datadir)",
+    SQLITE: "(SELECT file FROM pragma_database_list WHERE name = 'main')",
 }
-"""Queries that tell two databases apart, however they are reached. They cannot fail and so abort a transaction."""
+"""Expressions that tell two databases apart, however they are reached. They cannot fail and so abort a transaction."""
+_XID = "CASE WHEN NOT pg_is_in_recovery() THEN txid_current() END"
+"""The id of the outermost transaction on PostgreSQL. On a standby, the function alone would fail."""
 _DRIVERS = {"psycopg": POSTGRESQL, "psycopg2": POSTGRESQL, "pymysql": MYSQL, "MySQLdb": MYSQL, "sqlite3": SQLITE}
 _PLAIN_CURSORS: dict[str, Callable[[Any, Any], Any]] = {
     "psycopg": lambda driver, connection: driver.ClientCursor(connection, row_factory=driver.rows.tuple_row),
@@ -55,7 +56,9 @@ class SqlTransactions(Transactions):
     def __init__(self, db: Database, for_tasks: Database) -> None:
         self._db = db
         self._for_tasks = for_tasks
-        self.notice = TransactionNotice(db)
+        self.announcer = CommitAnnouncer(db)
+        xid = _XID if db.family == POSTGRESQL else "NULL"
+        self._identify = f"SELECT {_IDENTITY[db.family]} AS identity, {xid} AS xid"
         self._identity: object = None
         self._table = sa.table(message.name)
         self._insert = ""
@@ -77,12 +80,18 @@ class SqlTransactions(Transactions):
         try:
             connection = connection_of(transaction)
             _check_family(connection, self._db.family)
-            self._insert_rows(connection, rows)
+            xid = self._insert_rows(connection, rows)
         except Exception as exc:
             if isinstance(exc, sa_exc.SQLAlchemyError) or _driver_of(exc):
                 raise self._db.error(exc) from exc
             raise
-        self.notice.renew_if_due()
+
+        if xid is not None and self._may_announce():
+            self.announcer.add(xid, rows)
+
+    def _may_announce(self) -> bool:
+        """Return whether a thread may use the database after a send has returned."""
+        return True
 
     def find_unsettled(self, first_id: str, last_id: str, limit: int) -> Sequence[Message]:
         """Return the committed messages in a range of task ids that wait or are claimed, oldest first."""
@@ -93,17 +102,22 @@ class SqlTransactions(Transactions):
         connection = None if outer is None else outer.connection
         return AlchemyTransaction(self._db, self.name_of, tasks=self._for_tasks, outer=connection)
 
-    def _insert_rows(self, connection: Any, rows: Sequence[Row]) -> None:
-        identify = _IDENTITY[self._db.family]
+    def _insert_rows(self, connection: Any, rows: Sequence[Row]) -> int | None:
+        """Insert rows on the caller's connection. Return the id of its transaction on PostgreSQL, and else None."""
+        xid: int | None
         if isinstance(connection, sa.engine.Connection):
-            self._check_identity(connection.exec_driver_sql(identify).scalar())
+            identity, xid = connection.exec_driver_sql(self._identify).one()
+            self._check_identity(identity)
             connection.execute(self._table.insert(), self._fitted(rows))
-            return
+            return xid
+
         with closing(_plain_cursor(connection)) as cursor:
-            cursor.execute(identify)
+            cursor.execute(self._identify)
             found = cursor.fetchone()
-            self._check_identity(next(iter(found.values() if isinstance(found, Mapping) else found)))
+            identity, xid = found.values() if isinstance(found, Mapping) else found
+            self._check_identity(identity)
             cursor.executemany(self._insert, [tuple(map(row.get, _COLUMNS)) for row in self._fitted(rows)])
+        return xid
 
     def name_of(self, table: sa.Table) -> str:
         """Return the quoted name by which any connection to the database reaches one of the broker's tables."""
@@ -136,7 +150,7 @@ class SqlTransactions(Transactions):
         name = conn.dialect.identifier_preparer.format_table(table)
         self._insert = f"INSERT INTO {name} ({', '.join(_COLUMNS)}) VALUES ({marks})"  # noqa: S608 - our own names
         self._packet_bytes = conn.info.get("packet_bytes")
-        self._identity = conn.exec_driver_sql(_IDENTITY[self._db.family]).scalar()
+        self._identity = conn.exec_driver_sql(f"SELECT {_IDENTITY[self._db.family]}").scalar()
 
 
 def _find_unsettled(conn: sa.Connection, first_id: str, last_id: str, limit: int) -> list[Message]:

@@ -2,12 +2,16 @@
 
 While notifications arrive, one rare statement, the *probe*, asks whether anything needs attention without one:
 
-- Is a message ready or due? Then its notification was lost, or fell to a dead consumer, and this one claims. Either fault
-  therefore delays a message by at most the time between two probes.
-- Can messages become ready without a notification, in a sender's transaction or in lanes in which the last claim has left
-  some (`lanes.py`)? Only then does the consumer poll.
+- Is a message ready or due? Then its notification was lost, fell to a dead consumer, or was never sent because the sender
+  stopped after its commit (`commits.py`), and this consumer claims. Each of these faults therefore delays a message by at
+  most the time between two probes.
+- Are there messages in lanes in which the last claim has left some (`lanes.py`)? They can become available without a
+  notification, so the consumer polls.
 - Will a lease or a revocation end before the next probe, or were the tables upgraded? If not, the consumer is *quiet*, and
   leaves out its sweeps. That also holds while it polls or is full.
+
+If the probe finds a message although no notification has arrived since the last one, further messages may come in the same
+way. The consumer then *doubts* the notifications, and polls until one arrives or the messages stop coming.
 
 See docs/adr/0059 and 0101.
 """
@@ -30,13 +34,13 @@ from celeriac._core.system.sockets import Wakeup
 from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.base.outages import OutageWatch
 from celeriac.adapters.sql.bounds import ScanBounds
-from celeriac.adapters.sql.database import Database, put
+from celeriac.adapters.sql.database import Database
 from celeriac.adapters.sql.deadlines import Timeout
 from celeriac.adapters.sql.delays import DelayedMessages
-from celeriac.adapters.sql.dialects import NOW, POSTGRESQL, SECONDS
+from celeriac.adapters.sql.dialects import NOW, SECONDS
 from celeriac.adapters.sql.lanes import LaneClaims
 from celeriac.adapters.sql.listener import Listener
-from celeriac.adapters.sql.messages import CHANNEL, NEW_DELAY, in_state, m, queue_payload
+from celeriac.adapters.sql.messages import NEW_DELAY, in_state, m, queue_payload
 from celeriac.adapters.sql.rotation import KEEP_S, Change, Rotation
 from celeriac.adapters.sql.schema import (
     BROKER,
@@ -52,10 +56,9 @@ from celeriac.adapters.sql.schema import (
     cancellation,
     lease,
     paused_queue,
-    subscription,
     versions,
 )
-from celeriac.adapters.sql.statements import fetch, notify
+from celeriac.adapters.sql.statements import fetch
 
 PROBE_EACH_S = 1.8
 """Less than the time after which an idle connection is tested with a statement of its own."""
@@ -63,17 +66,11 @@ _PROBE_LATE_S = 0.5
 """What a probe has found holds until the next one is this late."""
 _ANSWER_S = 0.25
 """A message that is still ready this long after the last notification has not been announced, or not been answered."""
-_FALLBACK_POLLING_S = 600.0
-"""For how long a consumer polls after it has found a message that was not announced."""
+_DOUBT_S = 5.0
+"""For how long a consumer polls after the last message that was not announced. A script may have sent only that one."""
 _JOIN_EACH_S = 1.0
 _EMPTY_CLAIMS_MAX = 2
 """A consumer joins the rotation after so many claims in a row have answered a notification in vain."""
-_TRANSACTIONS = "transactions"
-"""The payload, and the row among the subscriptions, which say that messages arrive without notifications."""
-_TRANSACTIONS_S = 3900.0
-_ANNOUNCE_EACH_S = 300.0
-_ANNOUNCE_RETRY_S = 10.0
-_ANNOUNCE_TIMEOUT = Timeout(1.0)
 
 _SOON = NOW + sa.bindparam("soon_s", type_=SECONDS)
 _QUEUES = sa.func.unnest(sa.bindparam("queues", type_=postgresql.ARRAY(sa.Text))).table_valued("name").render_derived()
@@ -103,7 +100,6 @@ _PROBE = sa.select(
     _first_due_at(DELAYED).label("due_at"),
     NOW.label("read_at"),
     _has_any(IN_LANE).label("has_in_lanes"),
-    sa.exists().where(subscription.c.subscriber == _TRANSACTIONS, subscription.c.expires_at > NOW).label("needs_polls"),
     sa.or_(
         _first_due_at(CLAIMED, m.due_at < _SOON, sa.func.coalesce(_LEASE_END, 0.0) <= _SOON).is_not(None),
         sa.exists().where(cancellation.c.expires_at < _SOON),
@@ -112,28 +108,6 @@ _PROBE = sa.select(
     _first_due_at(PARKED).is_not(None).label("has_parked"),
     sa.select(sa.func.min(versions.c.created_at)).scalar_subquery().label("created_at"),
 )
-
-
-class TransactionNotice:
-    """Tells consumers to poll, because messages that are sent in a caller's transaction come without a notification."""
-
-    def __init__(self, db: Database) -> None:
-        self._db = db
-        self.renew_at = -math.inf if db.family == POSTGRESQL else math.inf
-
-    def renew_if_due(self) -> None:
-        """Write the notice on a connection of our own. Most calls do nothing, and none raises."""
-        if (now := time.monotonic()) >= self.renew_at:
-            self.renew_at = now + _ANNOUNCE_RETRY_S
-            with suppress(*STORE_ERRORS):  # a probe finds the message
-                self._db.write(self._write, timeout=_ANNOUNCE_TIMEOUT)
-                self.renew_at = now + _ANNOUNCE_EACH_S
-
-    @staticmethod
-    def _write(conn: sa.Connection) -> None:
-        values = {"topic": _TRANSACTIONS + " ", "is_prefix": 0, "expires_at": NOW + _TRANSACTIONS_S}
-        put(conn, subscription.c.subscriber, _TRANSACTIONS, **values)
-        notify(conn, [(CHANNEL, _TRANSACTIONS)])
 
 
 class SqlWakeups(Wakeups):
@@ -189,6 +163,7 @@ class SqlWakeups(Wakeups):
         self._probe_holds_until = -math.inf
         self._needs_sweeps = True
         self._polls_until = -math.inf
+        self._doubts_until = -math.inf
         self.saw_parked = True
 
     def listen(self, queues: Sequence[str]) -> int | None:
@@ -282,6 +257,7 @@ class SqlWakeups(Wakeups):
             self.delays.note_new()
             self.wake_all()
         elif payload in queues:
+            self._doubts_until = -math.inf
             self._notified_at = time.monotonic()
             if rotation.is_my_turn() and self._wants_wakeups:
                 self._was_notified = True
@@ -289,9 +265,6 @@ class SqlWakeups(Wakeups):
         elif payload.startswith(NEW_DELAY):
             if self.delays.receive(payload):
                 self._wake(())
-        elif payload == _TRANSACTIONS:
-            self._poll_for(2 * (self._probe_each_s + _PROBE_LATE_S))  # until a probe has seen the row
-            self._wake(())
         elif payload.startswith(rotation.topic):
             self._notified_at = time.monotonic()
             if rotation.receive(payload):
@@ -300,13 +273,16 @@ class SqlWakeups(Wakeups):
     # ---------------------------------------------------------------- the rotation
 
     def end_claim(self, claim: Claim, count: int) -> None:
-        """Join or leave the rotation, given how many messages a claim has returned. Never raises."""
+        """Decide whether to poll, and join or leave the rotation, after a claim of `count` messages. Never raises."""
         now = time.monotonic()
         was_notified = self._was_notified
         self._was_notified = False
         was_full = not self._wants_wakeups
         if self._has_left_in_lanes(claim.queues) and (count or was_notified or was_full):
             self._poll_for(self._probe_each_s)
+        if count and now < self._doubts_until:
+            self._doubts_until = now + _DOUBT_S
+
         self._empty_claims = 0 if count else self._empty_claims + was_notified
         if count >= claim.limit or self._lanes.skipped:
             self._leave()
@@ -344,7 +320,7 @@ class SqlWakeups(Wakeups):
 
     def is_claiming(self) -> bool:
         """Return whether a notification leads to the claim of each message, so that no poll or commit need look for one."""
-        return self.is_quiet and time.monotonic() >= self._polls_until
+        return self.is_quiet and time.monotonic() >= max(self._polls_until, self._doubts_until)
 
     def idle_s(self) -> float:
         """Return the seconds until the next probe or promotion, or 0 while the consumer polls."""
@@ -367,7 +343,7 @@ class SqlWakeups(Wakeups):
         (found,) = self._db.read(fetch, _PROBE, values, timeout=self._timeout)
         self._tables.note_creation(found.created_at)
         self._tables.note_probe(is_current=not found.needs_sweeps)
-        if found.needs_polls or (found.has_in_lanes and self._has_left_in_lanes(self._queues.values())):
+        if found.has_in_lanes and self._has_left_in_lanes(self._queues.values()):
             self._poll_for(holds_s)
         self.delays.note_clock(found.read_at, began_at)
         self.delays.note_probe(found.due_at)
@@ -385,8 +361,8 @@ class SqlWakeups(Wakeups):
         # If the last claim has left messages in lanes, the consumer polls by now, and they are no sign of a fault.
         if is_ready and now - self._notified_at > _ANSWER_S and self.is_claiming():
             if now - self._notified_at > self._probe_each_s + _PROBE_LATE_S:
-                # The listener's connection is silent, or a sender could not write its notice.
-                self._poll_for(_FALLBACK_POLLING_S)
+                # The listener's connection is silent, or a sender has stopped after its commit.
+                self._doubts_until = now + _DOUBT_S
             if self._rotation.is_listed:  # a member may be dead or frozen
                 self._change("reset")
         elif self._has_joined and now >= self._renew_at:
