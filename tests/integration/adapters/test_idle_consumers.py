@@ -12,7 +12,7 @@ import sqlalchemy as sa
 from celeriac._core.model.clock import SystemClock
 from celeriac._core.model.errors import CeleriacError, SchemaTooNew
 from celeriac._core.model.ids import random_id
-from celeriac._core.model.message import Ack, Bury, Message, Settlement
+from celeriac._core.model.message import Ack, Bury, Message, Release, Settlement
 from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.adapters.sql import schema
 from celeriac.adapters.sql.broker import SqlBroker
@@ -132,8 +132,7 @@ def test_a_stream_of_wakeups_does_not_hide_a_message_that_came_without_one(store
         with redis.Redis.from_url(store.url) as client:
             client.rpoplpush("elsewhere", "q20")
     else:
-        with store.sender.database.pool.engine.begin() as conn:
-            store.sender.transactions.publish_in(conn, [message("q20")])
+        store_unannounced(store, message("q20"))
     for _ in range(100_000):
         sent = store.send("q39")
         while not node.has(sent):
@@ -404,7 +403,6 @@ def test_a_quiet_consumer_needs_no_probe_for_a_message(store, quiet, kind):
         with store.sender.database.pool.engine.connect() as conn:
             conn.exec_driver_sql("BEGIN")
             store.sender.transactions.publish_in(conn, [sent])
-            eventually(lambda: not quiet.broker.wakeups.idle_s())
             assert not quiet.has(sent)
             conn.exec_driver_sql("COMMIT")
     else:
@@ -416,17 +414,16 @@ def test_a_quiet_consumer_needs_no_probe_for_a_message(store, quiet, kind):
     quiet.broker.settle([Settlement(quiet.got[0].receipt, Ack())])
     later = store.node(FIVE).broker
     later.wakeups.has_changed()
-    assert bool(later.wakeups.idle_s()) == (kind != "in a transaction")
+    assert later.wakeups.idle_s()
 
 
 @on_postgres
 @pytest.mark.parametrize("kind", ["ending lease", "unannounced message", "parked message", "newer schema"])
 def test_a_probe_finds_what_no_notification_announces(store, quiet, kind):
     broker, other = quiet.broker, store.open(lease_s=50)
-    other.transactions.notice.renew_at = float("inf")  # as if the notice could not be written
-    with other.database.pool.engine.begin() as conn:
-        other.transactions.publish_in(conn, [message("q4" if kind == "unannounced message" else "elsewhere")])
-        if kind == "newer schema":
+    store_unannounced(store, message("q4" if kind == "unannounced message" else "elsewhere"))
+    if kind == "newer schema":
+        with other.database.pool.engine.begin() as conn:
             conn.execute(schema.versions.update().values(version=1000, oldest_version=1000))
     if kind in {"ending lease", "parked message"}:
         (taken,) = other.take(["elsewhere"], 1, 0)
@@ -519,7 +516,9 @@ def test_a_full_or_polling_consumer_sweeps_only_when_a_probe_sees_a_lease_end(st
     if state == "full":
         quiet.consumer.want(0)
     else:
-        store.sender.transactions.notice.renew_if_due()
+        sent = store.send("q4", lane="order:a", ordered=True)
+        eventually(lambda: quiet.has(sent))
+        assert not broker.wakeups.is_claiming()
     broker.wakeups._probe_holds_until = 0
     broker.sweep()
     probe = SqlProbe(broker)
@@ -531,27 +530,148 @@ def test_a_full_or_polling_consumer_sweeps_only_when_a_probe_sees_a_lease_end(st
     eventually(broker.sweep)
 
 
+def run_probe(store, node):
+    """Let the time of a node's next probe come."""
+    probe_now(store, node)
+    node.consumer.on_wakeup()
+
+
 @on_postgres
-def test_a_consumer_that_has_room_again_polls_the_lanes_that_filled_meanwhile(store, quiet):
-    quiet.consumer.want(0)
-    sent = store.send("q4", lane="fair:a")
+@pytest.mark.parametrize("ending", ["a notification", "no further message"])
+def test_a_consumer_polls_only_while_messages_come_unannounced(store, quiet, monkeypatch, ending):
+    monkeypatch.setattr("celeriac.adapters.sql.wakeups._DOUBT_S", 600)
+    wakeups = quiet.broker.wakeups
+    store_unannounced(store, first := message("q4"))
+    run_probe(store, quiet)
+    eventually(lambda: quiet.has(first))
+
+    if ending == "no further message":
+        monkeypatch.setattr("celeriac.adapters.sql.wakeups._DOUBT_S", 0.1)
+    store_unannounced(store, second := message("q4"))
+    eventually(lambda: quiet.has(second))  # without a probe
+
+    if ending == "a notification":
+        assert not wakeups.is_claiming()
+        store.send("q4")
+    eventually(lambda: (quiet.run(), wakeups.is_claiming())[-1])
+
+
+# ---------------------------------------------------------------- lanes on PostgreSQL
+
+
+@on_postgres
+@pytest.mark.parametrize("count", [1, 4, 9], ids=["with room left", "filling a claim", "filling several claims"])
+def test_a_consumer_that_has_emptied_the_lanes_does_not_poll(store, quiet, count):
+    store.sender.lanes.pause_lanes("q4", ["fair:empty"], "")
+    quiet.broker.lanes.skip_lanes(frozenset({"limit:empty"}))
+    store.sender.publish(batch := [message("q4", lane=f"fair:{number % 2}") for number in range(count)])
+    eventually(lambda: all(map(quiet.has, batch)))
+    assert quiet.broker.wakeups.is_claiming()
+
+
+@on_postgres
+@pytest.mark.parametrize("obstacle", ["paused", "skipped", "ordered"])
+def test_a_lane_that_opens_needs_no_probe_and_is_polled_only_until_then(store, quiet, obstacle):
+    wakeups = quiet.broker.wakeups
+    other = store.open()
+    fields = {"lane": "a", "ordered": obstacle == "ordered"}
+    if obstacle == "paused":
+        other.lanes.pause_lanes("q4", ["a"], "")
+    elif obstacle == "skipped":  # as for a limit that is used up
+        quiet.broker.lanes.skip_lanes(frozenset({"a"}))
+    else:
+        store.send("q4", **fields)
+        (ahead,) = other.take(["q4"], 1, 0)
+    sent = store.send("q4", **fields)
+    eventually(lambda: (quiet.run(), not wakeups.is_claiming())[-1])
+    assert not quiet.has(sent)
+
+    if obstacle == "paused":
+        other.lanes.resume_lanes("q4", ["a"])
+    elif obstacle == "skipped":
+        quiet.broker.lanes.skip_lanes(frozenset())
+    else:
+        other.settle([Settlement(ahead.receipt, Ack())])
+    eventually(lambda: quiet.has(sent))
+
+    wakeups._polls_until = 0
+    wakeups.probe()
+    assert wakeups.is_claiming()
+
+
+@on_postgres
+def test_a_probe_renews_the_polling_of_a_lane_that_stays_closed(store, quiet):
+    wakeups = quiet.broker.wakeups
+    quiet.broker.lanes.skip_lanes(frozenset({"a"}))
+    store.send("q4", lane="a")
+    eventually(lambda: (quiet.run(), not wakeups.is_claiming())[-1])
+    wakeups._polls_until = 0
+    wakeups.probe()
+    assert not wakeups.is_claiming()
+
+
+@on_postgres
+def test_a_message_that_a_consumer_returns_to_its_lane_needs_no_probe(store, quiet):
+    other = store.open()
+    sent = store.send("q4", lane="limit:a")
+    (taken,) = other.take(["q4"], 1, 0)
+    eventually(lambda: quiet.broker.wakeups.woken_queues())
+    assert not quiet.has(sent)
+    other.settle([Settlement(taken.receipt, Release())])
+    eventually(lambda: quiet.has(sent))
+
+
+@on_postgres
+@pytest.mark.parametrize("lane", ["", "fair:a"], ids=["no lane", "fair"])
+@pytest.mark.parametrize("state", ["idle", "full"])
+def test_a_claim_that_is_rolled_back_delays_a_message_by_one_probe_at_most(store, quiet, lane, state):
+    if state == "full":
+        quiet.consumer.want(0)
+    sent = store.send("q4", lane=lane)
     with store.sender.database.pool.engine.connect() as conn:
-        conn.exec_driver_sql("BEGIN; SELECT FROM celeriac.celeriac_message FOR UPDATE")
+        conn.exec_driver_sql(f"BEGIN; UPDATE celeriac.celeriac_message SET state = {schema.CLAIMED}")
         eventually(lambda: quiet.broker.wakeups._notified_at > 0)
         quiet.consumer.want(4)
         assert not any(quiet.has(sent) for _ in range(3))
         conn.exec_driver_sql("ROLLBACK")
+    run_probe(store, quiet)
     eventually(lambda: quiet.has(sent))
+
+
+@on_postgres
+@pytest.mark.parametrize("ordered", [False, True], ids=["fair", "ordered"])
+def test_a_lost_notification_delays_a_message_in_a_lane_by_one_probe_at_most(store, quiet, ordered):
+    store_unannounced(store, sent := message("q4", lane="a", ordered=ordered))
+    assert not quiet.has(sent)
+    run_probe(store, quiet)
+    eventually(lambda: quiet.has(sent))
+
+
+@on_postgres
+def test_a_claim_takes_a_plain_message_although_another_consumer_empties_the_lanes_meanwhile(store):
+    broker, other = store.open(), store.open()
+    store.send("q4", lane="fair:a", priority=9)
+    plain = store.send("q4", priority=0)
+    waiting = [other]
+
+    def take_the_other(_conn, _cursor, statement, *_):
+        if "first_in_lanes" in statement and waiting:
+            waiting.pop().take(["q4"], 1, 0)
+
+    sa.event.listen(broker.database.pool.engine, "before_cursor_execute", take_the_other)
+    assert [each.message.id for each in broker.take(FIVE, 4, 0)] == [plain.id]
 
 
 # ---------------------------------------------------------------- delayed messages on PostgreSQL
 
 
 def store_unannounced(store, sent):
-    """Store a message as a sender does whose connection ends between the commit and the notification."""
-    store.sender.transactions.notice.renew_at = float("inf")
-    with store.sender.database.pool.engine.begin() as conn:
+    """Store a message as a sender does that stops between the commit and the notification."""
+    with store.sender.database.pool.engine.connect() as conn:
+        conn.exec_driver_sql("BEGIN")
         store.sender.transactions.publish_in(conn, [sent])
+        store.sender.transactions.announcer.stop()
+        conn.exec_driver_sql("COMMIT")
 
 
 @on_postgres

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import time
 from contextlib import closing
 
@@ -26,8 +25,6 @@ class OpenSend:
             broker.open()
             self._transactions = broker.transactions
             self._transactions.name_of(schema.message)  # after this lookup, it needs no connection of its own
-        # Consumers are not asked to poll, because that would hide a lost notification from every test.
-        self._transactions.notice.renew_at = math.inf
         self.connection = sa.create_engine(broker.database.url, poolclass=sa.NullPool).connect()
         if self.connection.dialect.driver == "psycopg":
             self.connection.connection.dbapi_connection.prepare_threshold = None  # for PgBouncer
@@ -38,6 +35,7 @@ class OpenSend:
         message = Message(UNCOMMITTED_ID, "uncommitted", queue, b"{}", b"[]")
         kinds = ({}, {"eta_at": time.time() + 1}, {"lane": "fair"}, {"lane": "ordered", "ordered": True})
         self._transactions.publish_in(self.connection, [replace(message, **kind) for kind in kinds])
+        self._transactions.announcer.stop()  # tests count threads
 
     def close(self) -> None:
         """Roll back and disconnect. Idempotent."""

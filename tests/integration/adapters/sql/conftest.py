@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from typing import Any
 
 import pytest
 
 from celeriac import Celeriac
 from celeriac.adapters.sql.broker import SqlBroker
+from celeriac.adapters.sql.messages import CHANNEL
+from celeriac.adapters.sql.statements import LISTENER_LOCK
 
 
 @pytest.fixture
@@ -39,3 +42,31 @@ def opened():
     yield open_adapter
     for adapter in adapters:
         adapter.close()
+
+
+class Notifications:
+    """A session that listens to the brokers' channel, as a consumer's does."""
+
+    def __init__(self, url: str) -> None:
+        import psycopg  # the other tests also run where only another driver is installed
+
+        self.connection = psycopg.connect(url, autocommit=True)
+        self.connection.execute(LISTENER_LOCK, [CHANNEL])
+        self.connection.execute(f"LISTEN {CHANNEL}")
+
+    def received(self) -> list[str]:
+        """Return the payloads that have arrived since the last call."""
+        return [each.payload for each in self.connection.notifies(timeout=0.01)]
+
+
+@pytest.fixture
+def listen() -> Iterator[Callable[[str], Notifications]]:
+    """Listen in the PostgreSQL database of a URL until the end of the test."""
+    with ExitStack() as stack:
+
+        def start(url: str) -> Notifications:
+            notifications = Notifications(url)
+            stack.callback(notifications.connection.close)
+            return notifications
+
+        yield start

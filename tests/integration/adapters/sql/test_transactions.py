@@ -20,6 +20,7 @@ from celeriac.adapters.sql.dialects import parse_database_url
 from celeriac.exceptions import BrokerRejected
 from support.databases import new_url, variants
 from support.servers.sql import sql
+from support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -208,14 +209,16 @@ def test_a_send_issues_no_notify_and_so_allows_a_two_phase_commit(postgres_serve
     assert queued(app) == [result.id]
 
 
-def test_a_listening_consumer_polls_at_the_polling_interval(postgres_server):
+def test_a_send_in_a_transaction_wakes_a_consumer_and_does_not_make_it_poll(postgres_server):
     with closing(SqlBroker(postgres_server.new_schema(), {"polling_interval": 1e-9})) as broker:
         broker.open()
         assert broker.wakeups.listen(["q"]) is not None
+        broker.take(["q"], 1, 0)
         with psycopg.connect(postgres_server.root) as connection:
             broker.transactions.publish_in(connection, [Message("a", "add", "q", b"{}", b"")])
-        assert [broker.wakeups.has_changed() for _ in range(3)] == [True] * 3
+        eventually(lambda: "q" in broker.wakeups.woken_queues())
         assert len(broker.take(["q"], 1, 0)) == 1
+        eventually(lambda: not broker.wakeups.has_changed())
 
 
 @pytest.mark.parametrize(
