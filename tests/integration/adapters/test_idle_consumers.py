@@ -615,7 +615,7 @@ def test_a_message_that_a_consumer_returns_to_its_lane_needs_no_probe(store, qui
     other = store.open()
     sent = store.send("q4", lane="limit:a")
     (taken,) = other.take(["q4"], 1, 0)
-    eventually(lambda: quiet.broker.wakeups.woken_queues())
+    eventually(quiet.broker.wakeups.woken_queues)
     assert not quiet.has(sent)
     other.settle([Settlement(taken.receipt, Release())])
     eventually(lambda: quiet.has(sent))

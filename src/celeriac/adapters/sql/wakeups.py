@@ -34,7 +34,6 @@ from celeriac._core.system.sockets import Wakeup
 from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.base.outages import OutageWatch
 from celeriac.adapters.sql.bounds import ScanBounds
-from celeriac.adapters.sql.database import Database
 from celeriac.adapters.sql.deadlines import Timeout
 from celeriac.adapters.sql.delays import DelayedMessages
 from celeriac.adapters.sql.dialects import NOW, SECONDS

@@ -74,6 +74,7 @@ class Isolation:
         assert app.AsyncResult("known").state == "SUCCESS"
         for _, send in SENDS.values():
             send()
+        assert "sql-commits" not in [thread.name for thread in threading.enumerate()]  # it would outlive the test
         unsent_duplicates = 0 if connection.in_atomic_block else 2  # of a transaction, the worker merges them
         assert stored() == sum(count for count, _ in SENDS.values()) - unsent_duplicates
 

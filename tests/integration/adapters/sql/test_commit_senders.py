@@ -13,9 +13,9 @@ from typing import NamedTuple
 
 import pytest
 import sqlalchemy as sa
-from celeriac_conformance.proxy import FaultyProxy
 
 from celeriac.adapters.sql.wakeups import PROBE_EACH_S
+from celeriac_conformance.proxy import FaultyProxy
 from support.paths import APPS
 from support.servers.ports import free_port
 from support.servers.sql import sql

@@ -19,7 +19,7 @@ from celeriac.adapters.sql.broker import SqlBroker
 from celeriac.adapters.sql.dialects import parse_database_url
 from celeriac.exceptions import BrokerRejected
 from support.databases import new_url, variants
-from support.servers.sql import sql
+from support.servers.sql import PostgresServer, sql
 from support.waiting import eventually
 
 pytestmark = pytest.mark.slow
@@ -110,6 +110,18 @@ def test_a_connection_to_another_database_is_refused_and_stays_usable(app, url):
     with pytest.raises(BrokerRejected, match="transaction is a Engine"):
         app.send_task("add", transaction=engine_of(url))
     assert queued(app) == []
+
+
+def test_a_connection_to_a_standby_is_refused_and_stays_usable(postgres_server, make_app):
+    app = make_app(postgres_server.new_schema())
+    with PostgresServer() as standby:
+        standby.stop()
+        (standby.folder / "data" / "standby.signal").touch()
+        standby.start()
+        with psycopg.connect(standby.root) as connection:
+            with pytest.raises(BrokerRejected, match="another database"):
+                app.send_task("add", transaction=connection)
+            assert connection.execute("SELECT pg_is_in_recovery()").fetchone() == (True,)
 
 
 def test_a_unique_call_that_is_rolled_back_leaves_its_key_free(app, url):
