@@ -98,18 +98,22 @@ class Watchdog:
         with self._lock:
             self._calls.add(call)
             self._idle_checks = 0
-            if self._thread is None:
-                thread = threading.Thread(target=self._run, name="sql-watchdog", daemon=True)
-                with suppress(RuntimeError):  # the interpreter is shutting down
-                    thread.start()
-                    self._thread = thread
+            if self._thread is not None:
+                return
+            self._thread = thread = threading.Thread(target=self._run, name="sql-watchdog", daemon=True)
+
+        # Without the lock. If that is older than gevent's patches, the new greenlet would block the process on it.
+        try:
+            thread.start()
+        except RuntimeError:  # the interpreter is shutting down
+            self._thread = None
 
     def stop_if_idle(self) -> None:
         """End the thread now, unless a call is in progress. The next call starts a new one."""
         with self._lock:
             thread = None if self._calls else self._thread
             self._idle_checks = _IDLE_CHECKS_MAX
-        if thread is not None:
+        if thread is not None and thread.is_alive():
             self._interrupt.set()
             thread.join(2 * _CHECK_S)
 

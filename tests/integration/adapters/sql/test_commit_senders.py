@@ -38,7 +38,7 @@ class Sender(NamedTuple):
     is_pooled: bool = False
 
 
-GUNICORN = "-m gunicorn --preload --no-control-socket -b 127.0.0.1:{port} commit_site"
+GUNICORN = "-m gunicorn --preload --timeout 0 --no-control-socket -b 127.0.0.1:{port} commit_site"
 SENDERS = {
     "sqlalchemy": Sender("commit_site.py {port}"),
     "django": Sender("commit_site.py {port}", needs="django", library="django"),
