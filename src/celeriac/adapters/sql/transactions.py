@@ -9,7 +9,7 @@ import inspect
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
-from typing import Any
+from typing import Any, cast
 
 import sqlalchemy as sa
 from sqlalchemy import exc as sa_exc
@@ -104,12 +104,11 @@ class SqlTransactions(Transactions):
 
     def _insert_rows(self, connection: Any, rows: Sequence[Row]) -> int | None:
         """Insert rows on the caller's connection. Return the id of its transaction on PostgreSQL, and else None."""
-        xid: int | None
         if isinstance(connection, sa.engine.Connection):
             identity, xid = connection.exec_driver_sql(self._identify).one()
             self._check_identity(identity)
             connection.execute(self._table.insert(), self._fitted(rows))
-            return xid
+            return cast("int | None", xid)
 
         with closing(_plain_cursor(connection)) as cursor:
             cursor.execute(self._identify)
@@ -117,7 +116,7 @@ class SqlTransactions(Transactions):
             identity, xid = found.values() if isinstance(found, Mapping) else found
             self._check_identity(identity)
             cursor.executemany(self._insert, [tuple(map(row.get, _COLUMNS)) for row in self._fitted(rows)])
-        return xid
+        return cast("int | None", xid)
 
     def name_of(self, table: sa.Table) -> str:
         """Return the quoted name by which any connection to the database reaches one of the broker's tables."""
