@@ -651,7 +651,7 @@ def test_a_lost_notification_delays_a_message_in_a_lane_by_one_probe_at_most(sto
 def test_a_claim_takes_a_plain_message_although_another_consumer_empties_the_lanes_meanwhile(store):
     broker, other = store.open(), store.open()
     store.send("q4", lane="fair:a", priority=9)
-    plain = store.send("q4", priority=0)
+    plain = [store.send("q3"), store.send("q4", priority=0)]  # two queues are claimed from in one transaction
     waiting = [other]
 
     def take_the_other(_conn, _cursor, statement, *_):
@@ -659,7 +659,7 @@ def test_a_claim_takes_a_plain_message_although_another_consumer_empties_the_lan
             waiting.pop().take(["q4"], 1, 0)
 
     sa.event.listen(broker.database.pool.engine, "before_cursor_execute", take_the_other)
-    assert [each.message.id for each in broker.take(FIVE, 4, 0)] == [plain.id]
+    assert {each.message.id for each in broker.take(FIVE, 4, 0)} == {each.id for each in plain}
 
 
 # ---------------------------------------------------------------- delayed messages on PostgreSQL
