@@ -34,7 +34,7 @@ log = logging.getLogger("celeriac.sql")
 _PAUSE_MIN_S = 0.01
 _PAUSE_MAX_S = 0.1
 """Between these limits, the pause before the next check is the age of the youngest open transaction."""
-_SHARE_S = 0.05
+_SHARE_S = 0.04
 """The shortest time between two announcements. The commits in that time share a notification for each queue."""
 _OPEN_MAX_S = 120.0
 """A transaction that is still open so long after its first send is not announced."""
@@ -73,7 +73,7 @@ class _OpenTransaction:
 
 
 class CommitAnnouncer:
-    """Announces the commits of one process's transactions. Thread-safe; its thread runs only while one of them is open."""
+    """Announces the commits of one process's transactions. Thread-safe; its thread ends soon after the last of them."""
 
     def __init__(self, db: Database) -> None:
         self._db = db
@@ -100,8 +100,8 @@ class CommitAnnouncer:
 
         with self._lock:
             if xid not in self._open:
+                self._plan_first_check(now)
                 self._open[xid] = _OpenTransaction(now)
-                self._check_by(now + _PAUSE_MIN_S)
             self._open[xid].add(rows)
             if self._thread is not None:
                 return
@@ -118,27 +118,31 @@ class CommitAnnouncer:
         """Forget the open transactions, and let the thread end. The next send starts a new one."""
         with self._lock:
             self._open.clear()
+            self._shares_until = -math.inf
             thread = self._thread
         self._interrupt.set()
         if thread is not None and thread.is_alive():
             thread.join(_STOP_S)
 
-    def _check_by(self, at: float) -> None:
-        """Bring the next check forward, but not into the time in which commits wait to share a notification."""
-        at = max(at, self._shares_until)
-        if at < self._check_at:
-            self._check_at = at
+    def _plan_first_check(self, now: float) -> None:
+        """Plan a check for a new transaction, but not in the time in which commits wait to share a notification."""
+        check_at = max(now + _PAUSE_MIN_S, self._shares_until)
+        if not self._open:  # the thread does not sleep beyond that time
+            self._check_at = check_at
+        elif check_at < self._check_at:
+            self._check_at = check_at
             self._interrupt.set()
 
     def _run(self) -> None:
         while True:
             with self._lock:
-                if not self._open:
-                    self._thread = None
-                    self._check_at = math.inf
-                    return
                 self._interrupt.clear()
-                pause_s = self._check_at - time.monotonic()
+                # It stays while commits share a notification, so that frequent sends do not each start a thread.
+                wake_at = self._check_at if self._open else self._shares_until
+                pause_s = wake_at - time.monotonic()
+                if pause_s <= 0 and not self._open:
+                    self._thread = None
+                    return
 
             if pause_s > 0:
                 self._interrupt.wait(pause_s)

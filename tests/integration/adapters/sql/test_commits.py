@@ -157,13 +157,15 @@ def test_commits_that_follow_an_announcement_closely_share_the_next(sender, monk
     monkeypatch.setattr(commits, "_SHARE_S", 600)
     sender.send()
     sender.connection.commit()
-    assert sender.announced() == ["queue q"]
+    assert eventually(sender.notifications.received) == ["queue q"]
+    announcer = sender.broker.transactions.announcer
+    eventually(lambda: not announcer._open)
 
     for _ in range(5):
         sender.send()
         sender.connection.commit()
         assert sender.notifications.received() == []
-    announcer = sender.broker.transactions.announcer
+    monkeypatch.undo()
     announcer._check_at = 0
     announcer._interrupt.set()
     assert sender.announced() == ["queue q"]
