@@ -19,7 +19,8 @@ from celeriac.adapters.sql.broker import SqlBroker
 from celeriac.adapters.sql.dialects import parse_database_url
 from celeriac.exceptions import BrokerRejected
 from support.databases import new_url, variants
-from support.servers.sql import sql
+from support.servers.sql import PostgresServer, sql
+from support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -109,6 +110,18 @@ def test_a_connection_to_another_database_is_refused_and_stays_usable(app, url):
     with pytest.raises(BrokerRejected, match="transaction is a Engine"):
         app.send_task("add", transaction=engine_of(url))
     assert queued(app) == []
+
+
+def test_a_connection_to_a_standby_is_refused_and_stays_usable(postgres_server, make_app):
+    app = make_app(postgres_server.new_schema())
+    with PostgresServer() as standby:
+        standby.stop()
+        (standby.folder / "data" / "standby.signal").touch()
+        standby.start()
+        with psycopg.connect(standby.root) as connection:
+            with pytest.raises(BrokerRejected, match="another database"):
+                app.send_task("add", transaction=connection)
+            assert connection.execute("SELECT pg_is_in_recovery()").fetchone() == (True,)
 
 
 def test_a_unique_call_that_is_rolled_back_leaves_its_key_free(app, url):
@@ -208,14 +221,16 @@ def test_a_send_issues_no_notify_and_so_allows_a_two_phase_commit(postgres_serve
     assert queued(app) == [result.id]
 
 
-def test_a_listening_consumer_polls_at_the_polling_interval(postgres_server):
+def test_a_send_in_a_transaction_wakes_a_consumer_and_does_not_make_it_poll(postgres_server):
     with closing(SqlBroker(postgres_server.new_schema(), {"polling_interval": 1e-9})) as broker:
         broker.open()
         assert broker.wakeups.listen(["q"]) is not None
+        broker.take(["q"], 1, 0)
         with psycopg.connect(postgres_server.root) as connection:
             broker.transactions.publish_in(connection, [Message("a", "add", "q", b"{}", b"")])
-        assert [broker.wakeups.has_changed() for _ in range(3)] == [True] * 3
+        eventually(lambda: "q" in broker.wakeups.woken_queues())
         assert len(broker.take(["q"], 1, 0)) == 1
+        eventually(lambda: not broker.wakeups.has_changed())
 
 
 @pytest.mark.parametrize(
