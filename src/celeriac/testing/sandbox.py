@@ -390,7 +390,7 @@ class Sandbox:
     def steps(self, result: AsyncResult[Any] | str) -> list[str]:
         """Return the names of the recorded steps of a durable task, given by its result or its id, in order.
 
-        A task that has succeeded keeps only its last steps.
+        After a success, the steps expire with the result.
         """
         journal = read_journal(self.app, result if isinstance(result, str) else result.id)
         return [] if journal is None else [each.name for each in journal.steps if each.ended_at is not None]

@@ -43,7 +43,6 @@ from celeriac._features.durable.drivers import Driver
 from celeriac._features.durable.journals.call_outcomes import (
     GROUP_WAIT_S_MAX,
     MemberOutcome,
-    delete_outcomes,
     offer_id_of,
     read_outcomes,
 )
@@ -114,9 +113,8 @@ class WorkflowCall(WaitCall):
             if not await self._have_stopped(sent_call, [*pending_members, *revoked_members]):
                 await self._poll_later(progress.stopping_since)
             await self._record("cancelled" if is_cancelled else "timeout")
-            await self._delete_outcomes(sent_call)
         elif not pending_members and not errors:  # even after a revocation, so that the body knows what it has to undo
-            await self._record_values(sent_call, outcomes, errors)
+            await self._record_values(outcomes, errors)
         elif is_cancelled:
             # An id that the user has chosen may be another call's too. The task's own id reaches only its members.
             await self._revoke([self.run.fields.id, *filter(is_derived, _task_ids_of(sent_call, pending_members))])
@@ -165,7 +163,7 @@ class WorkflowCall(WaitCall):
         elif self._propagates:
             await self._record_error(self._error_of_call(sent_call, errors))
         else:
-            await self._record_values(sent_call, outcomes, errors)
+            await self._record_values(outcomes, errors)
 
     def _to_retry(self, errors: Mapping[int, Exception], count: int) -> Mapping[int, Exception]:
         """Return the errors of the members that are to be sent again, after `count` retries."""
@@ -389,7 +387,6 @@ class WorkflowCall(WaitCall):
             self._keep_open(stopping_since=self.run.now(), is_reopened=False, retry_at=None)
         else:
             await self._record("timeout")
-            await self._delete_outcomes(sent_call)
 
     def _describe_timeout(self) -> str:
         if self._is_interruptible:
@@ -410,17 +407,10 @@ class WorkflowCall(WaitCall):
         poll_at = now + poll_delay_s(now - since_at)
         await self.run.suspend(self._driver, Suspension("call", self.key, min(poll_at, until_at or poll_at)))
 
-    async def _record_values(
-        self, sent_call: SentCall, outcomes: Sequence[MemberOutcome | None], errors: Mapping[int, Exception]
-    ) -> None:
+    async def _record_values(self, outcomes: Sequence[MemberOutcome | None], errors: Mapping[int, Exception]) -> None:
         values = [self._writer.decode(self.key, outcome.payload) for outcome in outcomes if outcome is not None]
         payload = self._writer.encode(self.key, values if self._is_group else values[0])
         await self._record("value", payload, failed_members=tuple(errors))
-        await self._delete_outcomes(sent_call)
-
-    async def _delete_outcomes(self, sent_call: SentCall) -> None:
-        if not self.run.is_eager:
-            await self._driver.do_io(partial(delete_outcomes, self._app, sent_call))
 
     def _value_of(self, step: RecordedStep) -> Any:
         if not step.failed_members:

@@ -47,6 +47,8 @@ CHECK_PREFIX = "\t"
 """Starts the key of a recorded answer of `durable.done`. No name can contain it."""
 GUARD_PREFIX = 2 * CHECK_PREFIX
 """Starts that of an answer of `durable.changed`."""
+_PAGE_S = 3 * JOURNAL_S
+"""The lifetime of a page until its task succeeds. It is renewed after a third of this, so it outlasts its journal."""
 _PAGE_BYTES = 4096
 _PAGE_STEPS_MIN = 8
 _NAMES_PER_STEP = 16
@@ -196,7 +198,7 @@ class Journal(Struct, frozen=True, omit_defaults=True):
     pages: tuple[str, ...] = ()
     """The names of the immutable values that hold the earlier steps."""
     pages_at: float = 0.0
-    """When the lifetime of the oldest page began."""
+    """When the lifetime of the oldest page began. It is 0 after a success, whose pages expire with the result."""
     open_steps: dict[str, OpenStep] = {}
     events: tuple[Event, ...] = ()
     """The mailbox, oldest first."""
@@ -223,13 +225,16 @@ class Journal(Struct, frozen=True, omit_defaults=True):
     end: str = ""
     """The state in which the task has ended, or empty."""
     ended_at: float = 0.0
-    """By the real clock, like `Claimant.sent_at`: that of a sandbox stands still between a call and its failure."""
+    """When it has ended without a result.
+
+    It is by the real clock, like `Claimant.sent_at`: that of a sandbox stands still between a call and its failure.
+    """
     ended_by: str = ""
-    """The copy id of the message that has ended it. That of a timer which the broker has refused is not the owner's."""
+    """The copy id of the message that has ended it without a result. A timer that the broker refused is not the owner."""
     displaced: str | None = None
     """The copy id of a kept failure that the sender's message has resumed in its place, possibly without a lease."""
     result: Payload | None = None
-    """The return value."""
+    """The return value. It is None even after a success if that could not be encoded."""
 
     @property
     def is_running(self) -> bool:
@@ -498,6 +503,11 @@ def called_task_ids(journal: Journal) -> list[str]:
     return [task_id for begun in running if begun.sent for member in begun.sent.task_ids for task_id in member]
 
 
+def sent_calls(journal: Journal) -> dict[str, SentCall]:
+    """Return, by their ids, the calls that have been sent and are not finally recorded."""
+    return {begun.sent.id: begun.sent for begun in journal.open_steps.values() if begun.sent is not None}
+
+
 def open_calls(journal: Journal, now: float) -> dict[str, SentCall]:
     """Return, by key, the calls whose members' outcomes the task would still use, if need be after its own retry."""
     if journal.end in (SUCCESS, REVOKED, IGNORED):  # the last if it has replaced itself
@@ -587,21 +597,39 @@ def suspended(journal: Journal, wait: Wait) -> Journal:
 def ended(journal: Journal, state: str, copy: str, now: float, result: Payload | None = None) -> Journal:
     """Record the end of the task.
 
-    A wait is kept: a retry goes on with it, and a worker that has lost its lease must not invalidate the timer.
+    A wait is kept: a retry goes on with it, and a worker that has lost its lease must not invalidate the timer. The
+    journal of a success may stay for a month, so it drops the fields that only a further run of the body would need.
     """
     if journal.result is not None:  # a failure after the body, such as a next step that cannot be sent
         return journal
     if result is None:
         return replace(journal, end=state, ended_at=now, ended_by=copy)
-    journal = replace(journal, open_steps={}, event_ids=(), events=())
-    return replace(journal, end=state, ended_at=now, ended_by=copy, result=result)
+    return replace(
+        journal,
+        end=state,
+        result=result,
+        queue="",
+        claimed_at=0.0,
+        pages_at=0.0,
+        open_steps={},
+        events=(),
+        event_ids=(),
+        signals=0,
+        ended_at=0.0,
+        ended_by="",
+    )
 
 
-def needs_page(journal: Journal) -> bool:
+def needs_page(journal: Journal, result_expires_s: float | None) -> bool:
     """Return whether the steps in the journal itself are to move to a page.
 
-    Each write repeats those steps and the names of all pages, so pages get more steps as their number grows.
+    Each write repeats those steps and the names of all pages, so pages get more steps as their number grows. Steps
+    expire with the result, so a journal that has to outlast its result keeps none.
     """
+    if journal.result is not None:
+        outlasts_result = lifetime_s(journal, result_expires_s) > page_lifetime_s(journal, result_expires_s)
+        return outlasts_result and bool(journal.steps)
+
     if len(journal.steps) >= _PAGE_STEPS_MIN + len(journal.pages) // _NAMES_PER_STEP:
         return True
     size = _STEP_BYTES * len(journal.steps)
@@ -618,15 +646,30 @@ def next_page(journal: Journal) -> str:
 
 def with_page(journal: Journal, page: str, now: float) -> Journal:
     """Replace the steps in the journal with the name of the page that holds them."""
-    return replace(journal, steps={}, pages=(*journal.pages, page), pages_at=journal.pages_at or now)
+    pages_at = (journal.pages_at or now) if journal.result is None else 0.0
+    return replace(journal, steps={}, pages=(*journal.pages, page), pages_at=pages_at)
 
 
 def lifetime_s(journal: Journal, result_expires_s: float | None) -> float:
     """Return the lifetime of a journal. It must outlast its timers, which would otherwise report it as lost."""
     if journal.end != SUCCESS:
         return JOURNAL_S
+
     kept_s = result_expires_s or JOURNAL_S
-    return max(kept_s, JOURNAL_S) if journal.has_timers or journal.others else kept_s
+    may_be_retried = journal.result is None  # its value could not be encoded, which usually fails the task
+    return max(kept_s, JOURNAL_S) if journal.has_timers or journal.others or may_be_retried else kept_s
+
+
+def page_lifetime_s(journal: Journal, result_expires_s: float | None) -> float:
+    """Return the lifetime of a journal's pages. Once it has a result, no run needs them, and they expire with that."""
+    if journal.result is None:
+        return _PAGE_S
+    return result_expires_s or JOURNAL_S
+
+
+def are_pages_due(journal: Journal, now: float) -> bool:
+    """Return whether the pages have to be renewed, so that they outlast the journal that is about to be written."""
+    return bool(journal.pages) and journal.result is None and now - journal.pages_at > JOURNAL_S
 
 
 def _without(mapping: dict[str, T], key: str) -> dict[str, T]:

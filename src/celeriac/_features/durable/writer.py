@@ -27,8 +27,9 @@ from celeriac._core.wire.codec.codec import Dump
 from celeriac._core.wire.codec.libraries import Converter
 from celeriac._core.wire.serialization.serializers import by_content_type, is_pickle
 from celeriac._features.durable import rules
-from celeriac._features.durable.journals.store import StoredJournal
-from celeriac._features.durable.rules import Journal, OpenStep, Payload, RecordedStep
+from celeriac._features.durable.journals.call_outcomes import delete_outcomes
+from celeriac._features.durable.journals.store import StoredJournal, UnstoredJournal
+from celeriac._features.durable.rules import Journal, OpenStep, Payload, RecordedStep, SentCall
 from celeriac.result import result_from_tuple
 
 _RELEASE_S_MIN = 1.0
@@ -132,7 +133,7 @@ class JournalWriter:
             self._sync(self._read)
 
     def save(self) -> None:
-        """Write the collected changes, if there are any."""
+        """Write the collected changes, if there are any, and delete the outcomes of the calls that they end."""
         with self._lock:
             open_steps = dict(self._open_steps)
             steps = dict(self._steps)
@@ -142,9 +143,15 @@ class JournalWriter:
             if self.may_write and self._run.output is not None:  # a replay does not repeat it
                 self.use_store(self._run.output.flush)
 
+            calls: dict[str, SentCall] = {}
+
             def apply(journal: Journal) -> Journal:
                 self._check_token()
                 self.stored.read_pages()  # a write whose reply was lost may have created a page
+                calls.update(rules.sent_calls(journal))
+                if journal.result is not None:  # nothing is left to record, even if the pages have expired
+                    return journal
+
                 for key, progress in open_steps.items():
                     journal = rules.with_open_step(journal, key, progress)
                 for key, step in steps.items():
@@ -158,6 +165,13 @@ class JournalWriter:
             del self._transitions[: len(transitions)]
             _forget_written(self._open_steps, open_steps)
             _forget_written(self._steps, steps)
+            self._close_calls(calls)
+
+    def _close_calls(self, earlier_calls: dict[str, SentCall]) -> None:
+        """Delete the outcomes of the calls that a write has removed from the open steps. No run reads them again."""
+        if earlier_calls and not isinstance(self.stored, UnstoredJournal):
+            for call_id in earlier_calls.keys() - rules.sent_calls(self.journal).keys():
+                delete_outcomes(self.stored.app, earlier_calls[call_id])
 
     def use_store(self, call: Callable[[], Any]) -> Any:
         """Call the state store or the broker. During an outage, retry, and eventually requeue the message."""

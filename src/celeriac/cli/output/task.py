@@ -110,7 +110,12 @@ def task_lines(task: TaskDetails) -> Iterator[str]:
 
 
 def _journal_lines(journal: JournalView) -> Iterator[str]:
-    yield "\nSteps:" if journal.steps else "\nNo step has been recorded."
+    if journal.steps:
+        yield "\nSteps:"
+    elif journal.has_expired_steps:
+        yield "\nThe task has succeeded, and its steps have expired (result_expires)."
+    else:
+        yield "\nNo step has been recorded."
     for step in journal.steps:
         yield f"  {_date_time(step.started_at)}  {step.kind:8}  {step.name}: {_step_state(step)}"
         if step.text is not None:

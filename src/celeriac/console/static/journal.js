@@ -98,8 +98,9 @@ export function timeline(page, { id, journal, state, is_kept: isKept }) {
     { title: "Duration", class: "number", width: 100, cell: (step) => duration(endOf(step) - step.started_at) },
     canRetry && { title: "", width: 160, cell: (step) => h("div.actions", retryFromButton(page, id, step)) },
   ];
+  const whyEmpty = journal.has_expired_steps ? "The task has succeeded, and its steps have expired (result_expires)." : "No step has been recorded.";
   const content = [
-    steps.length ? table(columns, steps, (step) => step.name) : h("p.note", "No step has been recorded."),
+    steps.length ? table(columns, steps, (step) => step.name) : h("p.note", whyEmpty),
     journal.steps.length > steps.length && h("p.note", `These are the last ${SHOWN_MAX} of ${journal.steps.length}.`),
     events.length > 0 && table(EVENT_COLUMNS, events),
     journal.events.length > events.length && h("p.note", `These are the first ${SHOWN_MAX} of ${journal.events.length}.`),

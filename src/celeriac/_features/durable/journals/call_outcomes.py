@@ -8,6 +8,10 @@ reads them.
 The same key has the *settlements* of the messages that have ended the member, which keep those messages from running
 again (`celeriac._features.durable.member_ends`). They outlast the outcome, because such a message may return from a lost
 worker after the caller has gone on.
+
+Once the caller has recorded the call for good, nobody reads the outcomes. Each member's key is then *closed*: it loses
+its outcome, accepts no other, and expires after a day. That includes the key of a member which is still running after a
+timeout, whose outcome would otherwise stay for months.
 """
 
 from __future__ import annotations
@@ -81,6 +85,7 @@ class _Member(Struct, frozen=True, array_like=True):
 
     outcome: MemberOutcome | None = None
     settlements: tuple[StoredSettlement, ...] = ()
+    is_closed: bool = False
 
 
 def store_digest(app: AppLike) -> str:
@@ -166,7 +171,7 @@ def _put(
     old_member = _Member()
     while (member := _with_outcome(old_member, outcome, settlement)) != old_member:
         data = _encode(app, key, member, is_encrypted=is_encrypted or sealing.is_encrypted(old_data or b""))
-        if store.compare_and_set(key, old_data, data, _OUTCOME_S):
+        if store.compare_and_set(key, old_data, data, _SETTLEMENT_S if member.is_closed else _OUTCOME_S):
             return
         (old_data,) = store.get_many([key])
         old_member = _readable_member(app, key, old_data)
@@ -185,7 +190,7 @@ def _with_outcome(member: _Member, outcome: MemberOutcome, settlement: StoredSet
             if (other.attempt, other.message_digest) != (settlement.attempt, settlement.message_digest)
         ]
         settlements = (*others, settlement)[-_SETTLEMENTS_MAX:]
-    return _Member(old if keeps_old else outcome, settlements)
+    return _Member(old if keeps_old or member.is_closed else outcome, settlements, member.is_closed)
 
 
 def _are_all_present(store: AtomicKvStore, caller: Caller) -> bool:
@@ -220,19 +225,23 @@ def read_outcomes(app: AppLike, sent_call: SentCall) -> list[MemberOutcome | Non
 
 
 def delete_outcomes(app: AppLike, sent_call: SentCall) -> None:
-    """Delete the outcomes and the offer of a recorded call, and let its settlements expire. Raises no store's error."""
+    """Delete the offer of a recorded call, and close the keys of its members. Raises no store's error."""
     with suppress(BackendError):  # they expire
         store = _store_of(app)
         if not sent_call.is_group:  # a group is never offered
             store.delete_many([offer_key(offer_id_of(sent_call))])
 
         for batch in batched(_keys(sent_call), _KEYS_PER_READ):
-            entries: list[tuple[str, bytes]] = []
+            ended: list[tuple[str, bytes]] = []
+            pending: list[tuple[str, bytes]] = []
             for key, data in zip(batch, store.get_many(batch), strict=True):
-                if data is not None:
-                    member = _Member(settlements=_readable_member(app, key, data).settlements)
-                    entries.append((key, _encode(app, key, member, is_encrypted=sealing.is_encrypted(data))))
-            store.set_many(entries, _SETTLEMENT_S)
+                member = _Member(settlements=_readable_member(app, key, data).settlements, is_closed=True)
+                closed_data = _encode(app, key, member, is_encrypted=sealing.is_encrypted(data or b""))
+                (pending if data is None else ended).append((key, closed_data))
+
+            store.set_many(ended, _SETTLEMENT_S)
+            if pending:  # a member may end right now, and its settlement must not be overwritten
+                store.add_many(pending, _SETTLEMENT_S)
 
 
 def resume_member(app: AppLike, caller: Caller) -> bytes | None:

@@ -65,8 +65,6 @@ from celeriac._settings.serializers import sealing_of, value_formats, value_seri
 
 _CONFLICTS_MAX = 10_000
 """The limit on attempts of one change. Each conflict means that another process has succeeded."""
-_PAGE_S = 3 * rules.JOURNAL_S
-"""The lifetime of a page. It is renewed after a third of this, so it outlasts its journal."""
 
 _DIGEST_BYTES = 16
 _KEYS_PER_READ = 500
@@ -138,6 +136,8 @@ class StoredJournal:
         """The journal as it was last read or written."""
         self.steps: dict[str, RecordedStep] = {}
         """The steps of the journal, and of its pages that have been read or written, in the order of their records."""
+        self.has_expired_steps = False
+        """Whether `read_pages` has found that the pages have expired with the result."""
         self._is_task_encrypted = is_encrypted
         self._key = journal_key(task_id, further_task)
         self._place: Place = ("journal of the durable task", self._key)
@@ -205,11 +205,24 @@ class StoredJournal:
         self._remember(self._journal_in(data), data)
 
     def read_pages(self, start: int = 0) -> None:
-        """Add the steps of unread pages, from the index `start`, to `steps`. Raises JournalLost if a page is missing."""
+        """Add the steps of unread pages, from the index `start`, to `steps`.
+
+        Raises:
+            JournalLost: A page is malformed, or is missing although the journal has no result.
+        """
         if self._known_pages.issuperset(self.journal.pages):
             return
         pages = [page for page in self.journal.pages[start:] if page not in self._known_pages]
-        page_steps = [*map(self._steps_in, pages, self._read_pages(pages))]
+        contents = self._store.get_many([self._page_key(page) for page in pages]) if pages else ()
+        found = [data for data in contents if data is not None]
+        if len(found) < len(pages):
+            if self.journal.result is None:
+                text = f"a page of {self._key} is missing from the state store, so its steps cannot be replayed"
+                raise JournalLost(text)
+            self.has_expired_steps = True
+            return
+
+        page_steps = [*map(self._steps_in, pages, found)]
         if page_steps:
             self.steps = {name: step for steps in (*page_steps, self.steps) for name, step in steps.items()}
         self._known_pages.update(pages)
@@ -239,36 +252,40 @@ class StoredJournal:
         own_sealing = sealing_of(self.app.conf, self.encrypts) if self._sealing.keys.ring else self._sealing
         journal = self._paged(journal, own_sealing)
         data = seal(own_sealing, self._place, _encode(journal))
-        result_expires_s = self._settings.result_expires_s
-        if not self._store.compare_and_set(self._key, self._data, data, rules.lifetime_s(journal, result_expires_s)):
+        lifetime_s = rules.lifetime_s(journal, self._settings.result_expires_s)
+        if not self._store.compare_and_set(self._key, self._data, data, lifetime_s):
             return False
         self._remember(journal, data)
         self.steps.update(steps)
         if old_journal.pages or journal.pages:
             self._known_pages.update(journal.pages[len(old_journal.pages) :])
             with suppress(BackendError):  # pages expire by themselves
-                self._tidy_pages(old_journal, result_expires_s)
+                self._tidy_pages(old_journal)
         return True
 
-    def _tidy_pages(self, old_journal: Journal, result_expires_s: float | None) -> None:
-        """Delete the pages that the journal has dropped. After a success, keep the others as long as the result."""
+    def _tidy_pages(self, old_journal: Journal) -> None:
+        """Delete the pages that the journal has dropped. After a success, let the earlier ones expire with the result.
+
+        That has to follow the write of the success, because a run that is killed before that write needs its pages.
+        """
         if self.journal.pages[: len(old_journal.pages)] != old_journal.pages:
             dropped_pages = set(old_journal.pages) - set(self.journal.pages)
             self._store.delete_many([self._page_key(page) for page in dropped_pages])
-        if self.journal.result is not None and old_journal.result is None:
-            self._renew_pages(self.journal.pages, result_expires_s or rules.JOURNAL_S)
+        if self.journal.result is not None:
+            self._renew_pages(old_journal.pages, self.journal)
 
-    def _renew_pages(self, pages: Sequence[str], keep_s: float) -> None:
+    def _renew_pages(self, pages: Sequence[str], journal: Journal) -> None:
+        lifetime_s = rules.page_lifetime_s(journal, self._settings.result_expires_s)
         for batch in batched(pages, _PAGES_PER_RENEWAL):
-            self._store.renew_many([self._page_key(page) for page in batch], keep_s)
+            self._store.renew_many([self._page_key(page) for page in batch], lifetime_s)
 
     def _paged(self, journal: Journal, own_sealing: Sealing) -> Journal:
-        """Renew old pages, and move the journal's steps to a new page if they have become large."""
+        """Renew old pages, and move the journal's steps to a new page if it is not to keep them."""
         now = self.app._celeriac.times.wall()
-        if journal.pages and now - journal.pages_at > rules.JOURNAL_S:
-            self._renew_pages(journal.pages, _PAGE_S)
+        if rules.are_pages_due(journal, now):
+            self._renew_pages(journal.pages, journal)
             journal = replace(journal, pages_at=now)
-        if not rules.needs_page(journal):
+        if not rules.needs_page(journal, self._settings.result_expires_s):
             return journal
         return rules.with_page(journal, self._write_page(journal, own_sealing), now)
 
@@ -276,21 +293,16 @@ class StoredJournal:
         """Store the steps of a journal as a page, and return its name."""
         data = _encode(journal.steps)
         unsigned = replace(own_sealing, signs=False)
+        ttl_s = rules.page_lifetime_s(journal, self._settings.result_expires_s)
         if own_sealing.signs:
             page = _digest(data)
-            self._store.set(self._page_key(page), seal(unsigned, (*self._place, page), data), _PAGE_S)
+            self._store.set(self._page_key(page), seal(unsigned, (*self._place, page), data), ttl_s)
             return page
         page = rules.next_page(journal)
         # The name is taken if an earlier write has failed, or if another run has been writing too.
-        while not self._store.add_if_absent(self._page_key(page), seal(unsigned, (*self._place, page), data), _PAGE_S):
+        while not self._store.add_if_absent(self._page_key(page), seal(unsigned, (*self._place, page), data), ttl_s):
             page = new_id()[-12:]
         return page
-
-    def _read_pages(self, pages: Sequence[str]) -> list[bytes]:
-        contents = self._store.get_many([self._page_key(page) for page in pages]) if pages else ()
-        if None in contents:
-            raise JournalLost(f"a page of {self._key} is missing from the state store, so its steps cannot be replayed")
-        return [data for data in contents if data is not None]
 
     def _page_key(self, page: str) -> str:
         return f"page:{page}:{self._key}"

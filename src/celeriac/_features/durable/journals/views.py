@@ -74,7 +74,7 @@ class JournalView(Struct, frozen=True):
     """The progress of a durable task."""
 
     steps: list[JournalEntry]
-    """The steps by start time. After a success, they are kept as long as the result."""
+    """The steps by start time. After a success, they are kept for ``result_expires``."""
     wait: JournalEntry | None
     """The step at which the task is suspended, if it is."""
     events: list[JournalEvent]
@@ -85,6 +85,8 @@ class JournalView(Struct, frozen=True):
     """The copy id of the message that has run the task last, or None before its first run."""
     retry_ticket: str | None = None
     """The ticket of the pending retry, if the whole task is being retried instead of one step."""
+    has_expired_steps: bool = False
+    """Whether the task has succeeded, and its steps have since expired with its result."""
 
     def is_retried_by(self, continuation: Message) -> bool:
         """Return whether a continuation is the pending retry of the whole task."""
@@ -172,7 +174,7 @@ def read_journal(app: AppLike, task_id: str, *, with_texts: bool = False) -> Jou
     journal = stored.journal
     if journal == Journal():
         return None
-    with suppress(JournalLost):  # the values have expired with the result, or the next run reports the loss
+    with suppress(JournalLost):  # the next run reports the loss
         stored.read_pages()
     texts = _texts_of(stored, is_wanted=with_texts)
     entries = {key: _recorded_entry(key, step, texts) for key, step in stored.steps.items() if step.kind != "done"}
@@ -191,6 +193,7 @@ def read_journal(app: AppLike, task_id: str, *, with_texts: bool = False) -> Jou
         end=journal.end or None,
         owner=journal.owner,
         retry_ticket=wait.ticket if wait is not None and wait.kind == "retry" and not wait.key else None,
+        has_expired_steps=stored.has_expired_steps,
     )
 
 
