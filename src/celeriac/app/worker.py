@@ -40,6 +40,11 @@ log = logging.getLogger("celeriac.worker")
 _EXIT_CONFIG = 78
 
 
+def _existing_loggers() -> set[logging.Logger]:
+    entries = [*logging.root.manager.loggerDict.values()]  # a copy, because another thread may add one
+    return {entry for entry in entries if isinstance(entry, logging.Logger)}
+
+
 class AppWorker(WorkController):
     """A worker that runs in this process and its child processes, created by ``app.Worker(...)``.
 
@@ -59,6 +64,8 @@ class AppWorker(WorkController):
     """The worker's exit code, or None until it has stopped."""
     beat: EmbeddedBeat | None = None
     _embedded: EmbeddedWorker | None = None
+    _adapter_loggers: frozenset[logging.Logger] = frozenset()
+    """The loggers that `_share_adapters` has created by its imports."""
     _stop_signal: Signals | None = None
     """The last request to stop, which a worker that is still starting on another thread must not miss."""
 
@@ -173,16 +180,27 @@ class AppWorker(WorkController):
         self.config = replace(self.config, queues=queues)
         if banner is not None:
             self.config = replace(self.config, banner=banner(self.config))
-        self._share_adapters()  # no earlier, because a logging setup may disable the loggers that exist
+
+        self._share_adapters()
+        # A logging setup may disable the loggers that exist, but it does not expect those of the adapters among them.
+        for logger in self._adapter_loggers:
+            logger.disabled = False
         return self.config
 
     def _share_adapters(self) -> None:
-        """Import slow adapters once, instead of in the node and in each child that uses a store."""
+        """Import slow adapters once, instead of in each forked process that uses a store. Idempotent.
+
+        The ``worker`` command calls this before it forks the process that checks the broker.
+        """
         config = self.config
         is_forking = not config.spawns_all and config.start != "exec"
         # A driver chooses at its import how it waits, which differs between a green pool and the node.
-        if is_forking and not config.green_pool:
-            import_shared_adapters(self.app.conf)
+        if not is_forking or config.green_pool:
+            return
+
+        earlier_loggers = _existing_loggers()
+        import_shared_adapters(self.app.conf)
+        self._adapter_loggers |= _existing_loggers() - earlier_loggers
 
     def stop(self) -> None:
         """Start a warm shutdown, as SIGTERM does. Running tasks get a grace period; reserved tasks are requeued."""

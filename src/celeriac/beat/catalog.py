@@ -423,6 +423,12 @@ class Schedules:
         )
 
 
+def needing_scheduler(entries: Sequence[EntryInfo]) -> list[str]:
+    """Return the names of the entries that are due or will be. The built-in ones alone do not call for a scheduler."""
+    names = (str(each.name) for each in entries if each.next_run_at or each.overdue_since)
+    return [name for name in names if not name.startswith("celery.")]
+
+
 def _with_call(task: TaskLike | Mapping[str, Any] | str, fields: Mapping[str, Any]) -> dict[str, Any]:
     """Return `fields` with the name of a task, and with the arguments and options if it is a signature."""
     call = fields_of_call(task)

@@ -22,6 +22,7 @@ from celeriac._core.monitoring.counts import QueueCounts
 from celeriac._core.monitoring.recent_runs import RECENT_S, RunCounts, runs_since
 from celeriac._core.monitoring.worker_registry import LOST_S, WorkerRecord, mixed_queues
 from celeriac.beat import EntryInfo, Schedules
+from celeriac.beat.catalog import needing_scheduler
 from celeriac.operations.connections import Connections
 from celeriac.operations.lateness import Lateness, LongRun
 from celeriac.operations.queues import QueueOperations
@@ -166,9 +167,8 @@ class HealthOperations:
         has_scheduler = schedules.has_scheduler()
         if has_scheduler is None:
             return []
-        # The built-in entries alone do not call for a scheduler.
         own = [e for e in (schedules.list() if entries is None else entries) if not str(e.name).startswith("celery.")]
-        active = [str(each.name) for each in own if each.next_run_at or each.overdue_since]
+        active = needing_scheduler(own)
         overdue = {
             str(each.name): f"due at {_time(each.overdue_since.timestamp())}" for each in own if each.overdue_since
         }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import importlib
 import os
 import socket
@@ -22,6 +23,7 @@ from celeriac import __version__
 from celeriac._core.model.policy import GREEN_POOLS, MAIN_POOLS
 from celeriac._core.runtime.patching import maybe_patch_concurrency, patch_suspended
 from celeriac._core.runtime.restart import remember_launch, restart_process, was_restarted
+from celeriac._core.system.interpreter import freeze_objects
 from celeriac._core.system.processes import is_root
 from celeriac._core.system.signals import Signals, block, set_handler
 from celeriac._core.wire.serialization.serializers import RUNS_CODE
@@ -231,6 +233,11 @@ def _run(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> int:
         # --purge applies only to the first start, not when the worker restarts itself.
         remember_launch(config.workdir)
         purge = config.queues if params["purge"] and not was_restarted() else None
+
+        gc.collect()  # the garbage of the app's import must not be frozen
+        with _lasting_imports():
+            instance._share_adapters()  # noqa: SLF001 - otherwise the probe's process would import them too
+
         with patch_suspended(config.green_pool):  # probe the broker as the node will use it
             banner = (
                 None
@@ -240,6 +247,22 @@ def _run(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> int:
         release_terminal()
         instance.start(banner)
         return instance.exitcode or 0
+
+
+@contextmanager
+def _lasting_imports() -> Iterator[None]:
+    """Keep the garbage collector away from modules that stay until the worker ends.
+
+    It would scan their objects several times while they are imported, and again in each process that is forked.
+    """
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+        freeze_objects()
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 def _check_root(config: WorkerConfig) -> None:
@@ -261,7 +284,8 @@ def _banner(
     probe = Probe(app, purge, may_fork=not config.spawns_all)
     try:
         # Do the slow imports while the probe runs.
-        importlib.import_module("celeriac.worker.start")
+        with _lasting_imports():
+            importlib.import_module("celeriac.worker.start")
         tasks = load_tasks(app)
         answer = probe.answer()
     finally:

@@ -169,8 +169,11 @@ def _purge(app: Celeriac, broker: Broker, queues: Sequence[str]) -> int:
 
 
 def _lacks_scheduler(app: Celeriac) -> bool:
+    """Ask the schedules directly, because `app.operations` is slow to import."""
+    from celeriac.beat.catalog import needing_scheduler  # only the probe's process needs it
+
     with suppress(CeleriacError), closing(app._celeriac.state_store):  # a remark must not keep the worker from starting
-        return any(warning.kind == "no_scheduler" for warning in app._celeriac.operations.health.of_schedules())
+        return app.schedules.has_scheduler() is False and bool(needing_scheduler(app.schedules.list()))
     return False
 
 
