@@ -116,6 +116,16 @@ def test_a_suspended_task_shows_its_steps_and_is_notified(shop, page, drain):
     expect(page.get_by_role("button", name="Notify")).to_have_count(0)
 
 
+def test_a_task_says_that_its_steps_have_expired(shop, page, drain):
+    shop.conf.result_expires = 1
+    result = shop.tasks["shop.fulfil"].delay(7)
+    off_loop(drain, shop)
+    result.notify("approval")
+    off_loop(drain, shop)
+    page.goto(f"#/task?id={result.id}")
+    expect(page.get_by_text("The task has succeeded, and its steps have expired")).to_be_visible()
+
+
 def test_a_failed_task_is_retried_from_a_step(shop, page, drain):
     prices = []
 

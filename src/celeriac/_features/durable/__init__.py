@@ -40,11 +40,14 @@ All keys are in the state store. The feature has no SQL table of its own.
 | ``k``, digest, the key above | The same, under each call in whose name it runs. | The same. |
 
 A journal is changed only with `compare_and_set`. Its entries move to a page when they exceed 4 KB, or when there are
-about eight, and the page is written before the journal that names it. After a success, the journal and its pages are
-kept as long as the result, or for 30 days if results never expire. If the task was ever suspended, the journal lasts at
-least 30 days, because a timer that is still in its queue must find it. The outcomes of a call are deleted as soon as
-its value, its timeout or its cancellation is recorded, and its settlements a day later. A step with rate limits also
-writes to the keys of `_core/limits/table.py`.
+about eight, and the page is written before the journal that names it. A step with rate limits also writes to the keys
+of `_core/limits/table.py`.
+
+After a success, the journal and its pages are kept as long as the result, or for 30 days if results never expire. If
+the task was ever suspended, the journal lasts at least 30 days, because a timer that is still in its queue must find
+it. Its last entries then move to a page too, so that little more than the return value stays for that long. The
+outcomes of a call are deleted by the write that removes it from the journal's open steps, and its settlements expire a
+day later.
 
 Messages carry these marks:
 

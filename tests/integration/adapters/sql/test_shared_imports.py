@@ -1,5 +1,6 @@
 """A worker imports the adapter before it forks, unless its processes need different imports."""
 
+import re
 from contextlib import closing
 
 import pytest
@@ -25,7 +26,7 @@ def disable_existing_loggers(**_):
 def first_send():
     before = set(sys.modules)
     app.send_task("other", queue="unread")
-    assert not logging.getLogger("celeriac.sql").disabled
+    assert not [name for name in ("celeriac.sql", "sqlalchemy", "psycopg") if logging.getLogger(name).disabled]
     return sorted(set(sys.modules) - before)
 """
 
@@ -40,6 +41,14 @@ def imported_by_first_send(folder, url, pool):
 def test_the_first_send_of_a_child_imports_no_driver(tmp_path, postgres_url):
     modules = imported_by_first_send(tmp_path, postgres_url, "prefork")
     assert [name for name in modules if name.startswith(("sqlalchemy", "psycopg"))] == []
+
+
+def test_the_processes_of_a_starting_worker_import_the_driver_once_and_no_operations(tmp_path, postgres_url):
+    (tmp_path / "jobs.py").write_text(JOBS)
+    with closing(Site(tmp_path, broker=postgres_url)) as site:
+        worker = site.start_worker("-c", "2", new_interpreter=True, environment={"PYTHONPROFILEIMPORTTIME": "1"})
+        modules = re.findall(r"^import time:.*\| +(\S+)$", worker.output(), re.MULTILINE)
+    assert [modules.count(name) for name in ("sqlalchemy", "psycopg", "celeriac.operations")] == [1, 1, 0]
 
 
 def test_a_green_pool_does_not_share_its_driver_with_the_node(tmp_path, postgres_url):

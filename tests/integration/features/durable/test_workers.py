@@ -161,6 +161,22 @@ def test_a_step_is_recorded_after_an_outage_of_the_store_and_the_body_sees_no_er
 
 
 @pytest.mark.never_rerun
+@pytest.mark.parametrize("store", ["redis", "postgres", pytest.param("mysql", marks=PROOF)])
+def test_an_id_stays_protected_after_its_steps_have_expired(cluster, tmp_path):
+    jobs, start = cluster
+    start("--", f"result_expires={SCALE}")
+    result = jobs.limited.apply_async(["steps"], task_id="order")
+    waits_at(jobs, result, "go")
+    assert result.notify("go", "done")
+    eventually(lambda: read_journal(jobs.app, "order").has_expired_steps, WAIT_S)
+
+    assert not result.notify("go", "late")
+    result.forget()
+    assert jobs.limited.apply_async(["steps"], task_id="order").get(WAIT_S) == "done"
+    assert lines(tmp_path / "steps") == ["first"]
+
+
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("store", ["sqlite", "redis", "rabbit"])
 def test_an_id_that_is_sent_twice_at_once_runs_and_continues_once(cluster, store, monkeypatch, tmp_path):
     jobs, start = cluster
