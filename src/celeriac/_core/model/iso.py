@@ -33,14 +33,21 @@ def moment_at(at: float, zone: tzinfo | None = timezone.utc) -> datetime:
 
 def utc_iso(at: float) -> str:
     """Return a POSIX time as `datetime.isoformat` writes it in UTC, in a third of the time. Raises as `datetime` does."""
-    text: str = to_builtins(datetime.fromtimestamp(at, timezone.utc))
+    moment = datetime.fromtimestamp(at, timezone.utc)
+    try:
+        text: str = to_builtins(moment)
+    except TypeError:  # freezegun has replaced the class with a subclass, which msgspec refuses
+        return moment.isoformat()
     return text[:-1] + "+00:00"
 
 
 def format_iso(moment: datetime) -> str:
     """Return ``moment.isoformat()``. For a time in UTC this is several times faster."""
     if moment.tzinfo is timezone.utc and type(moment) is datetime:
-        text: str = to_builtins(moment)
+        try:
+            text: str = to_builtins(moment)
+        except TypeError:  # see `utc_iso`
+            return moment.isoformat()
         return text[:-1] + "+00:00"
     return moment.isoformat()
 
