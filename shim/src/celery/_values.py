@@ -70,7 +70,7 @@ def convert_task_options(task: Any) -> None:
         attributes.update(vars(owner))
     for name, convert in _BY_TASK_OPTION.items():
         value = attributes.get(name)
-        if hasattr(value, "__get__"):  # a property, or the default from the settings
+        if name not in attributes or hasattr(value, "__get__"):  # not set, a property, or the default from the settings
             continue
         converted = convert(name, value)
         if converted is not value:

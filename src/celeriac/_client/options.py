@@ -347,9 +347,29 @@ def _check_atomic(task: TaskLike) -> None:
         raise ValueError("atomic=True cannot go with async def, because a transaction belongs to one thread; use def")
 
 
+AUTORETRY_DEFAULTS: Mapping[str, Any] = {
+    name: getattr(TaskOptions, name)
+    for name in (
+        "autoretry_for",
+        "dont_autoretry_for",
+        "retry_backoff",
+        "retry_backoff_max",
+        "retry_jitter",
+        "retry_kwargs",
+    )
+}
+
+
+def autoretry_option(task: object, name: str) -> Any:
+    """Return an option of automatic retries. With the compatibility package, only a task that sets one has the attribute."""
+    return getattr(task, name, AUTORETRY_DEFAULTS[name])
+
+
 def error_classes(task: TaskLike, name: str) -> tuple[type[BaseException], ...]:
     """Return the exception classes in a task option as a tuple. Raises TypeError if it contains anything else."""
     value = explicit_option(task, name)
+    if value is None and not hasattr(task, name):
+        return ()
     classes = tuple(value) if isinstance(value, (list, tuple, set, frozenset)) else (value,)
     for cls in classes:
         if not (isinstance(cls, type) and issubclass(cls, BaseException)):

@@ -126,7 +126,7 @@ def collect_retry(
     request = task.request
     run = _run_of(request)
     fields = request.fields
-    if fields is None:
+    if not isinstance(fields, RequestFields):  # None, or the attribute of a mock
         _send_without_message(task, args, kwargs, options)
         return
     if run is None:
@@ -137,7 +137,7 @@ def collect_retry(
     if task._celeriac.is_durable:  # it has begun, and may have had effects
         fields = replace(fields, expires=None)
     try:
-        args, kwargs = _without_repeats(task, fields, args, kwargs)
+        args, kwargs = without_repeats(task, fields, args, kwargs)
         call = prepare_retry(
             fields,
             router=task.app._celeriac.router(),
@@ -191,11 +191,11 @@ def _add_retry(run: Run, call: Call, options: Mapping[str, Any]) -> None:
     The first one counts, because it may already be encoded when a hook asks for another.
     """
     for earlier, earlier_options in zip(run.retry_calls, run.retry_options, strict=False):
-        if _is_equal((tuple(earlier.args), earlier.kwargs), (tuple(call.args), call.kwargs)):
+        if is_equal((tuple(earlier.args), earlier.kwargs), (tuple(call.args), call.kwargs)):
             if names := sorted(
                 name
                 for name in {*earlier_options, *options}
-                if not _is_equal(earlier_options.get(name), options.get(name))
+                if not is_equal(earlier_options.get(name), options.get(name))
             ):
                 text = "Task %s[%s] called retry() again with equal arguments. Only the first call counts; this one differs in %s"
                 log.warning(text, call.task, call.id, ", ".join(names), extra={"action": "retry_dropped"})
@@ -204,7 +204,8 @@ def _add_retry(run: Run, call: Call, options: Mapping[str, Any]) -> None:
     run.retry_calls.append(call)
 
 
-def _is_equal(first: object, second: object) -> bool:
+def is_equal(first: object, second: object) -> bool:
+    """Return whether two arguments or options are equal. Those that cannot be compared are not."""
     with suppress(Exception):  # comparing is user code
         return bool(first == second)
     return False
@@ -213,7 +214,7 @@ def _is_equal(first: object, second: object) -> bool:
 def _send_without_message(
     task: TaskLike, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None, options: Mapping[str, Any]
 ) -> None:
-    """Send the retry of a request that a test has made with `push_request`, and that no worker will commit."""
+    """Send the retry of a request that a test has made with `push_request` or a mock, and that no worker will commit."""
     request = task.request
     if not request.is_eager:
         args = request.args if args is None else args
@@ -238,7 +239,7 @@ def _send_elsewhere(task: TaskLike, call: Call, fields: RequestFields, options: 
     producer.send_now(message, task._celeriac.resolved().retries)
 
 
-def _without_repeats(
+def without_repeats(
     task: TaskLike, fields: RequestFields, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None
 ) -> tuple[Sequence[Any] | None, Mapping[str, Any] | None]:
     """Return the arguments of a retry. A new value replaces an old one, even if only one of them is given by name."""

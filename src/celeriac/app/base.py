@@ -416,7 +416,7 @@ class Celeriac(MissingAttributeHints):
         """
         if len(args) > 1 or (args and not callable(args[0])):
             raise TypeError("@app.task takes keyword arguments only, as in @app.task(name='add')")
-        check_task_options(options)
+        check_task_options({**options, "base": options.get("base") or self.Task})
         if args:
             return self._task_from_function(args[0], **options)
         return lambda function: self._task_from_function(function, **options)

@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple, Protocol
 
+from celeriac._client.options import autoretry_option
 from celeriac._client.protocols import AppInternalsLike, AppLike
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.options import CALL_OPTIONS
@@ -133,7 +134,8 @@ def _review_task(app: AppLike, task: Any) -> Iterator[str]:
         )
     if has_unused_backoff(task):
         yield UNUSED_BACKOFF
-    yield from (f"in retry_kwargs, {text}" for text in _review_call_options(task.retry_kwargs or (), _RETRY_OPTIONS))
+    retry_options = autoretry_option(task, "retry_kwargs") or ()
+    yield from (f"in retry_kwargs, {text}" for text in _review_call_options(retry_options, _RETRY_OPTIONS))
 
 
 def _similar_task(name: str, tasks: Sequence[str]) -> str | None:

@@ -27,7 +27,7 @@ from typing import Any
 
 from celeriac._client.calls import EncodedCall, make_call, record_child
 from celeriac._client.other_brokers import check_chord, check_message, check_task, producer_for
-from celeriac._client.overrides import with_own_headers
+from celeriac._client.overrides import interceptor_of, with_own_headers
 from celeriac._client.producer import MessageProducer
 from celeriac._client.protocols import AppLike, TaskLike
 from celeriac._client.resolved import ResolvedOptions
@@ -66,6 +66,9 @@ def publish_call(
     """
     if "task_id" in options:
         options = with_own_headers(options)
+        if task is not None and (receiver := interceptor_of(task.name, options["task_id"])) is not None:
+            receiver(args, kwargs, options)  # a retry, which is committed with the outcome of its run
+            return AsyncResult(options["task_id"], task_name=task.name, app=app)
     policy = resolved.policy
     is_in_task = peek_run() is not None
     own_producer = app._celeriac.producer

@@ -42,6 +42,7 @@ from celeriac._client.options import (
     FROM_SETTINGS,
     HOOKS,
     TaskOptions,
+    autoretry_option,
     check_task,
     error_classes,
     make_task_policy,
@@ -51,7 +52,7 @@ from celeriac._client.options import (
 )
 from celeriac._client.overrides import with_declared_options, with_own_headers
 from celeriac._client.resolved import ResolvedOptions
-from celeriac._client.retry import counted_retries, raise_original
+from celeriac._client.retry import collect_retry, counted_retries, raise_original
 from celeriac._client.seeds import read_id_secret
 from celeriac._core.limits.definitions import limit_costs
 from celeriac._core.limits.keys import argument_values, may_be_shifted
@@ -662,22 +663,32 @@ class TaskInternals:
             return error
         import random  # imported lazily: rarely needed
 
-        options = dict(self.task.retry_kwargs or {})
+        options = dict(autoretry_option(self.task, "retry_kwargs") or {})
         request = self.task.request
-        requested_max_retries = request.get("_max_retries")
+        requested_max_retries = vars(request).get("_max_retries")  # a mock of the request has every attribute
         if requested_max_retries is not None:
             options["max_retries"] = requested_max_retries
-        if self.task.retry_backoff and "eta" not in options:
-            chance = random.random() if self.task.retry_jitter else None
+        backoff = autoretry_option(self.task, "retry_backoff")
+        if backoff and "eta" not in options:
+            chance = random.random() if autoretry_option(self.task, "retry_jitter") else None
             limit = options.get("max_retries")
             retries = counted_retries(self.task, self.task.max_retries if limit is None else limit)
-            options["countdown"] = backoff_s(
-                float(self.task.retry_backoff), retries, self.task.retry_backoff_max, chance
-            )
+            backoff_max_s = autoretry_option(self.task, "retry_backoff_max")
+            options["countdown"] = backoff_s(float(backoff), retries, backoff_max_s, chance)
         try:
             return self.task.retry(exc=error, **options)  # an override or a mock expects only these arguments
         except Retry as again:
             return again.with_traceback(None)
+
+    def collect_retry(
+        self,
+        args: Sequence[Any] | None,
+        kwargs: Mapping[str, Any] | None,
+        options: Mapping[str, Any],
+        cause: BaseException | None,
+    ) -> None:
+        """Attach a retry to the current run. The compatibility package extends this."""
+        collect_retry(self.task, args, kwargs, options, cause)
 
     def end_direct_call(self, exc: BaseException | None, current: BaseException | None) -> NoReturn:
         """Raise what `retry` raises in a plain call. The compatibility package replaces this."""

@@ -27,7 +27,7 @@ def has_unused_backoff(task: Any) -> bool:
     """Return whether a task itself declares a `retry_backoff` that nothing reads. That of a base class may be for others."""
     if "retry_backoff" not in vars(type(task)) or not task.retry_backoff:
         return False
-    return not (task.autoretry_for or task._celeriac.is_durable or reads_attribute(task, "retry_backoff"))
+    return not (task._celeriac.retried_errors or task._celeriac.is_durable or reads_attribute(task, "retry_backoff"))
 
 
 def warn_of_unused_backoff(task: Any) -> None:

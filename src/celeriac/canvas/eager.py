@@ -249,10 +249,16 @@ class _EagerSession:
         run = None
         while True:
             run, outcome, workflow = self._run_once(task, resolved, fields, earlier=run)
+            is_retry = bool(run.retry_calls) or outcome.state == states.RETRY  # a mock of `retry` leaves no call
+            if (
+                is_retry
+                and self._propagates
+                and self.app._celeriac.follows_celery
+                and isinstance(outcome.raised, Retry)
+            ):
+                raise outcome.raised
             if not run.retry_calls:
                 break
-            if self._propagates and self.app._celeriac.follows_celery and isinstance(outcome.raised, Retry):
-                raise outcome.raised
             fields = self.fields_of(run.retry_calls[-1])
         if isinstance(outcome.raised, Replaced):
             self.counter.register_chords(outcome.raised.headers)

@@ -141,3 +141,11 @@ def test_every_option_for_applications_has_a_type():
     assert CallOptions.__optional_keys__ - of_sqs == (CALL_OPTIONS | {"retries"}) - internal - {
         *CALL_OPTIONS_WITHOUT_EFFECT
     }
+
+
+def test_an_option_that_the_apps_class_of_tasks_declares_is_no_misspelling(app):
+    app.Task = type("Base", (Task,), {"default_retry_delays": ()})
+
+    task = app.task(name="patient", default_retry_delays=(1, 2))(lambda: None)
+
+    assert task.default_retry_delays == (1, 2)

@@ -10,11 +10,11 @@ from typing import Any
 from msgspec.structs import replace
 
 from celeriac import Task, signature
-from celeriac._client.options import FROM_SETTINGS, TaskOptions, missing_attribute_message
+from celeriac._client.options import AUTORETRY_DEFAULTS, FROM_SETTINGS, TaskOptions, missing_attribute_message
 from celeriac._client.retry import raise_original
 from celeriac._core.model.cancel_scope import decode_scope
 from celeriac._core.model.canvas import as_signatures
-from celeriac._core.model.context import Context, queue_of_request
+from celeriac._core.model.context import WITHOUT_MESSAGE, Context, queue_of_request
 from celeriac._core.model.introspection import is_function_proxy, passes_arguments_on
 from celeriac._core.model.message import strip_broker_headers
 from celeriac._core.model.options import ADDED_OPTIONS
@@ -37,6 +37,7 @@ _CALL_OPTIONS = (  # in Celery's order
     "queue", "routing_key", "exchange", "priority", "expires", "serializer", "delivery_mode", "compression",
     "time_limit", "soft_time_limit", "immediate", "mandatory",
 )  # fmt: skip
+_compute_attribute = Context.__getattr__
 _bind = Task.bind
 _read_options = TaskInternals.read_options
 _apply_eagerly = TaskInternals.apply_eagerly
@@ -46,6 +47,9 @@ _runs_on_loop = vars(TaskInternals)["runs_on_loop"].fget
 
 @extends(Context)
 class _Context:
+    _protected = 0  # read and set by overrides of `__call__` that began as copies of Celery's
+    _children = derived(lambda self: self.children)
+
     @derived
     def stamps(self: Any) -> dict[str, Any] | None:
         """The stamps by name. In an eager run, as in Celery's, each value is a list, and no stamps are None."""
@@ -73,6 +77,16 @@ class _Context:
         if self.stamps:
             options.update(self.stamps, stamped_headers=self.stamped_headers)
         return options
+
+
+class _RequestDefault:
+    """An attribute of `Context` that the class has too, as in Celery, so that a test can replace it there."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def __get__(self, request: Any, cls: Any = None) -> Any:
+        return WITHOUT_MESSAGE[self._name] if request is None else _compute_attribute(request, self._name)
 
 
 class _App:
@@ -224,9 +238,12 @@ class _Task:
 
 _default_on_replace = Task.on_replace
 
+for _name in WITHOUT_MESSAGE.keys() - vars(Context).keys():
+    setattr(Context, _name, _RequestDefault(_name))
+
 for _option, _setting in FROM_SETTINGS.items():
     setattr(Task, _option, _Setting(_setting))
 
-# The default of an option that Celery lacks would hide a mixin's attribute, and mislead ``hasattr(self, "pool")``.
-for _option in {*ADDED_OPTIONS, "batching"}.intersection(vars(TaskOptions)):
+# A default that Celery's class lacks would hide a mixin's attribute, and mislead ``getattr(self, "queue", "default")``.
+for _option in {*ADDED_OPTIONS, *AUTORETRY_DEFAULTS, "batching", "queue"}.intersection(vars(TaskOptions)):
     delattr(TaskOptions, _option)

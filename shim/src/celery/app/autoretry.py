@@ -7,11 +7,11 @@ from celery.utils.time import get_exponential_backoff_interval
 
 __all__ = ["Ignore", "Retry", "add_autoretry_behaviour", "get_exponential_backoff_interval"]
 
-_OPTIONS = ("autoretry_for", "dont_autoretry_for", "retry_backoff", "retry_backoff_max", "retry_jitter", "retry_kwargs")
+from celeriac._client.options import AUTORETRY_DEFAULTS
 
 
 def add_autoretry_behaviour(task: Any, **options: Any) -> None:
     """Apply `autoretry_for` and its related options, or else the task's attributes. Other options are ignored."""
-    for name in options.keys() & _OPTIONS:
+    for name in options.keys() & AUTORETRY_DEFAULTS.keys():
         setattr(task, name, options[name])
     task.bind(task.app)

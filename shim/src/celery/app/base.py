@@ -281,7 +281,6 @@ class Celery(celeriac.Celeriac):
         """Turn a function into a task, as `Celeriac.task` does. Before `finalize`, return a proxy for the task."""
         if len(args) > 1 or (args and not callable(args[0])):
             return super().task(*args)  # raises
-        check_task_options(options)
 
         def declare(function: Callable[..., Any]) -> Any:
             create = partial(self.__create_task, function, options)
@@ -299,6 +298,7 @@ class Celery(celeriac.Celeriac):
 
     def __create_task(self, function: Callable[..., Any], options: Mapping[str, Any]) -> Any:
         with self._finalize_mutex:
+            check_task_options({**options, "base": options.get("base") or self.Task})  # only now is that class known
             return self._task_from_fun(function, **options)
 
     def _task_from_fun(self, fun: Any, name: Any = None, base: Any = None, bind: bool = False, **options: Any) -> Any:

@@ -139,7 +139,7 @@ def _tracer_of(task: Any) -> Callable[..., Any]:
     """Return the task's tracer, which is built again if `build_tracer` has been replaced since."""
     builder, tracer = vars(task).get("_tracer", (None, None))
     if builder is not build_tracer:
-        if builder is None and task.autoretry_for and not task_has_custom(task, "__call__"):
+        if builder is None and task._celeriac.retried_errors and not task_has_custom(task, "__call__"):
             task.run = _retrying(task, task.run)
         if task_has_custom(task, "__call__"):  # looked up for each run, because an agent may wrap it in the class
             task._celeriac.call_through(task)

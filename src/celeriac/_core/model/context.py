@@ -169,10 +169,10 @@ class Context:
     def __getattr__(self, name: str) -> Any:
         # Most runs read few attributes of their request, so each one is computed on first access.
         own = self.__dict__
-        if name in _WITHOUT_MESSAGE:
+        if name in WITHOUT_MESSAGE:
             source: RequestSource | None = own.get("_source")
             if source is None:
-                value = [] if name == "children" else _WITHOUT_MESSAGE[name]
+                value = [] if name == "children" else WITHOUT_MESSAGE[name]
             else:
                 make = _FROM_MESSAGE.get(name)
                 value = make(source) if make is not None else getattr(source.fields, name)
@@ -192,7 +192,7 @@ class Context:
 _PROTOCOL_METHODS = frozenset({"__deepcopy__", "__getstate__", "__setstate__", "__getnewargs__", "__json__"})
 """The methods that copying and serializing look up on an instance. A header cannot stand for one of them."""
 
-_WITHOUT_MESSAGE: Mapping[str, Any] = {
+WITHOUT_MESSAGE: Mapping[str, Any] = {
     **{option.field: None for option in HEADER_OPTIONS},
     "id": None,
     "task": None,
@@ -293,6 +293,8 @@ def context_of(fields: RequestFields, policy: TaskPolicy, place: RunEnvironment,
     return RequestSource(fields, policy, place, redelivered).context(fields.id)
 
 
+RETRY_LEFT_TO_OVERRIDE = "_is_retry_left_to_override"
+"""The mark of a request whose retry is sent by the application's own code, and not with the outcome of the run."""
 LINKS = frozenset({"chain", "callbacks", "errbacks"})
 """The workflow attributes that a run may change. They appear in `vars(context)` once they are set, or read as a list."""
 _AMENDED = LINKS | {"args", "kwargs", "headers", "retries"}

@@ -12,6 +12,7 @@ from typing import Any, NoReturn
 from msgspec import Struct
 
 from celeriac._client.named_limits import Limit
+from celeriac._client.options import AUTORETRY_DEFAULTS, autoretry_option
 from celeriac._core.model.errors import NoEffectWarning
 from celeriac._core.rules.retry import BackoffPolicy, automatic_delay_s, backoff_policy_of, retries_automatically
 
@@ -168,7 +169,9 @@ def retries_of(task: Any, options: Mapping[str, Any]) -> StepRetries:
     """Combine the options of a step with those of its task."""
 
     def option(name: str) -> Any:
-        return options[name] if name in options else getattr(task, name)
+        if name in options:
+            return options[name]
+        return autoretry_option(task, name) if name in AUTORETRY_DEFAULTS else getattr(task, name)
 
     arguments = dict(option("retry_kwargs") or {})
     retry_backoff = option("retry_backoff")
@@ -198,7 +201,7 @@ def retries_of(task: Any, options: Mapping[str, Any]) -> StepRetries:
 
 def warn_of_unused_retries(task: Any, name: str, options: Mapping[str, Any], *, may_call_retry: bool = False) -> None:
     """Warn if a step has retry options, but no error that they could apply to."""
-    if "autoretry_for" in options or task.autoretry_for or options.get("max_retries") == 0:
+    if "autoretry_for" in options or task._celeriac.retried_errors or options.get("max_retries") == 0:
         return
     if may_call_retry:
         options = {option: value for option, value in options.items() if option not in _OPTIONS_OF_RETRY}

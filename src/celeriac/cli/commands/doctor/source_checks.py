@@ -143,6 +143,12 @@ class _Reader(ast.NodeVisitor):
             return (base := self._dotted(node.value)) and f"{base}.{node.attr}"
         return self._imported.get(node.id, "") if isinstance(node, ast.Name) else ""
 
+    def _imports_celeriac(self) -> bool:
+        return any(imported.partition(".")[0] == "celeriac" for imported in self._imported.values())
+
+    def _is_in_own_send(self) -> bool:
+        return self._is_own and self._function is not None and self._function.name in _SENDS
+
     def _is_ours(self, node: ast.expr, name: str) -> bool:
         return self._dotted(node).startswith(("celery.", "celeriac.")) and _last_name(node) == name
 
@@ -185,7 +191,7 @@ class _Reader(ast.NodeVisitor):
     def visit_Constant(self, node: ast.Constant) -> None:
         if isinstance(node.value, str) and _OBJECT_PATH.fullmatch(node.value):
             self._use(node.value.replace(":", "."), node)
-        elif node.value == "retries" and self._is_own and self._function and self._function.name in _SENDS:
+        elif node.value == "retries" and self._is_in_own_send() and self._imports_celeriac():
             self._report_pattern(
                 node,
                 f"an override of {self._function.name} does not receive retries; to change their options, override "
@@ -301,7 +307,7 @@ class _Reader(ast.NodeVisitor):
 
     def _patterns(self, call: ast.Call, name: str, owner: ast.expr | None) -> Iterator[str]:
         """Describe a call that has another effect than in Celery."""
-        is_native = any(imported.partition(".")[0] == "celeriac" for imported in self._imported.values())
+        is_native = self._imports_celeriac()
         function = self._function.name if self._function else ""
         if is_native and function in _HOOKS and name == "update_state" and _last_name(owner) == "self":
             yield (
