@@ -115,15 +115,15 @@ def test_a_refusal_is_the_usual_kind_of_error_and_has_the_advice():
         "import celery.worker.loops": "ModuleNotFoundError True",
         "from celery.worker.loops import asynloop": "ModuleNotFoundError True",
         "from celery.worker import loops": "ImportError True",
-        "from celery.platforms import detached": "ImportError True",
+        "from celery.platforms import DaemonContext": "ImportError True",
         "celery.worker.loops": "AttributeError True",
-        "celery.platforms.detached": "AttributeError True",
+        "celery.platforms.DaemonContext": "AttributeError True",
         "task.start_strategy": "AttributeError True",
         "import celery.nothing": "ModuleNotFoundError False",
         "from celery import nothing": "ImportError False",
         "task.nothing": "AttributeError False",
         "task._broken": "AttributeError False",
-        "assert getattr(celery.platforms, 'detached', 1) and not hasattr(celery.worker, 'loops')": "fine",
+        "assert getattr(celery.platforms, 'DaemonContext', 1) and not hasattr(celery.worker, 'loops')": "fine",
     }
     program = f"""
 import celery

@@ -251,7 +251,7 @@ RULES = (
     Rule(
         "celery.local", "LazyModule *_module fun_of_method get_origins reclassmethod", "give your module a __getattr__"
     ),
-    Rule("celery.platforms", "DaemonContext check_privileges detached", "use --detach, --uid, or a process manager"),
+    Rule("celery.platforms", "DaemonContext check_privileges", "use --detach, --uid, or a process manager"),
     Rule("celery.utils.collections", "BufferMap Evictable Messagebuffer", "use collections.deque with maxlen"),
     Rule("celery.utils.collections", "ConfigurationView", "use app.conf, or ChainMap"),
     Rule(

@@ -126,11 +126,16 @@ PIDFile = Pidfile
 
 def create_pidlock(pidfile: str) -> Pidfile:
     """Acquire a pid file until the program ends. Exit with `EX_CANTCREAT` if a running process holds it."""
+    lock = _unheld_pidfile(pidfile)
+    atexit.register(lock.acquire().release)
+    return lock
+
+
+def _unheld_pidfile(pidfile: str) -> Pidfile:
     lock = Pidfile(pidfile)
     if lock.is_locked() and not lock.remove_if_stale():
         sys.stderr.write(f"{pidfile}: process {lock.read_pid()} is already running.\n")
         raise SystemExit(EX_CANTCREAT)
-    atexit.register(lock.acquire().release)
     return lock
 
 
@@ -233,6 +238,43 @@ def maybe_drop_privileges(uid: str | int | None = None, gid: str | int | None = 
     from celeriac.cli.daemon import change_user  # imported lazily: it loads the command line
 
     change_user(uid, gid)
+
+
+@contextmanager
+def detached(
+    logfile: str | None = None,
+    pidfile: str | None = None,
+    uid: str | int | None = None,
+    gid: str | int | None = None,
+    umask: str | int | None = 0,
+    workdir: str | None = None,
+    fake: bool = False,
+    **_: Any,
+) -> Generator[None]:
+    """Run the block, and the rest of the program, in a background process. The calling process exits.
+
+    Args:
+        logfile: The file that becomes standard error.
+        pidfile: Exit if a running process holds this file. The block creates it, with `create_pidlock`.
+        uid: The user to change to.
+        gid: The group to change to.
+        umask: The file creation mask, or None to keep it.
+        workdir: The directory to change to.
+        fake: Stay in the foreground.
+    """
+    from celeriac.cli import daemon  # imported lazily: it loads the command line
+
+    daemon.change_user(uid, gid)
+    if workdir:
+        os.chdir(workdir)
+    if umask is not None:
+        os.umask(daemon.umask_of(umask))
+    if pidfile:
+        _unheld_pidfile(pidfile)
+
+    if not fake:
+        daemon.detach_now(logfile)
+    yield
 
 
 def strargv(argv: Sequence[str]) -> str:

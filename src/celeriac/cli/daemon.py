@@ -94,7 +94,7 @@ def daemonize(
             params[name] = app.conf[f"{program}_{name}"]
     if params["umask"] not in (None, ""):
         require_fork("--umask", "set the permissions of the folder, which new files inherit")
-        os.umask(_umask_of(params["umask"]))
+        os.umask(umask_of(params["umask"]))
     change_user(params["uid"], params["gid"])
     node = node_name(params.get("hostname"), socket.gethostname())
     if params["pidfile"]:
@@ -109,6 +109,14 @@ def daemonize(
     if not keeps_terminal:
         release_terminal()
     return app
+
+
+def detach_now(logfile: str | None) -> None:
+    """Continue in the background, with standard error in `logfile`. For commands that have no checks left to make."""
+    require_fork("--detach", "start it in a terminal of its own, or with a service manager")
+    _Detaching.stderr_fd = _open_log(logfile or os.devnull)
+    _Detaching.started_fd = daemons.detach()
+    release_terminal()
 
 
 def release_terminal() -> None:
@@ -147,7 +155,8 @@ def _open_log(path: str) -> int:
         raise CommandError(f"--logfile {path}: {exc.strerror}.", hint, EXIT_CANNOT_CREATE) from exc
 
 
-def _umask_of(value: str | int) -> int:
+def umask_of(value: str | int) -> int:
+    """Return the mask for ``--umask``. Raises `CommandError` if the value is none."""
     text = str(value)
     try:
         mask = int(text, 8 if text.startswith("0") else 10)

@@ -204,7 +204,11 @@ class AdapterConnection(Connection):
     connection_errors = recoverable_connection_errors = (BrokerUnavailable,)
     channel_errors = recoverable_channel_errors = ()
     _alternatives: ClassVar[Mapping[str, str]] = {
-        "client": "only a channel of kombu on Redis has one; install celery[redis]"
+        "client": "only a channel of kombu on Redis has one; install celery[redis]",
+        **dict.fromkeys(
+            ("control_folder", "data_folder_in", "data_folder_out", "processed_folder"),
+            "Celeriac arranges the files of filesystem:// differently, so a program that reads them needs Celery",
+        ),
     }
     """The advice for the names that all of kombu's transports have is in `celery._refused`."""
 

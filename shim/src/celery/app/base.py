@@ -27,7 +27,7 @@ from celeriac._core.system.machine import SYSTEM_NAME
 from celeriac._settings import Settings
 from celeriac._settings.adapters import broker_address, has_aliased_backend, make_backend, result_formats
 from celeriac._settings.sources import read_source, resolve
-from celeriac._state import Forwarded
+from celeriac._state import Forwarded, get_current_app
 from celeriac.adapters.table import broker_row
 from celeriac.app.internals import AppInternals
 from celeriac.app.task import TaskBase
@@ -492,3 +492,8 @@ def default_app() -> Celery:
     app = Celery("default", os.environ.get("CELERY_LOADER") or "default", set_as_current=False)
     app._celeriac.is_fallback = True
     return app
+
+
+def _unpickle_appattr(class_name: str, args: Sequence[Any]) -> Any:
+    """Return an instance of a class of the app, such as ``app.AsyncResult``, for a pickle that Celery has written."""
+    return attrgetter(class_name)(get_current_app())(*args)

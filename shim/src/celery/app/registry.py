@@ -1,8 +1,10 @@
 """The task registry."""
 
+from importlib import import_module
 from typing import Any
 
 from celeriac._core.model.errors import InvalidTaskError
+from celeriac._state import task_named
 from celeriac.app import registry
 
 __all__ = ["TaskRegistry"]
@@ -20,3 +22,10 @@ class TaskRegistry(registry.TaskRegistry):
     def filter_types(self, type: str) -> dict[str, Any]:  # noqa: A002 - Celery's name
         """Return the tasks whose attribute ``type`` has this value. It defaults to ``"regular"``."""
         return {name: task for name, task in self.items() if getattr(task, "type", "regular") == type}
+
+
+def _unpickle_task_v2(name: str, module: str | None = None) -> Any:
+    """Return the task for a pickle that Celery has written, which names this function."""
+    if module:
+        import_module(module)
+    return task_named(name)

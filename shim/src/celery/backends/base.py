@@ -25,7 +25,7 @@ from celeriac._core.wire.exceptions import exception_from
 from celeriac._core.wire.records import stored_error
 from celeriac._core.wire.serialization.serializers import load_body, serializer_named
 from celeriac._settings.adapters import result_formats
-from celeriac._state import get_current_task
+from celeriac._state import get_current_app, get_current_task
 from celeriac.app.base import Celeriac
 from celeriac.result import result_from_tuple
 from celeriac.result.backend import DisabledBackend, ResultStore, write_state
@@ -423,3 +423,12 @@ class KeyValueStoreBackend(BaseKeyValueStoreBackend):
 
 def _text(value: Any) -> str:
     return value.decode() if isinstance(value, bytes) else str(value)
+
+
+def unpickle_backend(cls: Any, args: Iterable[Any], options: Mapping[str, Any]) -> Any:
+    """Return the backend for a pickle that Celery has written. Each pickled result contains one."""
+    app = get_current_app()
+    is_own_backend = isinstance(app.backend, cls) and options.get("url") in (None, app.conf["result_backend"])
+    if is_own_backend:
+        return app.backend  # another instance would poll for results, on connections of its own
+    return cls(*args, app=app, **options)

@@ -10,6 +10,14 @@ from celery.app.log import Logging
 _SOURCE = {"accept_content": ["json"], "broker_heartbeat": 0, "worker_hijack_root_logger": False}
 """The further settings of Celery's test app. `config_from_object` replaces them."""
 
+DEFAULT_TEST_CONFIG = {
+    **_native.DEFAULT_TEST_CONFIG,
+    **_SOURCE,
+    "broker_url": "memory://",
+    "result_backend": "cache+memory://",
+}
+"""The settings with which a test makes an app of its own independent of servers."""
+
 
 class UnitLogging(Logging):
     """A class for ``app.log`` that leaves the logging of a test run as it is."""

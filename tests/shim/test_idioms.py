@@ -1,0 +1,124 @@
+"""What published applications do with Celery works in the same way with the shim. Real Celery is each test's control."""
+
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from shim.conftest import PYTHON, Project
+from support.paths import celery_python
+from support.waiting import eventually
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def both(tmp_path: Path) -> Callable[..., tuple[Project, Project]]:
+    """Makes a project with the module `jobs`, once with real Celery and once with the shim."""
+    theirs = celery_python()
+    if theirs is None:
+        pytest.skip("real Celery is not installed; run `make peers`")
+
+    def make(jobs: str) -> tuple[Project, Project]:
+        source = tmp_path / "source"
+        source.mkdir()
+        (source / "jobs.py").write_text(jobs)
+        projects = Project(source, tmp_path / "real", python=theirs), Project(source, tmp_path / "shim", python=PYTHON)
+        for project in projects:
+            del project.environment["CELERY_BROKER_URL"], project.environment["CELERY_RESULT_BACKEND"]
+        return projects
+
+    return make
+
+
+def test_objects_that_celery_has_pickled_can_be_loaded(both, redis_url):
+    """celery-longterm-scheduler 1.3 keeps a pickled task with each call, for months."""
+    real, shim = both(f"""
+from celery import Celery
+app = Celery("jobs", broker="memory://", backend={redis_url!r})
+@app.task
+def add(a, b):
+    return a + b
+""")
+    write = """
+import pickle, sys
+from celery import group
+from jobs import add, app
+app.backend.mark_as_done("done", 3)
+result = app.AsyncResult("done", parent=app.AsyncResult("before"))
+results = [result, add.AsyncResult("done"), app.GroupResult("g", [result]), add.apply((1, 2))]
+print(pickle.dumps([add, app, app.backend, group(add.s(1, 2)) | add.s(1), *results]).hex())
+"""
+    read = """
+import pickle, sys
+task, app, backend, workflow, *results = pickle.loads(bytes.fromhex(sys.argv[1]))
+print(task(1, 2), app.main, app.conf.broker_url, backend.get_task_meta("done")["result"], workflow.body.task)
+print([result.get(timeout=30) for result in results], results[0].parent.id)
+"""
+    pickled = real.run("python", "-c", write).strip()
+
+    for project in (real, shim):
+        printed = project.run("python", "-c", read, pickled)
+        assert printed.splitlines() == ["3 jobs memory:// 3 jobs.add", "[3, 3, [3], 3] before"]
+
+
+def test_an_app_with_the_default_test_settings_needs_no_server(both):
+    program = """
+from celery import Celery
+from celery.contrib.testing.app import DEFAULT_TEST_CONFIG
+from celery.contrib.testing.worker import start_worker
+app = Celery()
+app.conf.update(DEFAULT_TEST_CONFIG)
+@app.task(name="celery.ping")
+def ping():
+    return "pong"
+with start_worker(app):
+    answer = ping.delay().get(timeout=30)
+print(answer, sorted(DEFAULT_TEST_CONFIG))
+"""
+    real, shim = (project.run("python", "jobs.py") for project in both(program))
+
+    assert real.startswith("pong")
+    assert shim == real
+
+
+def test_a_command_of_an_application_can_take_the_options_of_a_service_and_detach(both):
+    """GWCelery 3.0 runs its web server in this way."""
+    program = """
+import os, pathlib, sys, click
+from celery import Celery
+from celery.bin.base import CeleryDaemonCommand
+from celery.bin.celery import celery
+from celery.platforms import create_pidlock, detached
+app = Celery("jobs", broker="memory://")
+app.conf.site_pidfile = "site.pid"
+
+@celery.command(cls=CeleryDaemonCommand)
+def site(**options):
+    session = os.getsid(0)
+    with detached(**options):
+        create_pidlock(options["pidfile"])
+        facts = [os.getsid(0) != session, oct(os.umask(0)), os.path.exists("site.pid"), os.path.exists("site.log")]
+        pathlib.Path("facts").write_text(str(facts))
+
+if __name__ == "__main__":
+    celery(["-A", "jobs", "site", "-f", "site.log", "--umask", "027"])
+"""
+    for project in both(program):
+        project.run("python", "jobs.py")
+
+        facts = project.folder / "facts"
+        eventually(lambda facts=facts: facts.exists() and facts.read_text())
+        assert facts.read_text() == "[True, '0o27', True, True]"
+
+
+def test_reading_the_folders_of_the_file_system_broker_is_refused_with_the_reason(project):
+    """DVC 3.67 lists its queue by reading the files there."""
+    program = """
+from celery import Celery
+try:
+    Celery().connection_for_read("filesystem://").channel().data_folder_in
+except AttributeError as error:
+    print(error)
+"""
+    assert "a program that reads them needs Celery" in project("helpers").run("python", "-c", program)
