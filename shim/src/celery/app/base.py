@@ -83,6 +83,15 @@ class PendingConfiguration:
     """Celery's class for settings that are not read yet. Nothing is an instance: `conf.changes` is always a dict."""
 
 
+class _ThreadState(threading.local):
+    """The type of ``app._local``, where Celery keeps a backend for each thread. Tests clear it to get a new one."""
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name == "backend" and value is not None:
+            raise AttributeError("app._local.backend would have no effect; override the app's _get_backend()")
+        super().__setattr__(name, value)
+
+
 def _import_store_class(conf: Settings) -> None:
     """Import the module that gives `app.backend` the methods of Celery's class for the store."""
     importlib.import_module(_STORE_MODULES.get(store_name(conf), "celery.backends.base"))
@@ -217,6 +226,7 @@ class Celery(celeriac.Celeriac):
         self._pending: dict[tuple[Any, Any], PromiseProxy] = {}
         self._finalize_mutex = threading.RLock()
         self._is_creating_all = False
+        self._local = _ThreadState()
         self.set_as_current = set_as_current
         super().__init__(main, backend=backend or self.backend_cls, set_as_current=set_as_current, **options)
         self.add_defaults(DEFAULTS)
@@ -378,6 +388,7 @@ class Celery(celeriac.Celeriac):
         self.conf.update(self.loader.cmdline_config_parser(argv, namespace))
 
     _conf = derived(lambda self: self.conf)
+    _preconf = property(attrgetter("conf"), doc="Where Celery keeps the settings that were given as arguments.")
 
     # Results
 
