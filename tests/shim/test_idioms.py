@@ -122,3 +122,84 @@ except AttributeError as error:
     print(error)
 """
     assert "a program that reads them needs Celery" in project("helpers").run("python", "-c", program)
+
+
+def test_an_error_from_the_apply_async_of_a_later_step_reaches_the_caller_as_it_is(both, redis_url):
+    """CeleryFlow 0.2 checks a step's condition there."""
+    program = f"""
+from celery import Celery, Task
+app = Celery("jobs", broker={redis_url!r}, backend={redis_url!r})
+
+class Guarded(Task):
+    def apply_async(self, *args, **options):
+        raise PermissionError("not this order")
+
+@app.task
+def first():
+    return 1
+
+@app.task(base=Guarded)
+def second(value):
+    return value
+"""
+    client = """
+from jobs import first, second
+try:
+    (first.s() | second.s()).delay().get(timeout=60)
+except PermissionError as error:
+    print(error)
+"""
+    printed = [project.run_with_worker("jobs", "python", "-c", client) for project in both(program)]
+
+    assert printed == ["not this order\n"] * 2
+
+
+def test_a_test_worker_runs_in_a_test_that_forbids_sockets(both):
+    """pytest-socket forbids them in this way."""
+    program = """
+import socket
+from celery import Celery
+from celery.contrib.testing.worker import start_worker
+app = Celery(broker="memory://", backend="cache+memory://")
+@app.task
+def answer():
+    return 42
+
+class Forbidden(socket.socket):
+    def __new__(cls, *args, **options):
+        raise RuntimeError("no sockets in this test")
+
+socket.socket = Forbidden
+with start_worker(app, perform_ping_check=False):
+    print(answer.delay().get(timeout=30))
+"""
+    assert [project.run("python", "jobs.py") for project in both(program)] == ["42\n"] * 2
+
+
+def test_an_extension_can_initialize_its_app_again_and_add_to_the_early_settings(both):
+    """Flask-Celery-Tools 1.7 does both when it gets the Flask application."""
+    program = """
+from celery import Celery
+app = Celery()
+@app.task(name="name")
+def name():
+    return app.main
+Celery.__init__(app, "site", broker="memory://")
+app._preconf["result_backend"] = "cache+memory://"
+print(name.apply().get(), app.conf.broker_url, app.conf.result_backend, "name" in app.tasks)
+"""
+    assert [project.run("python", "jobs.py") for project in both(program)] == ["site memory:// cache+memory:// True\n"] * 2
+
+
+@pytest.mark.parametrize("reset", ["app._local.__dict__.clear()", "app._local.backend = None"])
+def test_a_test_can_discard_the_backend_so_that_a_changed_setting_applies(both, reset):
+    """The tests of GWCelery 3.0 do so, after its modules have read `app.backend`."""
+    program = f"""
+from celery import Celery
+app = Celery(broker="memory://", backend="redis://127.0.0.1:1")
+app.backend
+app.conf.result_backend = "cache+memory://"
+{reset}
+print(app.AsyncResult("unknown").state)
+"""
+    assert [project.run("python", "jobs.py") for project in both(program)] == ["PENDING\n"] * 2

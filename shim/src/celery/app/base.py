@@ -83,13 +83,27 @@ class PendingConfiguration:
     """Celery's class for settings that are not read yet. Nothing is an instance: `conf.changes` is always a dict."""
 
 
-class _ThreadState(threading.local):
-    """The type of ``app._local``, where Celery keeps a backend for each thread. Tests clear it to get a new one."""
+class _BackendCache:
+    """The type of ``app._local``, where Celery keeps its backend. Tests empty it, so that changed settings apply.
 
-    def __setattr__(self, name: str, value: Any) -> None:
-        if name == "backend" and value is not None:
-            raise AttributeError("app._local.backend would have no effect; override the app's _get_backend()")
-        super().__setattr__(name, value)
+    They do that with ``__dict__.clear()``, or by assigning None to ``backend``.
+    """
+
+    __slots__ = ("clear",)
+
+    def __init__(self, clear: Callable[[], None]) -> None:
+        self.clear = clear
+
+    @property
+    def __dict__(self) -> Any:  # type: ignore[override]
+        return self
+
+    def _set_backend(self, backend: None) -> None:
+        if backend is not None:
+            raise ValueError("only None can be assigned to app._local.backend; override the app's _get_backend()")
+        self.clear()
+
+    backend = property(fset=_set_backend)
 
 
 def _import_store_class(conf: Settings) -> None:
@@ -226,7 +240,6 @@ class Celery(celeriac.Celeriac):
         self._pending: dict[tuple[Any, Any], PromiseProxy] = {}
         self._finalize_mutex = threading.RLock()
         self._is_creating_all = False
-        self._local = _ThreadState()
         self.set_as_current = set_as_current
         super().__init__(main, backend=backend or self.backend_cls, set_as_current=set_as_current, **options)
         self.add_defaults(DEFAULTS)
@@ -388,6 +401,7 @@ class Celery(celeriac.Celeriac):
         self.conf.update(self.loader.cmdline_config_parser(argv, namespace))
 
     _conf = derived(lambda self: self.conf)
+    _local = derived(lambda self: _BackendCache(self._celeriac.result_consumer.close))
     _preconf = property(attrgetter("conf"), doc="Where Celery keeps the settings that were given as arguments.")
 
     # Results

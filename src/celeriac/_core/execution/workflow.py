@@ -403,6 +403,8 @@ class Workflow(Struct, eq=False):
         try:
             return self.run.task._celeriac.follow_ups(leaf.task, args, leaf.kwargs, options_of(send, cancel_scope))
         except Exception as exc:
+            if follows_celery() and not isinstance(exc, CeleriacError):
+                raise  # callers expect the error of their own router or override of `apply_async`
             cls = EncodeError if isinstance(exc, EncodeError) else CeleriacError
             raise cls(f"the next task {leaf.task} cannot be sent: {format_exception(exc)}") from exc
 

@@ -37,8 +37,16 @@ _kept: set[tuple[int, object]] = set()
 
 
 def socket_pair() -> tuple[socket.socket, socket.socket]:
-    """Return two connected stream sockets."""
-    return socket.socketpair()
+    """Return two connected stream sockets, also in a test that forbids the network, as pytest-socket does.
+
+    Such a tool puts a subclass in the place of `socket.socket`. gevent and eventlet put an unrelated class there.
+    """
+    standard = next((cls for cls in getattr(socket.socket, "__mro__", ()) if cls.__module__ == "socket"), None)
+    if standard is None:
+        return socket.socketpair()
+
+    first, second = descriptor_pair()
+    return standard(fileno=first), standard(fileno=second)
 
 
 def descriptor_pair() -> tuple[int, int]:
