@@ -203,3 +203,55 @@ app.conf.result_backend = "cache+memory://"
 print(app.AsyncResult("unknown").state)
 """
     assert [project.run("python", "jobs.py") for project in both(program)] == ["PENDING\n"] * 2
+
+
+def test_a_test_can_replace_the_function_of_a_task_that_retries_automatically(both):
+    """The tests of GWCelery 3.0 patch `_orig_run`. A program's own wrapper may use that name too."""
+    program = """
+from unittest import mock
+from celery import Celery
+app = Celery(broker="memory://")
+
+@app.task(autoretry_for=(KeyError,))
+def fetch():
+    return "real"
+
+@app.task
+def plain():
+    return "plain"
+
+with mock.patch.object(fetch, "_orig_run", side_effect=[KeyError(), "retried", "called"]):
+    print(fetch.apply().get(), fetch())
+print(fetch.apply().get(), fetch._orig_run(), hasattr(plain, "_orig_run"))
+
+plain._orig_run, plain.run = plain.run, lambda: plain._orig_run().upper()
+print(plain.apply().get())
+"""
+    printed = [project.run("python", "jobs.py").splitlines() for project in both(program)]
+
+    assert printed == [["retried called", "real real False", "PLAIN"]] * 2
+
+
+@pytest.mark.parametrize(
+    ("package", "related_name", "found"),
+    [("shop.optional", None, []), ("shop.optional", "tasks", ["pay"]), ("shop.absent", "tasks", ["pay"])],
+)
+def test_autodiscovery_skips_a_submodule_that_lacks_its_dependency(both, package, related_name, found):
+    """secator 0.52 lists a module that needs pymongo, which is optional. Unlike Celery, the shim warns."""
+    program = f"""
+import warnings
+from celery import Celery
+app = Celery()
+with warnings.catch_warnings(record=True) as caught:
+    app.autodiscover_tasks([{package!r}], related_name={related_name!r}, force=True)
+print([name for name in app.tasks if name == "pay"], any("skips {package}" in str(one.message) for one in caught))
+"""
+    real, shim = both(program)
+    for project in (real, shim):
+        shop = project.folder / "shop"
+        shop.mkdir()
+        (shop / "optional.py").write_text("import a_driver_that_is_not_installed")
+        (shop / "tasks.py").write_text("import celery\n@celery.shared_task(name='pay')\ndef pay(): pass")
+
+    assert real.run("python", "jobs.py") == f"{found} False\n"
+    assert shim.run("python", "jobs.py") == f"{found} True\n"

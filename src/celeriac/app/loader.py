@@ -11,6 +11,7 @@ from datetime import tzinfo
 from typing import Any
 
 from celeriac._core.model.errors import ImproperlyConfigured
+from celeriac._core.model.tolerance import refuse_or_warn
 from celeriac._core.rules.route import Router
 from celeriac._settings import Settings
 from celeriac._settings.adapters import broker_traits, make_entities
@@ -67,7 +68,16 @@ def _django_apps() -> list[str]:
 
 
 def _import_related(package: str, related_name: str | None) -> None:
-    target = resolve(package)
+    try:
+        target = resolve(package)
+    except ModuleNotFoundError as error:
+        # Celery takes the last part of such a name for a class, so programs list modules whose dependency is optional.
+        parent = package.rpartition(".")[0]
+        if not parent:
+            raise
+        refuse_or_warn(error, f"autodiscover_tasks() skips {package}")
+        package, target = parent, resolve(parent)
+
     if isinstance(target, type):  # a Django app may be named by its AppConfig class
         package = target.name  # type: ignore[attr-defined]
         importlib.import_module(package)

@@ -101,6 +101,33 @@ class _Bind:
         return functools.partial(_bind_class, cls) if task is None else functools.partial(_bind_task, task)
 
 
+class _OriginalRun:
+    """``_orig_run``, where Celery keeps the function of a task with `autoretry_for`. Tests replace the function there.
+
+    Celeriac retries outside `run`, so for such a task this is another name of `run`. For any other task it is an
+    ordinary attribute, in which a program's own wrapper may keep the function.
+    """
+
+    def __get__(self, task: Any, cls: Any) -> Any:
+        if task is not None and task.autoretry_for:
+            return task.run
+        if task is None or "_orig_run" not in vars(task):
+            raise AttributeError("only a task with autoretry_for has the attribute '_orig_run'")
+        return vars(task)["_orig_run"]
+
+    def __set__(self, task: Any, function: Any) -> None:
+        if task.autoretry_for:
+            task.run = function
+        else:
+            vars(task)["_orig_run"] = function
+
+    def __delete__(self, task: Any) -> None:
+        if not task.autoretry_for:
+            del vars(task)["_orig_run"]
+        elif "run" in vars(task):  # a mock of `run` may have been undone first
+            del task.run
+
+
 def _bind_task(task: Any, app: Celeriac) -> Celeriac:
     _bind(task, app)
     return app
@@ -168,6 +195,7 @@ class _Task:
     __v2_compat__ = False  # read by overrides of `apply_async` that began as copies of Celery's
     __bound__ = derived(lambda self: self._app is not None)
     app, bind = _App(), _Bind()
+    _orig_run = _OriginalRun()
     from_config = tuple(FROM_SETTINGS.items())
     request_stack = property(RequestStack)
 
