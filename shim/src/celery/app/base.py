@@ -27,7 +27,7 @@ from celeriac._core.system.machine import SYSTEM_NAME
 from celeriac._settings import Settings
 from celeriac._settings.adapters import broker_address, has_aliased_backend, make_backend, result_formats
 from celeriac._settings.sources import read_source, resolve
-from celeriac._state import Forwarded
+from celeriac._state import Forwarded, get_current_app
 from celeriac.adapters.table import broker_row
 from celeriac.app.internals import AppInternals
 from celeriac.app.task import TaskBase
@@ -81,6 +81,29 @@ class _TaskProxy(PromiseProxy):
 
 class PendingConfiguration:
     """Celery's class for settings that are not read yet. Nothing is an instance: `conf.changes` is always a dict."""
+
+
+class _BackendCache:
+    """The type of ``app._local``, where Celery keeps its backend. Tests empty it, so that changed settings apply.
+
+    They do that with ``__dict__.clear()``, or by assigning None to ``backend``.
+    """
+
+    __slots__ = ("clear",)
+
+    def __init__(self, clear: Callable[[], None]) -> None:
+        self.clear = clear
+
+    @property
+    def __dict__(self) -> Any:  # type: ignore[override]
+        return self
+
+    def _set_backend(self, backend: None) -> None:
+        if backend is not None:
+            raise ValueError("only None can be assigned to app._local.backend; override the app's _get_backend()")
+        self.clear()
+
+    backend = property(fset=_set_backend)
 
 
 def _import_store_class(conf: Settings) -> None:
@@ -378,6 +401,8 @@ class Celery(celeriac.Celeriac):
         self.conf.update(self.loader.cmdline_config_parser(argv, namespace))
 
     _conf = derived(lambda self: self.conf)
+    _local = derived(lambda self: _BackendCache(self._celeriac.result_consumer.close))
+    _preconf = property(attrgetter("conf"), doc="Where Celery keeps the settings that were given as arguments.")
 
     # Results
 
@@ -492,3 +517,8 @@ def default_app() -> Celery:
     app = Celery("default", os.environ.get("CELERY_LOADER") or "default", set_as_current=False)
     app._celeriac.is_fallback = True
     return app
+
+
+def _unpickle_appattr(class_name: str, args: Sequence[Any]) -> Any:
+    """Return an instance of a class of the app, such as ``app.AsyncResult``, for a pickle that Celery has written."""
+    return attrgetter(class_name)(get_current_app())(*args)
