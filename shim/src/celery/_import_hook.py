@@ -22,6 +22,7 @@ from celery._refused import RULES, Rule, first_rule, rule_for
 
 _IMPORTED_AFTER = {
     "celeriac.app.control": "celery._patches.control",
+    "celeriac.events.receiver": "celery._patches.events",
     "celeriac._core.logs.setup": "celery._patches.streams",
     "celeriac._core.logs.tasks": "celery._patches.task_lines",
     "celeriac.worker.bootsteps.controller": "celery._patches.worker",

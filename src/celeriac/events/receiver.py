@@ -129,6 +129,7 @@ class Receiver:
         asked = not wakeup
         try:
             while not self.should_stop and (limit is None or count < limit):
+                self.on_iteration()
                 left_s = _POLL_S if timeout is None else min(_POLL_S, last_event_at + timeout - time.monotonic())
                 if left_s <= 0:
                     raise TimeoutError(f"no event for {timeout} s")
@@ -154,6 +155,9 @@ class Receiver:
                         return
         finally:
             self.close()
+
+    def on_iteration(self) -> None:
+        """Do nothing. `capture` calls this before each wait, and so about every second at least, for periodic work."""
 
     def _listen(self) -> Subscription:
         if self._subscription is None:
