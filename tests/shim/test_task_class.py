@@ -146,13 +146,13 @@ def test_a_task_whose_request_is_a_mock_retries_by_its_count(run):
 
         @app.task(bind=True, max_retries=3)
         def by_hand(self):
-            raise self.retry(exc=KeyError())
+            raise self.retry(exc=ConnectionError())
 
-        @app.task(max_retries=3, autoretry_for=(KeyError,), retry_backoff=True)
+        @app.task(max_retries=3, autoretry_for=(ConnectionError,), retry_backoff=True)
         def automatic():
-            raise KeyError
+            raise ConnectionError
 
-        for task, (retries, expected) in itertools.product((by_hand, automatic), ((2, Retry), (3, KeyError))):
+        for task, (retries, expected) in itertools.product((by_hand, automatic), ((2, Retry), (3, ConnectionError))):
             for call in task, task.delay:
                 with mock.patch.object(Task, "request") as request:
                     request.configure_mock(called_directly=False, retries=retries)
@@ -176,6 +176,22 @@ def test_the_hooks_of_an_eager_call_without_arguments_get_an_empty_tuple(run):
 
         count.delay(), count.apply_async(), count.apply([]), count.delay(1)
         assert seen == [(), (), (), [1]], seen
+    """)
+
+
+def test_a_call_with_an_empty_list_of_arguments_shows_them_as_a_tuple(run):
+    run("""
+        from celery import Celery
+        from celery.signals import before_task_publish
+
+        shown = []
+        before_task_publish.connect(lambda headers, **_: shown.append(headers["argsrepr"]), weak=False)
+
+        @Celery(broker="memory://").task
+        def count(*numbers): pass
+
+        count.apply_async([]), count.app.send_task("other", []), count.apply_async([1])
+        assert shown == ["()", "()", "[1]"], shown
     """)
 
 

@@ -76,7 +76,7 @@ def counted_retries(task: TaskLike, limit: int | None) -> int:
     if not limit or request.retries < limit:
         return request.retries
     if "_begins_round" not in vars(request):
-        request.update(_begins_round=_has_grant(task, request))
+        vars(request)["_begins_round"] = _has_grant(task, request)  # not with `update`, which a test may have mocked
     return 0 if vars(request)["_begins_round"] else request.retries
 
 

@@ -181,7 +181,7 @@ def _header_fields(call: Call, compression: str | None) -> HeaderFields:
     argsrepr = call.argsrepr
     kwargsrepr = call.kwargsrepr
     if argsrepr is None:
-        argsrepr = "()" if type(call.args) is tuple and not call.args else saferepr(call.args)
+        argsrepr = saferepr(call.args) if call.args else "()"  # also for an empty list, as in Celery
     if kwargsrepr is None:
         kwargsrepr = "{}" if type(call.kwargs) is dict and not call.kwargs else saferepr(call.kwargs)
     # In the order of the fields: Python passes more than 15 keywords in a dict, which makes this call 7 times as slow.
