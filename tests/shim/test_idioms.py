@@ -188,7 +188,9 @@ Celery.__init__(app, "site", broker="memory://")
 app._preconf["result_backend"] = "cache+memory://"
 print(name.apply().get(), app.conf.broker_url, app.conf.result_backend, "name" in app.tasks)
 """
-    assert [project.run("python", "jobs.py") for project in both(program)] == ["site memory:// cache+memory:// True\n"] * 2
+    assert [project.run("python", "jobs.py") for project in both(program)] == [
+        "site memory:// cache+memory:// True\n"
+    ] * 2
 
 
 @pytest.mark.parametrize("reset", ["app._local.__dict__.clear()", "app._local.backend = None"])

@@ -12,7 +12,15 @@ from celeriac.cli.extensions import ExtensionContext as CLIContext
 from celeriac.cli.params import LEVEL as LOG_LEVEL
 from celeriac.cli.params import NAMES as COMMA_SEPARATED_LIST
 
-__all__ = ["COMMA_SEPARATED_LIST", "LOG_LEVEL", "CLIContext", "CeleryCommand", "CeleryDaemonCommand", "CeleryOption", "handle_preload_options"]
+__all__ = [
+    "COMMA_SEPARATED_LIST",
+    "LOG_LEVEL",
+    "CLIContext",
+    "CeleryCommand",
+    "CeleryDaemonCommand",
+    "CeleryOption",
+    "handle_preload_options",
+]
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 
