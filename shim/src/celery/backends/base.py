@@ -425,10 +425,10 @@ def _text(value: Any) -> str:
     return value.decode() if isinstance(value, bytes) else str(value)
 
 
-def unpickle_backend(cls: Any, args: Iterable[Any], options: Mapping[str, Any]) -> Any:
+def unpickle_backend(cls: Any, args: Iterable[Any], kwargs: Mapping[str, Any]) -> Any:
     """Return the backend for a pickle that Celery has written. Each pickled result contains one."""
     app = get_current_app()
-    is_own_backend = isinstance(app.backend, cls) and options.get("url") in (None, app.conf["result_backend"])
+    is_own_backend = isinstance(app.backend, cls) and kwargs.get("url") in (None, app.conf["result_backend"])
     if is_own_backend:
         return app.backend  # another instance would poll for results, on connections of its own
-    return cls(*args, app=app, **options)
+    return cls(*args, app=app, **kwargs)
