@@ -10,7 +10,13 @@ from typing import Any
 from msgspec.structs import replace
 
 from celeriac import Task, signature
-from celeriac._client.options import AUTORETRY_DEFAULTS, FROM_SETTINGS, TaskOptions, missing_attribute_message
+from celeriac._client.options import (
+    AUTORETRY_DEFAULTS,
+    FROM_SETTINGS,
+    TaskOptions,
+    autoretry_option,
+    missing_attribute_message,
+)
 from celeriac._client.retry import raise_original
 from celeriac._core.model.cancel_scope import decode_scope
 from celeriac._core.model.canvas import as_signatures
@@ -123,20 +129,20 @@ class _OriginalRun:
     """
 
     def __get__(self, task: Any, cls: Any) -> Any:
-        if task is not None and task.autoretry_for:
+        if task is not None and autoretry_option(task, "autoretry_for"):
             return task.run
         if task is None or "_orig_run" not in vars(task):
             raise AttributeError("only a task with autoretry_for has the attribute '_orig_run'")
         return vars(task)["_orig_run"]
 
     def __set__(self, task: Any, function: Any) -> None:
-        if task.autoretry_for:
+        if autoretry_option(task, "autoretry_for"):
             task.run = function
         else:
             vars(task)["_orig_run"] = function
 
     def __delete__(self, task: Any) -> None:
-        if not task.autoretry_for:
+        if not autoretry_option(task, "autoretry_for"):
             del vars(task)["_orig_run"]
         elif "run" in vars(task):  # a mock of `run` may have been undone first
             del task.run
