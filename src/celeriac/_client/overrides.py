@@ -16,7 +16,7 @@ from contextvars import ContextVar
 from copy import copy
 from typing import Any
 
-from celeriac._client.protocols import AppLike
+from celeriac._client.protocols import AppLike, TaskLike
 from celeriac._client.resolved import ResolvedOptions
 from celeriac._core.model.canvas import NODES
 from celeriac._core.model.context import Context
@@ -89,13 +89,13 @@ def intercepting_call(name: str, task_id: object, receiver: CallReceiver) -> Ite
         _interception.reset(token)
 
 
-def interceptor_of(name: str, task_id: object) -> CallReceiver | None:
+def interceptor_of(task: TaskLike | None, task_id: object) -> CallReceiver | None:
     """Return the function that takes this call in place of the broker, if there is one."""
     interception = _interception.get()
-    if interception is None:
+    if interception is None or task is None:
         return None
     awaited_name, awaited_id, receiver = interception
-    return receiver if (name, task_id) == (awaited_name, awaited_id) else None
+    return receiver if (task.name, task_id) == (awaited_name, awaited_id) else None
 
 
 def with_lineage(options: Mapping[str, Any], parent: Context) -> dict[str, Any]:

@@ -66,9 +66,9 @@ def publish_call(
     """
     if "task_id" in options:
         options = with_own_headers(options)
-        if task is not None and (receiver := interceptor_of(task.name, options["task_id"])) is not None:
+        if (receiver := interceptor_of(task, options["task_id"])) is not None:
             receiver(args, kwargs, options)  # a retry, which is committed with the outcome of its run
-            return AsyncResult(options["task_id"], task_name=task.name, app=app)
+            return AsyncResult(options["task_id"], app=app)
     policy = resolved.policy
     is_in_task = peek_run() is not None
     own_producer = app._celeriac.producer
@@ -76,8 +76,9 @@ def publish_call(
     # Tested by name, because every member of a group comes here with options.
     if options and ("connection" in options or "producer" in options or "publisher" in options):
         producer = producer_for(app, options)
-    if resolved.is_stamped and task is not None:
-        _refuse_if_futile(task, options)
+    stamped_task = task if resolved.is_stamped else None
+    if stamped_task is not None:
+        _refuse_if_futile(stamped_task, options)
 
     first_id = None
     if is_in_task and is_in_dry_run():
@@ -86,8 +87,8 @@ def publish_call(
         stamp = new_stamp(app, options) if policy.compares_calls else None
         encoded = make_call(app, resolved, args, kwargs, options, task, stamp=stamp)
         _send_to_other_broker(app, producer, resolved, encoded, options)
-    elif resolved.is_stamped and policy.compares_calls and task is not None:
-        encoded, first_id = _send_compared(task, resolved, args, kwargs, options)
+    elif stamped_task is not None and policy.compares_calls:
+        encoded, first_id = _send_compared(stamped_task, resolved, args, kwargs, options)
     else:
         encoded = make_call(app, resolved, args, kwargs, options, task)
         producer.send(encoded.message, encoded.retries, encoded.on_published)

@@ -146,9 +146,6 @@ class _Reader(ast.NodeVisitor):
     def _imports_celeriac(self) -> bool:
         return any(imported.partition(".")[0] == "celeriac" for imported in self._imported.values())
 
-    def _is_in_own_send(self) -> bool:
-        return self._is_own and self._function is not None and self._function.name in _SENDS
-
     def _is_ours(self, node: ast.expr, name: str) -> bool:
         return self._dotted(node).startswith(("celery.", "celeriac.")) and _last_name(node) == name
 
@@ -191,12 +188,13 @@ class _Reader(ast.NodeVisitor):
     def visit_Constant(self, node: ast.Constant) -> None:
         if isinstance(node.value, str) and _OBJECT_PATH.fullmatch(node.value):
             self._use(node.value.replace(":", "."), node)
-        elif node.value == "retries" and self._is_in_own_send() and self._imports_celeriac():
-            self._report_pattern(
-                node,
+        elif node.value == "retries" and self._is_own and self._function and self._function.name in _SENDS:
+            text = (
                 f"an override of {self._function.name} does not receive retries; to change their options, override "
-                "the task's retry",
+                "the task's retry"
             )
+            if self._imports_celeriac():  # with the compatibility package, it does
+                self._report_pattern(node, text)
 
     def visit_Attribute(self, node: ast.Attribute) -> None:
         if isinstance(node.ctx, ast.Load) and (name := self._dotted(node)):
