@@ -10,11 +10,17 @@ from typing import Any
 from msgspec.structs import replace
 
 from celeriac import Task, signature
-from celeriac._client.options import FROM_SETTINGS, TaskOptions, missing_attribute_message
+from celeriac._client.options import (
+    AUTORETRY_DEFAULTS,
+    FROM_SETTINGS,
+    TaskOptions,
+    autoretry_option,
+    missing_attribute_message,
+)
 from celeriac._client.retry import raise_original
 from celeriac._core.model.cancel_scope import decode_scope
 from celeriac._core.model.canvas import as_signatures
-from celeriac._core.model.context import Context, queue_of_request
+from celeriac._core.model.context import WITHOUT_MESSAGE, Context, queue_of_request
 from celeriac._core.model.introspection import is_function_proxy, passes_arguments_on
 from celeriac._core.model.message import strip_broker_headers
 from celeriac._core.model.options import ADDED_OPTIONS
@@ -37,6 +43,7 @@ _CALL_OPTIONS = (  # in Celery's order
     "queue", "routing_key", "exchange", "priority", "expires", "serializer", "delivery_mode", "compression",
     "time_limit", "soft_time_limit", "immediate", "mandatory",
 )  # fmt: skip
+_compute_attribute = Context.__getattr__
 _bind = Task.bind
 _read_options = TaskInternals.read_options
 _apply_eagerly = TaskInternals.apply_eagerly
@@ -46,6 +53,9 @@ _runs_on_loop = vars(TaskInternals)["runs_on_loop"].fget
 
 @extends(Context)
 class _Context:
+    _protected = 0  # read and set by overrides of `__call__` that began as copies of Celery's
+    _children = derived(lambda self: self.children)
+
     @derived
     def stamps(self: Any) -> dict[str, Any] | None:
         """The stamps by name. In an eager run, as in Celery's, each value is a list, and no stamps are None."""
@@ -75,6 +85,16 @@ class _Context:
         return options
 
 
+class _RequestDefault:
+    """An attribute of `Context` that the class has too, as in Celery, so that a test can replace it there."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def __get__(self, request: Any, cls: Any = None) -> Any:
+        return WITHOUT_MESSAGE[self._name] if request is None else _compute_attribute(request, self._name)
+
+
 class _App:
     """``app`` of a class, and of a task that is not bound. A bound task has its own attribute."""
 
@@ -99,6 +119,33 @@ class _Bind:
 
     def __get__(self, task: Any, cls: Any) -> Callable[[Any], Any]:
         return functools.partial(_bind_class, cls) if task is None else functools.partial(_bind_task, task)
+
+
+class _OriginalRun:
+    """``_orig_run``, where Celery keeps the function of a task with `autoretry_for`. Tests replace the function there.
+
+    Celeriac retries outside `run`, so for such a task this is another name of `run`. For any other task it is an
+    ordinary attribute, in which a program's own wrapper may keep the function.
+    """
+
+    def __get__(self, task: Any, cls: Any) -> Any:
+        if task is not None and autoretry_option(task, "autoretry_for"):
+            return task.run
+        if task is None or "_orig_run" not in vars(task):
+            raise AttributeError("only a task with autoretry_for has the attribute '_orig_run'")
+        return vars(task)["_orig_run"]
+
+    def __set__(self, task: Any, function: Any) -> None:
+        if autoretry_option(task, "autoretry_for"):
+            task.run = function
+        else:
+            vars(task)["_orig_run"] = function
+
+    def __delete__(self, task: Any) -> None:
+        if not autoretry_option(task, "autoretry_for"):
+            del vars(task)["_orig_run"]
+        elif "run" in vars(task):  # a mock of `run` may have been undone first
+            del task.run
 
 
 def _bind_task(task: Any, app: Celeriac) -> Celeriac:
@@ -168,6 +215,7 @@ class _Task:
     __v2_compat__ = False  # read by overrides of `apply_async` that began as copies of Celery's
     __bound__ = derived(lambda self: self._app is not None)
     app, bind = _App(), _Bind()
+    _orig_run = _OriginalRun()
     from_config = tuple(FROM_SETTINGS.items())
     request_stack = property(RequestStack)
 
@@ -224,9 +272,12 @@ class _Task:
 
 _default_on_replace = Task.on_replace
 
+for _name in WITHOUT_MESSAGE.keys() - vars(Context).keys():
+    setattr(Context, _name, _RequestDefault(_name))
+
 for _option, _setting in FROM_SETTINGS.items():
     setattr(Task, _option, _Setting(_setting))
 
-# The default of an option that Celery lacks would hide a mixin's attribute, and mislead ``hasattr(self, "pool")``.
-for _option in {*ADDED_OPTIONS, "batching"}.intersection(vars(TaskOptions)):
+# A default that Celery's class lacks would hide a mixin's attribute, and mislead ``getattr(self, "queue", "default")``.
+for _option in {*ADDED_OPTIONS, *AUTORETRY_DEFAULTS, "batching", "queue"}.intersection(vars(TaskOptions)):
     delattr(TaskOptions, _option)
