@@ -117,6 +117,8 @@ def update_prefetch(state: EngineState, now: Now) -> None:
             _set_depth(state, child, average_s)
         if child.in_flight:
             child.check_at = min(child.check_at, now_s + policy.overrun_s)
+        else:
+            child.check_at = inf  # no job can overrun, so the node need not wake up
     state.progressed.clear()
 
 

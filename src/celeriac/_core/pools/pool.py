@@ -464,7 +464,13 @@ class HostedPool:
 
     def keys_running(self, age_s: float) -> list[int]:
         """Return the message keys of the jobs that have run for at least `age_s` seconds. Thread-safe."""
-        return self._slot_table.keys_running(time.monotonic() - age_s)
+        since = time.monotonic() - age_s
+        # The table has room for all children that the pools could ever have, so most of it is unused.
+        return [
+            key
+            for child_slots in self._child_slots.copy().values()
+            for key in self._slot_table.keys_running(child_slots.first, child_slots.count, since)
+        ]
 
     def child_info(self, child: int) -> ChildInfo | None:
         """Return information on a running or recently exited child, or None if it is unknown."""

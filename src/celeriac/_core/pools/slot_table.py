@@ -150,11 +150,14 @@ class SlotTable:
         """Return the job that each slot in the range started last, running or not, with 0 for none."""
         return self._words[first * _WORDS + _LAST_SEQ : (first + count) * _WORDS : _WORDS].tolist()
 
-    def keys_running(self, since: float) -> list[int]:
-        """Return the message keys of running jobs that started by the monotonic time `since`. Thread-safe."""
-        words = self._words
-        keys = words[0 : self.records * _WORDS : _WORDS].tolist()
-        return [key for record, key in enumerate(keys) if key and self._floats[record * _WORDS + _STARTED_AT] <= since]
+    def keys_running(self, first: int, count: int, since: float) -> list[int]:
+        """Return the message keys of the jobs in the range that started by the monotonic time `since`. Thread-safe."""
+        keys = self._words[first * _WORDS : (first + count) * _WORDS : _WORDS].tolist()
+        return [
+            key
+            for record, key in enumerate(keys, first)
+            if key and self._floats[record * _WORDS + _STARTED_AT] <= since
+        ]
 
     def ask_to_stop(self, record: int, seq: int) -> None:
         """Set the job that the next interrupt signal is meant for."""

@@ -71,6 +71,7 @@ class RedisWakeups(Wakeups):
     """A node's listener, and the messages that it has claimed and that the broker has yet to hand out."""
 
     keeps_timers = True
+    knows_next_check = True
 
     def __init__(self, claims: RedisClaims, publisher: RedisPublisher, pool: ListenerPool) -> None:
         self._claims = claims

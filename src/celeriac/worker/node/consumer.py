@@ -358,13 +358,17 @@ class BrokerConsumer:
     def prepare_wait(self) -> None:
         """Renew the broker's wait, and bring `due_at` up to date with its timers. The node calls this before it sleeps."""
         self.wakeups.rearm(has_demand=self._open_request > 0)
-        if not self.wakeups.keeps_timers:
+        if not self.wakeups.knows_next_check:
             return
         now = self._clock.monotonic()
         if not self._open_request:
-            self._offer_at = max(now + self._due_in_s(), self._offered_at + _POLL_S)
-            self.due_at = min(self.due_at, max(self._offer_at, self._retry_at))
-        elif now < self.due_at == self._poll_at and self._state is QueueState.DRAINED:
+            if self.wakeups.keeps_timers:
+                self._offer_at = max(now + self._due_in_s(), self._offered_at + _POLL_S)
+                self.due_at = min(self.due_at, max(self._offer_at, self._retry_at))
+            return
+
+        waits_for_poll = now < self.due_at == self._poll_at and self._state is QueueState.DRAINED
+        if waits_for_poll and not self._deferred.is_waiting:  # no wakeup tells that the result store is back
             if idle_s := self.wakeups.idle_s():
                 self._poll_at = now + idle_s
             if (timer_at := self.wakeups.next_due_at(self._queues)) is not None:

@@ -15,7 +15,12 @@ class Wakeups(ABC):
     keeps_timers = False
     """Whether the broker tells only one listener of each due time, which then has to claim or to call `offer_due`.
 
-    `next_due_at` and `idle_s` then make no request, and may be called at any time.
+    It needs `knows_next_check`.
+    """
+    knows_next_check = False
+    """Whether `next_due_at` and `idle_s` make no request and may be called at any time.
+
+    The caller then asks them each time before it waits, instead of polling once more after each wakeup, claim and commit.
     """
 
     @abstractmethod

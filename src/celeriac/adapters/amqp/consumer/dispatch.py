@@ -212,6 +212,8 @@ class DeliveryDispatcher:
         """Whether a state store exists in which possible duplicates must be claimed."""
         self.on_delayed_arrival: Callable[[Message], None] = lambda _message: None
         """Called for each delivery with a due time. It must not block."""
+        self.wake_listener: Callable[[], None] = lambda: None
+        """Called when a delivery becomes ready or is kept, which may be long after its arrival. It must not block."""
         self.pending_work: deque[tuple[Disposition, UnackedDelivery]] = deque()
         """Deliveries that need a server operation before, or instead of, being handed out."""
         self.done: list[tuple[InboundChannel, int]] = []
@@ -363,6 +365,7 @@ class DeliveryDispatcher:
             self.pending_work.append((disposition, delivery))
         else:
             _insert_ready(delivery)
+            self.wake_listener()
 
     def offer(self, delivery: UnackedDelivery) -> None:
         """Dispatch a delivery that is due. If it may have a copy on the server, it is treated as a redelivery."""
@@ -409,6 +412,7 @@ class DeliveryDispatcher:
         """Keep a delivery in the process until it is due."""
         assert delivery.message.eta_at is not None
         heappush(self._kept_deliveries, _KeptDelivery(delivery.message.eta_at, delivery.key))
+        self.wake_listener()
 
     def take_ready(
         self, queues: Sequence[str], limit: int, paused_queues: Container[str] = ()

@@ -149,6 +149,7 @@ class NodeConsumer:
         self._state = state
         self._refusals = refusals
         dispatcher.on_delayed_arrival = refusals.note_arrival
+        dispatcher.wake_listener = self._wake_listener
         self.relay_s = RELAY_S
         self.queues: frozenset[str] = frozenset()
         """The queues that were listened to or taken from, and not given up since."""
@@ -350,7 +351,6 @@ class NodeConsumer:
             self._narrow,
             self._relay_old,
             self.push.flush_acks,
-            self._wake_listener,
             self._watch_refusals,
         )
         for step in steps:
@@ -406,7 +406,7 @@ class NodeConsumer:
                 inbound.flush()
 
     def _wake_listener(self) -> None:
-        if self.is_listening and self.push.is_waiting:
+        if self.is_listening:
             self._connection.notify()
 
     def _refresh_pauses(self) -> None:
@@ -420,8 +420,11 @@ class NodeConsumer:
         paused = self._state.known_paused(sorted(queues))
         with self._starting:
             if queues is self.queues:  # otherwise the answer may leave out a paused queue
+                has_resumed = not self.push.paused <= paused
                 self.push.paused = paused
                 self.are_pauses_outdated = False
+                if has_resumed:
+                    self._wake_listener()
 
     # ---------------------------------------------------------------- narrowing and relaying
 

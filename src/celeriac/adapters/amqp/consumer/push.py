@@ -266,6 +266,7 @@ class PushConsumer:
             inbound = feed.inbound
             if inbound is not None and not feed.is_changing and inbound.channel.is_stalled(timeout_s):
                 self._discard_channel(feed)
+                self.connection.notify()
 
     def _discard_channel(self, feed: QueueFeed) -> None:
         """Give a queue a new channel, unless the old one still has deliveries.
@@ -329,6 +330,7 @@ class PushConsumer:
                 then(feed)
         finally:
             feed.is_changing = False
+            self.connection.notify()  # the node may have come to want more meanwhile
 
     def _cancel_consumers(self, feed: QueueFeed, timeout_s: float) -> None:
         inbound = feed.inbound
@@ -369,6 +371,11 @@ class PushConsumer:
             if feed is None or self._is_used_up(feed):
                 return True
         return False
+
+    def next_retry_s(self) -> float:
+        """Return the seconds until a refused consumer may be tried again, or infinity. The caller holds the table's lock."""
+        now = time.monotonic()
+        return min([feed.retry_at - now for feed in self.feeds.values() if feed.retry_at > now], default=math.inf)
 
     @property
     def is_waiting(self) -> bool:

@@ -94,6 +94,7 @@ class AmqpSettler:
             # After the copies, which may fail, because this ends the receipts.
             with table.lock:
                 _requeue_locally(table, back)
+            self._dispatcher.wake_listener()
             self.wake_maintenance()
         if acked:
             self._acknowledge(acked)

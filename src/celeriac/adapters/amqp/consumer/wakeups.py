@@ -1,4 +1,16 @@
-"""The wakeups of a worker node, which waits on the socket to which the server pushes deliveries."""
+"""The wakeups of a worker node, which waits on the socket to which the server pushes deliveries.
+
+A node that has room for a task and has found none does not poll. It has to call `take` again when a delivery is ready, and
+when one of its queues needs a new consumer. Each cause of that reaches it in one of three ways:
+
+- Input from the server makes the descriptor readable, whichever thread reads it: a delivery, a cancelled consumer (the
+  queue was deleted, or has moved to another node), and the end of a channel or of the connection.
+- Another thread that changes something without such input calls `SharedAmqpConnection.notify`. It does so when it has
+  checked a delivery or has begun to keep it, has reconnected, has found a queue resumed, or has removed the consumers of
+  a queue.
+- Before each wait, the node asks for the times that are known (`AmqpWakeups.next_due_at` and `AmqpWakeups.idle_s`): a
+  kept delivery becomes due, or a refused consumer may be tried again. That also finds what its own thread has changed.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +26,8 @@ from celeriac.adapters.base.errors import STORE_ERRORS
 
 _POLL_S = 1.0
 """How often a caller that does not listen is told to look for messages."""
+_IDLE_MAX_S = 2.0
+"""How long a listener waits without any sign. It only limits the harm of a missing wakeup."""
 
 
 class AmqpWakeups(Wakeups):
@@ -25,6 +39,7 @@ class AmqpWakeups(Wakeups):
         check_open: Raises BrokerUnavailable if the broker is closed.
     """
 
+    knows_next_check = True
     node: NodeConsumer
     """The broker sets it, and replaces it when it is closed and after a fork."""
 
@@ -62,9 +77,20 @@ class AmqpWakeups(Wakeups):
         self._polled_at = now
         return True
 
+    def idle_s(self) -> float:
+        """Return the seconds until `take` may have something to do that causes no wakeup."""
+        node = self.node
+        # Without the lock, an event that another thread is processing would be neither in its channel nor in the table.
+        with node.dispatcher.table.lock:
+            retry_s = node.push.next_retry_s()  # first, or a retry that becomes due meanwhile would be missed by both
+            if not node.is_listening or self.has_changed():
+                return 0.0
+        return min(retry_s, _IDLE_MAX_S)
+
     def next_due_at(self, queues: Sequence[str]) -> float | None:
         """Return the Unix time at which the next delayed message known to the broker object is due, or None."""
-        in_process = self.node.dispatcher.next_due_at
+        with self.node.dispatcher.table.lock:
+            in_process = self.node.dispatcher.next_due_at
         on_server = self._due_times.earliest(queues)
         if in_process is None:
             return on_server
