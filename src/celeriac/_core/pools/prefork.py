@@ -74,6 +74,7 @@ from celeriac._core.wire.ipc import (
 )
 
 _WAIT_MS = 1000
+"""The longest wait for jobs. The control thread may read new jobs from the socket during a recall, which wakes nobody."""
 _PART_WAIT_S = 1.0
 _SERIES_S = 0.004
 """A series starts no further job once this time has passed since the start of the job before the series."""

@@ -19,6 +19,8 @@ To return a message may cost its place in the queue, so a worker does not search
 does on other brokers. Such a message stops its queue in that worker until the pool has room
 (`_core/engine/blocked_queues.py`).
 
+Because the server pushes, an idle worker does not poll. `consumer/wakeups.py` lists what wakes it instead.
+
 Delays
 ------
 

@@ -9,6 +9,7 @@ A *settlement* holds what is committed for one message: its verdict (acknowledge
 and its follow-up messages. A *wakeup* is the broker's notification that a queue has new messages. The queues are
 *drained* once a claim has returned fewer messages than it asked for. The consumer then waits for a wakeup, and also
 *polls* for delayed messages that have become due and for messages that were sent without a wakeup (see `QueueState`).
+A broker that knows for how long nothing can change without a wakeup postpones the next poll (`Wakeups.idle_s`).
 
 A step follows these rules:
 
@@ -371,6 +372,8 @@ class BrokerConsumer:
         if waits_for_poll and not self._deferred.is_waiting:  # no wakeup tells that the result store is back
             if idle_s := self.wakeups.idle_s():
                 self._poll_at = now + idle_s
+            else:
+                self._poll_soon()
             if (timer_at := self.wakeups.next_due_at(self._queues)) is not None:
                 self._poll_at = min(self._poll_at, now + timer_at - self._clock.wall())
             self.due_at = min(self._poll_at, self._rejected_retry_at)

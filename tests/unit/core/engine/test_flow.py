@@ -229,7 +229,6 @@ def test_an_idle_engine_needs_no_tick(driver):
     (job,) = node.deliver("late")
     assert wake_at(node.state, node.now()) == pytest.approx(node.t + 0.05)
     node.finished(job)
-    node.tick(0.05)
     assert wake_at(node.state, node.now()) is None
 
 

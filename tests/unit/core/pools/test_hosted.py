@@ -8,6 +8,7 @@ import select
 import selectors
 import signal
 import socket
+import time
 
 import pytest
 
@@ -92,6 +93,21 @@ def test_each_child_has_its_own_slot_table_records(made):
     assert all(alone or len(own) == records_of(KINDS[name]) for own, (name, alone) in zip(taken, kinds, strict=True))
     assert sum(map(len, taken)) == len(set().union(*taken))
     assert max(set().union(*taken)) < marks.records
+
+
+def test_the_running_jobs_of_every_pool_are_found(made):
+    pool, spawner, marks, _ = made
+    kinds = [("asyncio", True), ("asyncio", False), ("threads", False), ("prefork", False), ("prefork", False)]
+    for child, (name, alone) in enumerate(kinds):
+        pool.start(child, name, alone=alone)
+        last_slot = marks.assigned(spawner.spawned[child][2])[-1]
+        marks.begin(last_slot, 100 + child, 1 + child, time.monotonic() - 60 * child)
+
+    assert sorted(pool.keys_running(0.0)) == [100, 101, 102, 103, 104]
+    assert sorted(pool.keys_running(150.0)) == [103, 104]
+
+    pool.gone(Exited(spawner.spawned[3][0], 0, "signal 9"))
+    assert sorted(pool.keys_running(0.0)) == [100, 101, 102, 104]
 
 
 def test_children_are_asked_to_stay_while_half_of_their_pools_capacity_is_in_use(made):

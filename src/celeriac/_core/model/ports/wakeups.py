@@ -76,7 +76,8 @@ class Wakeups(ABC):
     def idle_s(self) -> float:
         """Return for how many seconds after `has_changed` has returned False the caller need not ask again. Never raises.
 
-        The caller asks sooner after a wakeup, a claim or a commit. Less than its usual interval has no effect.
+        The caller asks sooner after a wakeup, a claim or a commit. With 0, it polls at its usual interval.
+        See also `knows_next_check`.
         """
         return 0.0
 

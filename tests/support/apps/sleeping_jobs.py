@@ -1,0 +1,42 @@
+"""The app of a worker on RabbitMQ whose node is woken by nothing periodic, so that a missing wakeup stops a task."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+from celeriac import Celeriac
+from celeriac.adapters.amqp.consumer import wakeups
+from celeriac.worker.node import loop, threads
+
+_NEVER_S = 3600.0
+
+wakeups._IDLE_MAX_S = _NEVER_S
+loop._WAIT_MAX_S = _NEVER_S
+threads._STALL_S = _NEVER_S
+# The reply to a count of the parked messages arrives on the socket that the node watches, as do heartbeats.
+threads._UNPARK_FIRST_S = _NEVER_S
+threads._UNPARK_MAX_S = _NEVER_S
+
+app = Celeriac("sleeping_jobs")
+app.conf.broker_heartbeat = 0
+app.conf.broker_connection_timeout = 30
+
+
+@app.task
+def start(name: str) -> None:
+    with Path("starts").open("a") as starts:
+        starts.write(f"{name}\n")
+
+
+@app.task
+def hold(name: str) -> None:
+    """Keep a slot until the file ``NAME.go`` exists."""
+    start(name)
+    while not Path(f"{name}.go").exists():
+        time.sleep(0.05)
+
+
+@app.task(rate_limit="1/s")
+def limited(name: str) -> None:
+    start(name)
