@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import math
 import time
 from pathlib import Path
 
 from celeriac import Celeriac
-from celeriac.adapters.amqp.consumer import wakeups
+from celeriac.adapters.amqp.consumer import front_queues, node, wakeups  # noqa: F401 - node keeps FRONT_POLL_S
 from celeriac.worker.node import loop, threads
 
 _NEVER_S = 3600.0
@@ -14,7 +15,8 @@ _NEVER_S = 3600.0
 wakeups._IDLE_MAX_S = _NEVER_S
 loop._WAIT_MAX_S = _NEVER_S
 threads._STALL_S = _NEVER_S
-# The reply to a count of the parked messages arrives on the socket that the node watches, as do heartbeats.
+# The replies to periodic requests arrive on the socket that the node watches, as do heartbeats.
+front_queues.FRONT_POLL_S = math.inf
 threads._UNPARK_FIRST_S = _NEVER_S
 threads._UNPARK_MAX_S = _NEVER_S
 

@@ -449,6 +449,25 @@ def test_has_changed_is_true_when_the_prefetch_window_is_used_up(opened):
     assert broker.wakeups.has_changed()
 
 
+def test_a_listener_is_woken_when_another_thread_has_cancelled_its_consumers(opened):
+    """A `take` during the cancellation starts no consumer, so no delivery would wake it."""
+    broker = opened()
+    broker.publish([message("a")])
+    (delivery,) = heard(broker, 1)
+    broker.settle([Settlement(delivery.receipt, Ack())])
+    wakeup_fd = broker.consume_connection.fileno()
+    push = broker.wakeups.node.push
+
+    def take_meanwhile(_feed):
+        assert not broker.take(["q"], 1, 0.0)
+        assert not broker.wakeups.drain_wakeups()
+
+    push.cancel(push.feeds["q"], BOUND_S, then=take_meanwhile)
+
+    assert select.select([wakeup_fd], [], [], 0)[0]
+    assert broker.wakeups.drain_wakeups()
+
+
 def test_a_window_widens_to_the_demand_although_its_deliveries_are_settled_before_the_next_take(opened):
     """That is the order in a worker with `--single-process`, where no take finds the window full."""
     broker = opened(amqp_relay_s=60.0)

@@ -22,6 +22,7 @@ from celeriac_conformance.proxy import FaultyProxy
 from support.paths import APPS
 from support.servers.rabbit import PATIENT, Vhost
 from support.servers.rabbit_cluster import cluster
+from support.servers.redis import RedisServer
 from support.waiting import WAIT_S, eventually
 from support.workers import Site, require_proc
 
@@ -151,7 +152,7 @@ def test_a_task_starts_after_a_failover_of_its_queue(tmp_path: Path, lost: int) 
             await_start(site, "next")
 
 
-# A time comes.
+# A time comes, or something is tried again.
 
 
 @pytest.mark.parametrize("countdown_s", [0.8, 2.5], ids=["kept in the node", "through the delay queues"])
@@ -185,6 +186,27 @@ def test_a_refused_consumer_is_tried_again(site: Site, rabbit_vhost: Vhost, othe
     site.send("start", "next", queue="exclusive")
 
     await_start(site, "next")
+
+
+def test_a_task_starts_when_its_result_store_is_back(
+    rabbit_vhost: Vhost, redis_server: RedisServer, redis_url: str, tmp_path: Path
+) -> None:
+    with (
+        FaultyProxy(("127.0.0.1", redis_server.port)) as store,
+        closing(Site(tmp_path, APP, rabbit_vhost.url(), redis_url)) as site,
+    ):
+        site.environment["CELERY_RESULT_BACKEND"] = f"redis://127.0.0.1:{store.port}/0"
+        start_worker(site)
+        store.refuse()
+        store.reset()
+        site.send("start", "waiting")
+        site.send("start", "without a result", ignore_result=True)
+        await_start(site, "without a result")
+        assert "waiting" not in site.lines("starts")
+
+        store.heal()
+
+        await_start(site, "waiting")
 
 
 # An operator acts.
@@ -228,6 +250,9 @@ def test_a_resumed_task_starts(site: Site) -> None:
     await_start(site, "waiting")
 
 
+# The worker gets room.
+
+
 @pytest.mark.parametrize("event", ["task ends", "pool grows", "task is terminated", "child dies"])
 def test_a_waiting_task_starts_when_a_slot_becomes_free(site: Site, event: str) -> None:
     start_worker(site)
@@ -266,6 +291,9 @@ def test_tasks_that_a_busy_node_has_returned_start_when_it_has_room(site: Site, 
     site.release("running")
 
     await_start(site, "returned", 3)
+
+
+# The worker stops.
 
 
 @pytest.mark.parametrize("request_by", ["signal", "command"])
