@@ -42,6 +42,16 @@ def site(rabbit_vhost: Vhost, tmp_path: Path) -> Iterator[Site]:
 
 
 @pytest.fixture
+def store(redis_server: RedisServer, redis_url: str, site: Site) -> Iterator[FaultyProxy]:
+    """A proxy through which the worker reaches Redis, which then is the site's result store and state store."""
+    with FaultyProxy(("127.0.0.1", redis_server.port)) as proxy:
+        site.app.conf.result_backend = redis_url
+        site.environment["CELERY_RESULT_BACKEND"] = f"redis://127.0.0.1:{proxy.port}/0"
+        yield proxy
+        proxy.heal()
+
+
+@pytest.fixture
 def other(rabbit_vhost: Vhost) -> Iterator[SharedAmqpConnection]:
     """The connection of another consumer."""
     with closing(SharedAmqpConnection(AmqpAddress.parse(rabbit_vhost.url(), PATIENT), "other")) as connection:
@@ -98,13 +108,20 @@ def test_a_delivery_wakes_the_node(site: Site) -> None:
     await_start(site, "next")
 
 
-def test_a_redelivery_starts_once_the_state_store_has_been_asked(site: Site, other: SharedAmqpConnection) -> None:
-    site.send("start", "redelivered")
+def test_a_redelivery_starts_once_the_state_store_has_answered(
+    site: Site, store: FaultyProxy, other: SharedAmqpConnection
+) -> None:
+    site.send("start", "redelivered", ignore_result=True)
     channel = other.open_channel()
     channel.call(methods.basic_get(channel.number, QUEUE), spec.Basic.GetOk)
     start_worker(site)
-
+    store.stall()
     channel.close()
+    eventually(lambda: not Declarer(other).counts([QUEUE])[0].messages, what="the node receives it")
+    await_sleep(site)
+    assert "redelivered" not in site.lines("starts")
+
+    store.heal()
 
     await_start(site, "redelivered")
 
@@ -188,25 +205,18 @@ def test_a_refused_consumer_is_tried_again(site: Site, rabbit_vhost: Vhost, othe
     await_start(site, "next")
 
 
-def test_a_task_starts_when_its_result_store_is_back(
-    rabbit_vhost: Vhost, redis_server: RedisServer, redis_url: str, tmp_path: Path
-) -> None:
-    with (
-        FaultyProxy(("127.0.0.1", redis_server.port)) as store,
-        closing(Site(tmp_path, APP, rabbit_vhost.url(), redis_url)) as site,
-    ):
-        site.environment["CELERY_RESULT_BACKEND"] = f"redis://127.0.0.1:{store.port}/0"
-        start_worker(site)
-        store.refuse()
-        store.reset()
-        site.send("start", "waiting")
-        site.send("start", "without a result", ignore_result=True)
-        await_start(site, "without a result")
-        assert "waiting" not in site.lines("starts")
+def test_a_task_starts_when_its_result_store_is_back(site: Site, store: FaultyProxy) -> None:
+    start_worker(site)
+    store.refuse()
+    store.reset()
+    site.send("start", "waiting")
+    site.send("start", "without a result", ignore_result=True)
+    await_start(site, "without a result")
+    assert "waiting" not in site.lines("starts")
 
-        store.heal()
+    store.heal()
 
-        await_start(site, "waiting")
+    await_start(site, "waiting")
 
 
 # An operator acts.

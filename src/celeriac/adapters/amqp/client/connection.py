@@ -5,6 +5,7 @@ The socket changes on reconnection and may be read by other threads, so callers 
 
 from __future__ import annotations
 
+import threading
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
@@ -35,6 +36,8 @@ class ConnectionWakeup:
         self._poller = new_poller()
         self._poller.register(self._pipe.fileno(), READABLE)
         self._is_set = False
+        self._lock = threading.RLock()
+        """Keeps the flag and the pipe in step. A byte without the flag would never be read, and the waiter would spin."""
 
     def __del__(self) -> None:
         self.close()
@@ -56,15 +59,17 @@ class ConnectionWakeup:
     def notify(self) -> None:
         """Make the descriptor readable."""
         if not self._is_set:
-            self._is_set = True
-            self._pipe.notify()
+            with self._lock:
+                self._is_set = True
+                self._pipe.notify()
 
     def clear(self) -> None:
         """Reset the notification. Check for new events after this call, not before."""
         if self._is_set:
-            self._pipe.drain()
-            # Reset the flag last: a concurrent notify is then skipped, but the caller still sees its events.
-            self._is_set = False
+            with self._lock:
+                self._pipe.drain()
+                # Reset the flag last: a concurrent notify is then skipped, but the caller still sees its events.
+                self._is_set = False
 
     def close(self) -> None:
         """Close the descriptors. Idempotent. In a forked child this leaves the parent's open."""
