@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import math
+import os
 import time
 from pathlib import Path
 
 from celeriac import Celeriac
-from celeriac.adapters.amqp.consumer import front_queues, node, wakeups  # noqa: F401 - node keeps FRONT_POLL_S
+from celeriac.adapters.amqp.consumer import front_queues, node, prefetch, wakeups  # noqa: F401 - node keeps FRONT_POLL_S
 from celeriac.worker.node import loop, threads
 
 _NEVER_S = 3600.0
@@ -19,6 +20,9 @@ threads._STALL_S = _NEVER_S
 front_queues.FRONT_POLL_S = math.inf
 threads._UNPARK_FIRST_S = _NEVER_S
 threads._UNPARK_MAX_S = _NEVER_S
+# A delivery that the node overlooks would go back to the server, and wake it by arriving again.
+if "RETURNS_DELIVERIES" not in os.environ:
+    prefetch.WAIT_S = _NEVER_S
 
 app = Celeriac("sleeping_jobs")
 app.conf.broker_heartbeat = 0

@@ -286,6 +286,7 @@ def test_a_waiting_task_starts_when_a_slot_becomes_free(site: Site, event: str) 
 
 
 def test_tasks_that_a_busy_node_has_returned_start_when_it_has_room(site: Site, other: SharedAmqpConnection) -> None:
+    site.environment["RETURNS_DELIVERIES"] = "1"
     start_worker(site)
     with site.app.batch():  # short tasks widen the prefetch window
         results = [site.send("start", "short") for _ in range(50)]
