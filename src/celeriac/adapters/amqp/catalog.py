@@ -79,8 +79,7 @@ class QueueCatalog:
             # One at a time, because a policy may limit the length of the private queues.
             for queue in queues:
                 self._publisher.publish([Outgoing(_CATALOG, queue, properties, queue.encode())], confirm_s)
-                found.update(_drain(channel, for_found))
-                _drain(channel, for_all)
+                found.update(_drain(channel, private)[for_found])
             channel.calls([(methods.queue_delete(channel.number, name), spec.Queue.DeleteOk) for name in private])
 
         # The messages of other workers arrive too.
@@ -126,10 +125,18 @@ class MissingQueueCheck:
         self._connection.close()
 
 
-def _drain(channel: AmqpChannel, queue: str) -> list[str]:
-    """Remove the messages of a private queue, and return their texts."""
-    request = methods.basic_get(channel.number, queue, no_ack=True)
-    texts: list[str] = []
-    while isinstance(reply := channel.call(request, spec.Basic.GetOk), GetOk):
-        texts.append(reply.body.decode(errors="replace"))
+def _drain(channel: AmqpChannel, queues: Sequence[str]) -> dict[str, list[str]]:
+    """Remove the messages of private queues, and return their texts by queue."""
+    texts: dict[str, list[str]] = {queue: [] for queue in queues}
+    while queues:
+        # A queue usually has one message at most, so two requests show in one round trip that it is empty.
+        asked = [*queues, *queues]
+        requests = [(methods.basic_get(channel.number, queue, no_ack=True), spec.Basic.GetOk) for queue in asked]
+        emptied: set[str] = set()
+        for queue, reply in zip(asked, channel.calls(requests), strict=True):
+            if isinstance(reply, GetOk):
+                texts[queue].append(reply.body.decode(errors="replace"))
+            else:
+                emptied.add(queue)
+        queues = [queue for queue in queues if queue not in emptied]
     return texts

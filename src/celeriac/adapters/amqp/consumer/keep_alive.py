@@ -19,12 +19,13 @@ from functools import partial
 from celeriac.adapters.amqp import celery_delays, delays
 from celeriac.adapters.amqp.browse import QueueBrowser
 from celeriac.adapters.amqp.catalog import NO_CATALOG_S, QueueCatalog
-from celeriac.adapters.amqp.client.channel import AmqpQueueCounts
+from celeriac.adapters.amqp.client.channel import AmqpChannel, AmqpQueueCounts
 from celeriac.adapters.amqp.client.errors import ChannelRefused, is_deleted
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.url import AmqpAddress
 from celeriac.adapters.amqp.codec import methods, spec
+from celeriac.adapters.amqp.codec.frames import GetOk
 from celeriac.adapters.amqp.consumer.dispatch import front_queue_name
 from celeriac.adapters.amqp.consumer.unacked import QueueFeed
 from celeriac.adapters.amqp.dead_letters import PARKED, dead_queue
@@ -62,6 +63,8 @@ class QueueKeepAlive:
         publisher = AmqpPublisher(self._connection)
         self._browser = QueueBrowser(self._connection, publisher, topology)
         self._catalog = QueueCatalog(publisher)
+        self._get_channel: AmqpChannel | None = None
+        """The channel of `_get_and_return`. Most of those queues are empty, and then it serves the next one too."""
         self._catalog_at = 0.0
         """The monotonic time before which the catalog is not tried again."""
         self._has_read_catalog = False
@@ -220,9 +223,18 @@ class QueueKeepAlive:
 
     def _get_and_return(self, name: str) -> None:
         """Use a queue that forwards a message at its delivery limit. A task that so arrives early is delayed again."""
-        # Closing the channel returns the message to its place. A nack may put it at the end.
-        with closing(self._connection.open_channel()) as channel:
-            channel.call(methods.basic_get(channel.number, name), spec.Basic.GetOk)
+        channel = self._get_channel
+        if channel is None or not channel.is_open:
+            channel = self._connection.open_channel()
+            self._get_channel = channel
+
+        is_empty = False
+        try:
+            is_empty = not isinstance(channel.call(methods.basic_get(channel.number, name), spec.Basic.GetOk), GetOk)
+        finally:
+            # Closing the channel returns the message to its place. A nack may put it at the end.
+            if not is_empty:
+                channel.close()
 
     def _rotate_dead_letters(self, name: str) -> None:
         self._count(name)
