@@ -9,6 +9,7 @@ A *settlement* holds what is committed for one message: its verdict (acknowledge
 and its follow-up messages. A *wakeup* is the broker's notification that a queue has new messages. The queues are
 *drained* once a claim has returned fewer messages than it asked for. The consumer then waits for a wakeup, and also
 *polls* for delayed messages that have become due and for messages that were sent without a wakeup (see `QueueState`).
+A broker that knows for how long nothing can change without a wakeup postpones the next poll (`Wakeups.idle_s`).
 
 A step follows these rules:
 
@@ -358,15 +359,21 @@ class BrokerConsumer:
     def prepare_wait(self) -> None:
         """Renew the broker's wait, and bring `due_at` up to date with its timers. The node calls this before it sleeps."""
         self.wakeups.rearm(has_demand=self._open_request > 0)
-        if not self.wakeups.keeps_timers:
+        if not self.wakeups.knows_next_check:
             return
         now = self._clock.monotonic()
         if not self._open_request:
-            self._offer_at = max(now + self._due_in_s(), self._offered_at + _POLL_S)
-            self.due_at = min(self.due_at, max(self._offer_at, self._retry_at))
-        elif now < self.due_at == self._poll_at and self._state is QueueState.DRAINED:
+            if self.wakeups.keeps_timers:
+                self._offer_at = max(now + self._due_in_s(), self._offered_at + _POLL_S)
+                self.due_at = min(self.due_at, max(self._offer_at, self._retry_at))
+            return
+
+        waits_for_poll = now < self.due_at == self._poll_at and self._state is QueueState.DRAINED
+        if waits_for_poll and not self._deferred.is_waiting:  # no wakeup tells that the result store is back
             if idle_s := self.wakeups.idle_s():
                 self._poll_at = now + idle_s
+            else:
+                self._poll_soon()
             if (timer_at := self.wakeups.next_due_at(self._queues)) is not None:
                 self._poll_at = min(self._poll_at, now + timer_at - self._clock.wall())
             self.due_at = min(self._poll_at, self._rejected_retry_at)

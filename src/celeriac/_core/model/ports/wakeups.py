@@ -15,7 +15,12 @@ class Wakeups(ABC):
     keeps_timers = False
     """Whether the broker tells only one listener of each due time, which then has to claim or to call `offer_due`.
 
-    `next_due_at` and `idle_s` then make no request, and may be called at any time.
+    It needs `knows_next_check`.
+    """
+    knows_next_check = False
+    """Whether `next_due_at` and `idle_s` make no request and may be called at any time.
+
+    The caller then asks them each time before it waits, instead of polling once more after each wakeup, claim and commit.
     """
 
     @abstractmethod
@@ -71,7 +76,8 @@ class Wakeups(ABC):
     def idle_s(self) -> float:
         """Return for how many seconds after `has_changed` has returned False the caller need not ask again. Never raises.
 
-        The caller asks sooner after a wakeup, a claim or a commit. Less than its usual interval has no effect.
+        The caller asks sooner after a wakeup, a claim or a commit. With 0, it polls at its usual interval.
+        See also `knows_next_check`.
         """
         return 0.0
 
