@@ -7,8 +7,8 @@ import pytest
 from celeriac.beat import ScheduleEntry, StoreScheduler
 from celeriac.schedules import schedule
 
-A = ("a", "[]", "celery")
-B = ("b", "[]", "celery")
+A = ("a", "()", "celery")
+B = ("b", "()", "celery")
 FIELDS = {"task": "note", "schedule": 10}
 
 
@@ -28,7 +28,7 @@ EDITS = {
     "add fields": (lambda scheduler: scheduler.schedule.update(b=FIELDS), [A, B]),
     "replace all": (lambda scheduler: setattr(scheduler, "schedule", {"b": new_entry(scheduler)}), [B]),
     "arguments": (lambda scheduler: setattr(scheduler.schedule["a"], "args", ["x"]), [("a", "['x']", "celery")]),
-    "option": (lambda scheduler: scheduler.schedule["a"].options.update(queue="q"), [("a", "[]", "q")]),
+    "option": (lambda scheduler: scheduler.schedule["a"].options.update(queue="q"), [("a", "()", "q")]),
     "interval": (lambda scheduler: setattr(scheduler.schedule["a"], "schedule", schedule(5)), [A, A]),
 }
 
