@@ -10,13 +10,13 @@ call arrives behind the override. A further option would break an override that 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from copy import copy
 from typing import Any
 
-from celeriac._client.protocols import AppLike, TaskLike
+from celeriac._client.protocols import AppLike
 from celeriac._client.resolved import ResolvedOptions
 from celeriac._core.model.canvas import NODES
 from celeriac._core.model.context import Context
@@ -26,10 +26,6 @@ OWN_HEADER_PREFIX = "celeriac_"
 """Such a header describes one message, as its lane or its periodic run."""
 
 _kept_options: ContextVar[Mapping[str, Any] | None] = ContextVar("kept_options", default=None)
-CallReceiver = Callable[[Sequence[Any], Mapping[str, Any], Mapping[str, Any]], None]
-"""A function that takes the positional arguments, the keyword arguments and the options of a call."""
-
-_interception: ContextVar[tuple[str, str, CallReceiver] | None] = ContextVar("interception", default=None)
 _UNSET = {
     **UNSET_DELIVERY,
     **dict.fromkeys(("task_id", "link", "link_error", "queue", "time_limit", "soft_time_limit")),
@@ -77,25 +73,6 @@ def with_own_headers(options: Mapping[str, Any]) -> Mapping[str, Any]:
         return options
     own = {name: value for name, value in kept["headers"].items() if str(name).startswith(OWN_HEADER_PREFIX)}
     return {**options, "headers": {**own, **(options.get("headers") or {})}} if own else options
-
-
-@contextmanager
-def intercepting_call(name: str, task_id: object, receiver: CallReceiver) -> Iterator[None]:
-    """Within the block, give the call with this name and id to `receiver` when it arrives behind the overrides."""
-    token = _interception.set((name, str(task_id), receiver))
-    try:
-        yield
-    finally:
-        _interception.reset(token)
-
-
-def interceptor_of(task: TaskLike | None, task_id: object) -> CallReceiver | None:
-    """Return the function that takes this call in place of the broker, if there is one."""
-    interception = _interception.get()
-    if interception is None or task is None:
-        return None
-    awaited_name, awaited_id, receiver = interception
-    return receiver if (task.name, task_id) == (awaited_name, awaited_id) else None
 
 
 def with_lineage(options: Mapping[str, Any], parent: Context) -> dict[str, Any]:

@@ -137,7 +137,7 @@ def collect_retry(
     if task._celeriac.is_durable:  # it has begun, and may have had effects
         fields = replace(fields, expires=None)
     try:
-        args, kwargs = without_repeats(task, fields, args, kwargs)
+        args, kwargs = _without_repeats(task, fields, args, kwargs)
         call = prepare_retry(
             fields,
             router=task.app._celeriac.router(),
@@ -191,11 +191,11 @@ def _add_retry(run: Run, call: Call, options: Mapping[str, Any]) -> None:
     The first one counts, because it may already be encoded when a hook asks for another.
     """
     for earlier, earlier_options in zip(run.retry_calls, run.retry_options, strict=False):
-        if is_equal((tuple(earlier.args), earlier.kwargs), (tuple(call.args), call.kwargs)):
+        if _is_equal((tuple(earlier.args), earlier.kwargs), (tuple(call.args), call.kwargs)):
             if names := sorted(
                 name
                 for name in {*earlier_options, *options}
-                if not is_equal(earlier_options.get(name), options.get(name))
+                if not _is_equal(earlier_options.get(name), options.get(name))
             ):
                 text = "Task %s[%s] called retry() again with equal arguments. Only the first call counts; this one differs in %s"
                 log.warning(text, call.task, call.id, ", ".join(names), extra={"action": "retry_dropped"})
@@ -204,8 +204,7 @@ def _add_retry(run: Run, call: Call, options: Mapping[str, Any]) -> None:
     run.retry_calls.append(call)
 
 
-def is_equal(first: object, second: object) -> bool:
-    """Return whether two arguments or options are equal. Those that cannot be compared are not."""
+def _is_equal(first: object, second: object) -> bool:
     with suppress(Exception):  # comparing is user code
         return bool(first == second)
     return False
@@ -239,7 +238,7 @@ def _send_elsewhere(task: TaskLike, call: Call, fields: RequestFields, options: 
     producer.send_now(message, task._celeriac.resolved().retries)
 
 
-def without_repeats(
+def _without_repeats(
     task: TaskLike, fields: RequestFields, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None
 ) -> tuple[Sequence[Any] | None, Mapping[str, Any] | None]:
     """Return the arguments of a retry. A new value replaces an old one, even if only one of them is given by name."""

@@ -27,7 +27,7 @@ from typing import Any
 
 from celeriac._client.calls import EncodedCall, make_call, record_child
 from celeriac._client.other_brokers import check_chord, check_message, check_task, producer_for
-from celeriac._client.overrides import interceptor_of, with_own_headers
+from celeriac._client.overrides import with_own_headers
 from celeriac._client.producer import MessageProducer
 from celeriac._client.protocols import AppLike, TaskLike
 from celeriac._client.resolved import ResolvedOptions
@@ -66,9 +66,6 @@ def publish_call(
     """
     if "task_id" in options:
         options = with_own_headers(options)
-        if (receiver := interceptor_of(task, options["task_id"])) is not None:
-            receiver(args, kwargs, options)  # a retry, which is committed with the outcome of its run
-            return AsyncResult(options["task_id"], app=app)
     policy = resolved.policy
     is_in_task = peek_run() is not None
     own_producer = app._celeriac.producer
@@ -76,9 +73,8 @@ def publish_call(
     # Tested by name, because every member of a group comes here with options.
     if options and ("connection" in options or "producer" in options or "publisher" in options):
         producer = producer_for(app, options)
-    stamped_task = task if resolved.is_stamped else None
-    if stamped_task is not None:
-        _refuse_if_futile(stamped_task, options)
+    if resolved.is_stamped and task is not None:
+        _refuse_if_futile(task, options)
 
     first_id = None
     if is_in_task and is_in_dry_run():
@@ -87,8 +83,8 @@ def publish_call(
         stamp = new_stamp(app, options) if policy.compares_calls else None
         encoded = make_call(app, resolved, args, kwargs, options, task, stamp=stamp)
         _send_to_other_broker(app, producer, resolved, encoded, options)
-    elif stamped_task is not None and policy.compares_calls:
-        encoded, first_id = _send_compared(stamped_task, resolved, args, kwargs, options)
+    elif resolved.is_stamped and policy.compares_calls and task is not None:
+        encoded, first_id = _send_compared(task, resolved, args, kwargs, options)
     else:
         encoded = make_call(app, resolved, args, kwargs, options, task)
         producer.send(encoded.message, encoded.retries, encoded.on_published)

@@ -33,7 +33,7 @@ from celeriac._client.options import (
 )
 from celeriac._client.other_brokers import producer_for
 from celeriac._client.overrides import with_own_headers
-from celeriac._client.retry import durable_run_of, retry_terms_of, shown_arguments
+from celeriac._client.retry import collect_retry, durable_run_of, retry_terms_of, shown_arguments
 from celeriac._client.unawaited import logged_unless_awaited
 from celeriac._core.model.call_options import RetryOptions
 from celeriac._core.model.canvas import Leaf
@@ -456,7 +456,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         if step is not None:
             step.request_retry({**options, **when}, exc or current_error)
         else:
-            self._celeriac.collect_retry(args, kwargs, {**options, **when}, exc or current_error)
+            collect_retry(self, args, kwargs, {**options, **when}, exc or current_error)
             if durable_run is not None:
                 durable_run.end_with(retry_error)
         if throw:

@@ -52,7 +52,7 @@ from celeriac._client.options import (
 )
 from celeriac._client.overrides import with_declared_options, with_own_headers
 from celeriac._client.resolved import ResolvedOptions
-from celeriac._client.retry import collect_retry, counted_retries, raise_original
+from celeriac._client.retry import counted_retries, raise_original
 from celeriac._client.seeds import read_id_secret
 from celeriac._core.limits.definitions import limit_costs
 from celeriac._core.limits.keys import argument_values, may_be_shifted
@@ -679,16 +679,6 @@ class TaskInternals:
             return self.task.retry(exc=error, **options)  # an override or a mock expects only these arguments
         except Retry as again:
             return again.with_traceback(None)
-
-    def collect_retry(
-        self,
-        args: Sequence[Any] | None,
-        kwargs: Mapping[str, Any] | None,
-        options: Mapping[str, Any],
-        cause: BaseException | None,
-    ) -> None:
-        """Attach a retry to the current run. The compatibility package extends this."""
-        collect_retry(self.task, args, kwargs, options, cause)
 
     def end_direct_call(self, exc: BaseException | None, current: BaseException | None) -> NoReturn:
         """Raise what `retry` raises in a plain call. The compatibility package replaces this."""

@@ -293,8 +293,6 @@ def context_of(fields: RequestFields, policy: TaskPolicy, place: RunEnvironment,
     return RequestSource(fields, policy, place, redelivered).context(fields.id)
 
 
-RETRY_LEFT_TO_OVERRIDE = "_is_retry_left_to_override"
-"""The mark of a request whose retry is sent by the application's own code, and not with the outcome of the run."""
 LINKS = frozenset({"chain", "callbacks", "errbacks"})
 """The workflow attributes that a run may change. They appear in `vars(context)` once they are set, or read as a list."""
 _AMENDED = LINKS | {"args", "kwargs", "headers", "retries"}

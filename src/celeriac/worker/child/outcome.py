@@ -47,7 +47,6 @@ from celeriac._core.model.attempts import Cause
 from celeriac._core.model.call import RequestFields
 from celeriac._core.model.context import (
     LINKS,
-    RETRY_LEFT_TO_OVERRIDE,
     DeferredStart,
     RequestSource,
     Run,
@@ -460,8 +459,7 @@ class OutcomeBuilder(Struct, eq=False):
                 log_tasks.task_succeeded(labels, outcome.runtime_s, text)
             else:
                 if not self._is_stopped_on_request():
-                    has_follow_ups = bool(self.follow_ups) or RETRY_LEFT_TO_OVERRIDE in self.run.context.__dict__
-                    log_outcome(self.run.task, self.fields, outcome, has_follow_ups=has_follow_ups)
+                    log_outcome(self.run.task, self.fields, outcome, has_follow_ups=bool(self.follow_ups))
                 if self.wants_summary:
                     summary = self._summarize(outcome)
         except self.run.propagates:

@@ -143,9 +143,6 @@ class _Reader(ast.NodeVisitor):
             return (base := self._dotted(node.value)) and f"{base}.{node.attr}"
         return self._imported.get(node.id, "") if isinstance(node, ast.Name) else ""
 
-    def _imports_celeriac(self) -> bool:
-        return any(imported.partition(".")[0] == "celeriac" for imported in self._imported.values())
-
     def _is_ours(self, node: ast.expr, name: str) -> bool:
         return self._dotted(node).startswith(("celery.", "celeriac.")) and _last_name(node) == name
 
@@ -189,12 +186,11 @@ class _Reader(ast.NodeVisitor):
         if isinstance(node.value, str) and _OBJECT_PATH.fullmatch(node.value):
             self._use(node.value.replace(":", "."), node)
         elif node.value == "retries" and self._is_own and self._function and self._function.name in _SENDS:
-            text = (
+            self._report_pattern(
+                node,
                 f"an override of {self._function.name} does not receive retries; to change their options, override "
-                "the task's retry"
+                "the task's retry",
             )
-            if self._imports_celeriac():  # with the compatibility package, it does
-                self._report_pattern(node, text)
 
     def visit_Attribute(self, node: ast.Attribute) -> None:
         if isinstance(node.ctx, ast.Load) and (name := self._dotted(node)):
@@ -305,7 +301,7 @@ class _Reader(ast.NodeVisitor):
 
     def _patterns(self, call: ast.Call, name: str, owner: ast.expr | None) -> Iterator[str]:
         """Describe a call that has another effect than in Celery."""
-        is_native = self._imports_celeriac()
+        is_native = any(imported.partition(".")[0] == "celeriac" for imported in self._imported.values())
         function = self._function.name if self._function else ""
         if is_native and function in _HOOKS and name == "update_state" and _last_name(owner) == "self":
             yield (
