@@ -125,6 +125,8 @@ def test_a_mock_of_an_attribute_of_the_class_of_requests_applies(run):
         def report(self):
             return self.request.id, self.request.retries
 
+        with mock.patch.object(report.request, "retries", 1):  # an earlier test must leave nothing behind
+            assert report.request.retries == 1
         with mock.patch.object(Context, "retries", 4):
             assert report() == (None, 4)
         with mock.patch.object(Context, "id", new_callable=mock.PropertyMock, return_value="fixed"):

@@ -90,7 +90,9 @@ class Control:
 
         answers = request_replies(self._channel(connection), request, timeout, limit, on_reply)
 
-        if command in _LISTS_DELAYED:
+        if command in _LISTS_DELAYED or (
+            command == "query_task" and _misses_a_task(request.arguments, answers.replies)
+        ):
             facts = producer_for(self.app, {"connection": connection}).facts()
             _warn_of_unlisted_tasks(facts, answers.replies)
         return answers
@@ -533,7 +535,10 @@ class Inspect:
         return self._ask("active_queues")
 
     def query_task(self, *ids: Any) -> Any:
-        """Return ``{id: [state, info]}`` for those of the given tasks that the node holds."""
+        """Return ``{id: [state, info]}`` for those of the given tasks that the node holds, or that are delayed in its queues.
+
+        If a task is not found and the broker cannot list delayed tasks, as on RabbitMQ, this warns.
+        """
         if len(ids) == 1 and isinstance(ids[0], (list, tuple)):
             ids = tuple(ids[0])
         return self._ask("query_task", ids=list(ids))
@@ -569,6 +574,14 @@ class Inspect:
     def objgraph(self, type: str = "Request", n: int = 200, max_depth: int = 10) -> Any:  # noqa: A002 - Celery's names
         """Request a graph of objects in memory. Celeriac workers reply that they do not support this."""
         return self._ask("objgraph", num=n, max_depth=max_depth, type=type)
+
+
+def _misses_a_task(arguments: Mapping[str, Any], replies: Sequence[Reply]) -> bool:
+    """Return whether no node has found one of the ids in `query_task`. That task may be a delayed one."""
+    ids = arguments.get("ids") or ()
+    asked_ids = [ids] if isinstance(ids, str) else ids
+    found_ids = {task_id for reply in replies if isinstance(reply.answer, dict) for task_id in reply.answer}
+    return not found_ids.issuperset(map(str, asked_ids))
 
 
 def _warn_of_unlisted_tasks(facts: BrokerFacts, replies: Sequence[Reply]) -> None:

@@ -221,6 +221,13 @@ def test_inspect_says_that_rabbitmq_cannot_list_delayed_tasks(folder: Path, rabb
     assert (done.returncode, "cannot list the delayed tasks" in done.stderr) == (0, True), done.stderr
 
 
+def test_query_task_warns_that_a_task_which_it_misses_on_rabbitmq_may_be_delayed(folder: Path, rabbit_url: str) -> None:
+    with running(folder, "-c", "1", "-n", "w1@h", url=rabbit_url) as (app, _):
+        delayed = app.send_task("any", countdown=3600)
+        with pytest.warns(UserWarning, match="cannot list the delayed tasks"):
+            assert app.control.inspect(["w1@h"], timeout=WAIT_S).query_task(delayed.id) == {"w1@h": {}}
+
+
 @pytest.mark.never_rerun
 def test_the_state_file_keeps_a_revocation_when_the_worker_is_killed(folder: Path, rabbit_url: str) -> None:
     options = ("-c", "1", "-n", "w1@%h", "--statedb=%n.state")

@@ -92,7 +92,12 @@ class _RequestDefault:
         self._name = name
 
     def __get__(self, request: Any, cls: Any = None) -> Any:
-        return WITHOUT_MESSAGE[self._name] if request is None else _compute_attribute(request, self._name)
+        if request is None:
+            return WITHOUT_MESSAGE[self._name]
+
+        # A request without a message lasts from test to test. If it kept the default, that would hide a later mock.
+        has_shared_default = "_source" not in request.__dict__ and self._name != "children"
+        return WITHOUT_MESSAGE[self._name] if has_shared_default else _compute_attribute(request, self._name)
 
 
 class _App:
