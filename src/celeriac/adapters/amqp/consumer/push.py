@@ -375,9 +375,22 @@ class PushConsumer:
     def next_retry_s(self) -> float:
         """Return the seconds until a refused consumer may be tried again, or infinity. The caller holds the table's lock."""
         now = time.monotonic()
-        return min([feed.retry_at - now for feed in self.feeds.values() if feed.retry_at > now], default=math.inf)
+        next_at = math.inf
+        for feed in self.feeds.values():
+            if now < feed.retry_at < next_at:
+                next_at = feed.retry_at
+        return next_at - now
 
     @property
     def is_waiting(self) -> bool:
         """Whether a delivery or event has arrived and was not taken. Lock-free."""
-        return any(self._table.ready.values()) or any(inbound.incoming for inbound in self.inbound_channels)
+        if any(self._table.ready.values()):
+            return True
+
+        # The node asks before each wait, so this builds no list of the channels.
+        for feed in self.feeds.copy().values():
+            inbound = feed.inbound
+            if inbound is not None and inbound.incoming:
+                return True
+        front = self.front_inbound
+        return front is not None and bool(front.incoming)
