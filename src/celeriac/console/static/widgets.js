@@ -9,8 +9,8 @@ const STATES = {
   FAILURE: ["Failed", "bad"],
   RETRY: ["Retried", "warn"],
   INTERRUPTED: ["Interrupted", "warn"],
-  REVOKED: ["Revoked", "muted"],
-  SUSPENDED: ["Suspended", "muted"],
+  REVOKED: ["Cancelled", "muted"],
+  SUSPENDED: ["Suspended", "wait"],
   IGNORED: ["Ignored", "muted"],
   RUNNING: ["Running", "busy"],
   RESERVED: ["Claimed", "busy"],
@@ -19,6 +19,8 @@ const STATES = {
   PENDING: ["Pending", "muted"],
   PARKED: ["Parked", "warn"],
   DEAD: ["Dead letter", "bad"],
+  TIMED_OUT: ["Timed out", "warn"],
+  UNFINISHED: ["Unfinished", "muted"],
 };
 
 const ICONS = {

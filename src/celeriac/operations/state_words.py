@@ -1,0 +1,48 @@
+"""The word for each state, as the console and our own commands show it. Celery's API and JSON keep the constants."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from celeriac._core.model.states import FAILURE, IGNORED, PENDING, RETRY, REVOKED, SUCCESS, SUSPENDED
+from celeriac._core.monitoring.history import INTERRUPTED
+
+QUEUED = "QUEUED"
+SCHEDULED = "SCHEDULED"
+RESERVED = "RESERVED"
+RUNNING = "RUNNING"
+PARKED = "PARKED"
+DEAD = "DEAD"
+TIMED_OUT = "TIMED_OUT"
+"""The state of a durable call that has raised `WaitTimeout`."""
+UNFINISHED = "UNFINISHED"
+"""The state of a durable call that its task has left without an outcome."""
+
+STATE_WORDS: Mapping[str, str] = {
+    QUEUED: "waiting",
+    SCHEDULED: "delayed",
+    RESERVED: "claimed",
+    RUNNING: "running",
+    SUSPENDED: "suspended",
+    SUCCESS: "succeeded",
+    FAILURE: "failed",
+    REVOKED: "cancelled",
+    RETRY: "retried",
+    INTERRUPTED: "interrupted",
+    IGNORED: "ignored",
+    PENDING: "pending",
+    PARKED: "parked",
+    DEAD: "dead letter",
+    TIMED_OUT: "timed out",
+    UNFINISHED: "unfinished",
+}
+
+
+def state_word(state: str) -> str:
+    """Return the word for a state. A task can define states of its own, which are shown in lower case."""
+    return STATE_WORDS.get(state, state.lower())
+
+
+def count_states(states: Mapping[str, int]) -> str:
+    """Return numbers of tasks by state as text, such as ``1 waiting, 2 succeeded``."""
+    return ", ".join(f"{count:,} {state_word(state)}" for state, count in sorted(states.items()))
