@@ -6,7 +6,8 @@ print the answer (ADR 40).
 
 There is one module for each subject, with its result types and one class whose methods are the actions. Read
 `queues.py` first as an example. The checks of health, the warnings and the statistics are described in
-`_core/monitoring/__init__.py`, and the move of a store in `migrate/__init__.py`.
+`_core/monitoring/__init__.py`, the timeline of a job in `timeline/__init__.py`, and the move of a store in
+`migrate/__init__.py`.
 
 Keeping a failure
 -----------------
@@ -108,6 +109,8 @@ from celeriac.operations.servers import SchemaChange, ServerOperations
 from celeriac.operations.stats import Outlier, RunStats, StatsOperations, StatsPoint, TaskStats
 from celeriac.operations.task_list import TaskList
 from celeriac.operations.tasks import ResultText, TaskAttempt, TaskDetails, TaskOperations
+from celeriac.operations.timeline.model import Failure, Mark, Timeline, TimelineRow
+from celeriac.operations.timeline.reading import TimelineOperations
 from celeriac.operations.waiting import WaitingFilter
 from celeriac.operations.workers import ActiveTask, PoolSlots, WorkerOperations, WorkerProcess, WorkerStatus
 from celeriac.operations.workflow_graph import FailedStep, WorkflowGraph, WorkflowNode
@@ -127,6 +130,7 @@ __all__ = [
     "DurableTask",
     "DurableWait",
     "FailedStep",
+    "Failure",
     "FailureFilter",
     "FailureGroup",
     "FailureList",
@@ -140,6 +144,7 @@ __all__ = [
     "LimitStatus",
     "LimitUse",
     "LogLine",
+    "Mark",
     "NotFound",
     "Operations",
     "Outlier",
@@ -169,6 +174,8 @@ __all__ = [
     "TaskStats",
     "TaskStatus",
     "TaskTotals",
+    "Timeline",
+    "TimelineRow",
     "WaitingCounts",
     "WaitingFilter",
     "WaitingPage",
@@ -212,6 +219,8 @@ class Operations:
         """The durable tasks that have not finished, and the retry of a failed one from a step."""
         self.failures = FailureOperations(connections, self.tasks)
         """The tasks that have failed and can be retried."""
+        self.timelines = TimelineOperations(connections, self.tasks, self.workflows, self.workers, self.failures)
+        """What a task has done over all its runs, what it waits for, and why it has failed."""
         self.dead_letters = DeadLetterOperations(connections, self.tasks)
         """The tasks that workers have given up or do not know."""
         self.task_list = TaskList(connections, self.queues, self.workers, self.durable, self.failures)

@@ -258,7 +258,10 @@ def _describe_wait(journal: Journal, wait: Wait) -> DurableWait:
     # A task may have been woken in vain, such as by an event that did not fit, and suspended again.
     begun = None if wait.kind == "retry" else journal.open_steps.get(wait.key)
     since_at = wait.since_at if begun is None else begun.started_at
-    return DurableWait(kind=wait.kind, step=wait.key, events=wait.events, since_at=since_at, until_at=wait.until_at)
+
+    waits_for_members = begun is not None and wait.kind == "call" and wait.until_at == begun.until_at
+    until_at = rules.chosen_deadline(begun) if begun is not None and waits_for_members else wait.until_at
+    return DurableWait(kind=wait.kind, step=wait.key, events=wait.events, since_at=since_at, until_at=until_at)
 
 
 def _awaits(wait: DurableWait | None, name: str) -> bool:

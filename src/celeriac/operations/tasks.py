@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from datetime import timezone
 from functools import partial
 from traceback import format_exception_only
 
@@ -38,6 +39,7 @@ from celeriac._core.model.hidden import HiddenArguments
 from celeriac._core.model.ids import created_at, is_cut_off, is_derived, one_or_many
 from celeriac._core.model.inspection import TaskStack
 from celeriac._core.model.internal_tasks import UNLISTED_TASKS
+from celeriac._core.model.iso import parse_iso
 from celeriac._core.model.message import Message, Record
 from celeriac._core.model.ports import Broker, BrokerAdmin, PendingChange
 from celeriac._core.model.progress import Progress
@@ -142,6 +144,8 @@ class TaskDetails(Struct, frozen=True, kw_only=True):
     """Whether the id is known to be that of a group. `name` is then that of a member."""
     journal: JournalView | None = None
     """The steps of a durable task."""
+    finished_at: float | None = None
+    """When its final result was stored, in POSIX seconds."""
 
 
 class _Call(Struct, frozen=True, kw_only=True):
@@ -274,12 +278,13 @@ class TaskOperations:
             state=_live_state(reason) or recorded_state(record, last_run) or explained.state or PENDING,
             why=reason,
             progress=self._connections.progress(task_id, record),
-            result=None if record is None else self._result_text(record),
+            result=None if record is None else result_text(self._connections, record),
             attempts=[_attempt(number, run) for number, run in enumerate(runs, 1)],
             sent_at=None if reason.kind == "not_found" and not runs else created_at(task_id),
             running=None if active is None else current_run(self._connections, active),
             is_group=explained.is_group,
             journal=self.journal(task_id),
+            finished_at=self._finished_at(record),
         )
 
     def _find_call(
@@ -538,16 +543,29 @@ class TaskOperations:
                 outcomes.append(saferepr(self._connections.decode(record).result))
         return bool(outcomes) and outcomes[-1] == saferepr(TaskRevokedError("expired"))
 
-    def _result_text(self, record: Record) -> ResultText:
-        try:
-            meta = self._connections.decode_for_display(record)
-        except CeleriacError:
-            return ResultText(record.state, None, None, record.content_type)
-        if isinstance(meta.result, BaseException):
-            text = "".join(format_exception_only(meta.result)).strip()[:TEXT_CHARS_MAX]
-        else:
-            text = saferepr(meta.result, TEXT_CHARS_MAX, _RESULT_DEPTH_MAX)
-        return ResultText(meta.status, text, meta.traceback and str(meta.traceback)[-TEXT_CHARS_MAX:])
+    def _finished_at(self, record: Record | None) -> float | None:
+        if record is None or record.state not in READY_STATES:
+            return None
+
+        with suppress(CeleriacError, ValueError):  # a pickled result is not read, and a foreign one may be malformed
+            if date_done := self._connections.decode_for_display(record).date_done:
+                moment = parse_iso(date_done)
+                return moment.replace(tzinfo=moment.tzinfo or timezone.utc).timestamp()
+        return None
+
+
+def result_text(connections: Connections, record: Record) -> ResultText:
+    """Return a stored result as text. An encrypted one is not decrypted."""
+    try:
+        meta = connections.decode_for_display(record)
+    except CeleriacError:
+        return ResultText(record.state, None, None, record.content_type)
+
+    if isinstance(meta.result, BaseException):
+        text = "".join(format_exception_only(meta.result)).strip()[:TEXT_CHARS_MAX]
+    else:
+        text = saferepr(meta.result, TEXT_CHARS_MAX, _RESULT_DEPTH_MAX)
+    return ResultText(meta.status, text, meta.traceback and str(meta.traceback)[-TEXT_CHARS_MAX:])
 
 
 @contextmanager

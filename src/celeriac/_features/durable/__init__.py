@@ -159,8 +159,8 @@ Running:
 Operating and testing:
 
 - `operations/durable.py` lists the unfinished tasks, for `cli/commands/durable.py` and `console/endpoints/durable.py`.
-- `operations/tasks.py` reads a journal, sends an event and revokes a task. `cli/commands/notify.py`,
-  `cli/output/task.py`, `console/endpoints/tasks.py` and `console/static/journal.js` offer that to operators.
+- `operations/tasks.py` reads a journal, sends an event and revokes a task. `cli/commands/notify.py` and
+  `console/endpoints/tasks.py` offer that to operators, and `operations/timeline/` gives them the account of a job.
 - `operations/retry_from_step.py` retries a failed task from one of its steps. `operations/called_tasks.py` decides
   which called tasks and callers a retry covers, and `operations/resume.py` forgets their errors.
 - `operations/ending.py` and `operations/durable_messages.py` end a task, or fail its call, when a message is deleted.

@@ -497,6 +497,19 @@ def with_other_stream(journal: Journal, task_id: str) -> Journal | None:
     return replace(journal, other_streams=(*journal.other_streams, task_id))
 
 
+def chosen_deadline(begun: OpenStep) -> float | None:
+    """Return the deadline of a durable call for display, or None if the task has not given it a timeout.
+
+    A call of a group or a chord always has one of a month or more, because the outcomes of its members would expire.
+    """
+    if begun.until_at is None or begun.sent is None or begun.timeout_s is not None:
+        return begun.until_at
+
+    has_several_outcomes = begun.sent.is_group or begun.sent.chord is not None
+    is_implicit = has_several_outcomes and begun.until_at - begun.started_at >= JOURNAL_S
+    return None if is_implicit else begun.until_at
+
+
 def called_task_ids(journal: Journal) -> list[str]:
     """Return the tasks of the calls that have not ended."""
     running = (begun for begun in journal.open_steps.values() if begun.raised is None and not begun.is_reopened)

@@ -1,7 +1,8 @@
-"""Show one task: its times, attempts and log lines."""
+"""Show one task: its state, its failure and its timeline."""
 
 from __future__ import annotations
 
+import time
 from contextlib import closing
 
 import click
@@ -11,12 +12,22 @@ from celeriac.cli.failure import EXIT_FAILED
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app, load_tasks
 from celeriac.cli.output import as_data
-from celeriac.cli.output.task import echo_lines, suggest_stack, suggest_workflow, task_lines, task_to_dict
+from celeriac.cli.output.task import (
+    echo_lines,
+    suggest_action,
+    suggest_stack,
+    suggest_workflow,
+    task_lines,
+    task_to_dict,
+)
+from celeriac.operations import Timeline
+from celeriac.operations.timeline.reading import MEMBERS_DEFAULT, MEMBERS_MAX
 
 _EPILOG = """
 \b
 Examples:
   celeriac -A proj task ID
+  celeriac -A proj task ID --all --traceback
   celeriac -A proj task ID --json
 
 \b
@@ -26,26 +37,41 @@ Exit code: 0 the task was found, 1 nothing is known about it.
 
 @click.command(cls=CliCommand, epilog=_EPILOG)
 @click.argument("task_id", metavar="ID")
+@click.option("--all", "wants_all", is_flag=True, help="Print every row, and up to 1,000 members of each call.")
+@click.option("--traceback", "wants_traceback", is_flag=True, help="Print the whole traceback of the failure too.")
 @click.option("--json", "wants_json", is_flag=True, help="Print the task as a JSON object.")
 @click.pass_obj
-def task(invocation: Invocation, /, task_id: str, wants_json: bool) -> int:
+def task(invocation: Invocation, /, task_id: str, wants_all: bool, wants_traceback: bool, wants_json: bool) -> int:
     """Show all that is known about the task ID.
 
-    That is its call, its state and its result, and for each attempt the times, the process and the last log lines.
-    Attempts that have ended come from the task history.
+    That is its call, its state, its result or what has failed, and its timeline: the steps, waits and calls of a
+    durable task, or the attempts of any other. Runs that have ended come from the task history.
     """
     with closing(load_app(invocation)) as app, cwd_in_path():
         load_tasks(app)  # for their limits
-        found = app._celeriac.operations.tasks.describe(task_id)
+        operations = app._celeriac.operations
+        members_max = MEMBERS_MAX if wants_all else MEMBERS_DEFAULT
+        timeline = operations.timelines.read(task_id, fold=not wants_all, members_max=members_max)
+        found = timeline.task
+        arguments = operations.tasks.named_arguments(found.name or "", found.args or "", found.kwargs or "")
+
     if wants_json:
-        click.echo(as_data.dump(task_to_dict(found)))
+        click.echo(as_data.dump(task_to_dict(timeline)))
     else:
-        echo_lines(task_lines(found))
-        if found.running is not None:
-            suggest_stack(task_id)
-        elif found.why.failed_id not in {None, task_id}:
-            suggest_workflow(task_id)
-        elif found.why.kind == "finished" and not found.attempts:
-            hint = "No attempt is recorded. Except on SQLite, start workers with --task-history to record them."
-            click.echo(hint, err=True)
-    return EXIT_FAILED if found.why.kind in {"not_found", "not_searched"} and not found.attempts else 0
+        echo_lines(task_lines(timeline, arguments, time.time()))
+        if wants_traceback and timeline.failure is not None and timeline.failure.traceback:
+            echo_lines(["", timeline.failure.traceback.rstrip()])
+        _suggest_next_commands(timeline)
+
+    is_unknown = found.why.kind in {"not_found", "not_searched"} and not found.attempts
+    return EXIT_FAILED if is_unknown else 0
+
+
+def _suggest_next_commands(timeline: Timeline) -> None:
+    found = timeline.task
+    suggest_action(timeline)
+
+    if found.running is not None:
+        suggest_stack(found.id)
+    elif found.why.failed_id not in {None, found.id}:
+        suggest_workflow(found.id)

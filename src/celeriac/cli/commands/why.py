@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from contextlib import closing
+from typing import Any
 
 import click
+from msgspec import to_builtins
 
 from celeriac._core.model.shell import quote
 from celeriac.cli.command import CliCommand
@@ -12,7 +14,15 @@ from celeriac.cli.failure import EXIT_FAILED
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app, load_tasks, suggest_command
 from celeriac.cli.output import as_data
-from celeriac.cli.output.task import echo_lines, running_lines, suggest_stack, suggest_workflow
+from celeriac.cli.output.task import (
+    echo_lines,
+    failure_lines,
+    running_lines,
+    suggest_action,
+    suggest_stack,
+    suggest_workflow,
+)
+from celeriac.operations import Reason, Timeline
 
 _EPILOG = """
 \b
@@ -25,6 +35,7 @@ Exit code: 0 the task was found, 1 nothing is known about it.
 """
 
 _LOG_LINES_MAX = 5
+_KINDS_WITH_DETAILS = frozenset({"running", "finished", "dead_letter"})
 _REMEDIES = {
     "paused": ("Resume the queue with", "queues resume {queue}"),
     "task_paused": ("Resume it with", "queues resume --task {task}"),
@@ -45,38 +56,63 @@ def why(invocation: Invocation, /, task_id: str, wants_json: bool) -> int:
 
     It may be running, suspended, not due, paused, held back by a limit, without a worker, unknown to the workers, a dead
     letter, behind earlier tasks with its key, or waiting for an earlier step of its workflow, which may have failed.
+    For a task that has failed, it names the step, the call and the error.
     """
     with closing(load_app(invocation)) as app, cwd_in_path():
         load_tasks(app)  # for their limits
         operations = app._celeriac.operations
         reason = operations.tasks.why(task_id)
-        is_kept = (
-            reason.kind == "finished" and operations.servers.keeps_failures() and operations.failures.find(task_id)
-        )
-        found = operations.tasks.describe(task_id) if reason.kind == "running" else None
-    running, sent_at = (None, None) if found is None else (found.running, found.sent_at)
-    others = {
-        key: value for key, value in (("failed_step", reason.failed_id), ("first_of_key", reason.first_id)) if value
-    }
+        timeline = operations.timelines.read(task_id) if reason.kind in _KINDS_WITH_DETAILS else None
+
     if wants_json:
-        run = {} if running is None else {"sent_at": sent_at, "running": running.as_dict()}
-        click.echo(as_data.dump({"id": task_id, "kind": reason.kind, "reason": reason.sentence, **others, **run}))
+        click.echo(as_data.dump(_to_dict(task_id, reason, timeline)))
     else:
         click.echo(reason.sentence)
-        if is_kept:
-            click.echo(f"Retry it with: {suggest_command(f'retry {quote(task_id)}')}", err=True)
-        elif running is not None:
-            echo_lines(running_lines(running, sent_at, _LOG_LINES_MAX))
-            suggest_stack(task_id)
-        elif reason.failed_id or reason.kind == "group":
-            suggest_workflow(task_id)
-        elif reason.message is not None and reason.paused_lane:
-            command = f"queues resume {quote(reason.message.queue)} --key {quote(reason.paused_lane)}"
-            click.echo(f"Resume the key with: {suggest_command(command)}", err=True)
-        elif reason.message is not None and reason.kind in _REMEDIES:
-            introduction, command = _REMEDIES[reason.kind]
-            named_id = reason.first_id or reason.message.id
-            task = min(reason.paused_tasks, default="")
-            command = command.format(queue=quote(reason.message.queue), id=quote(named_id), task=quote(task))
-            click.echo(f"{introduction}: {suggest_command(command)}", err=True)
+        if timeline is not None:
+            _echo_details(timeline)
+        _suggest_remedy(task_id, reason, timeline)
+
     return EXIT_FAILED if reason.kind in {"not_found", "not_searched"} else 0
+
+
+def _to_dict(task_id: str, reason: Reason, timeline: Timeline | None) -> dict[str, Any]:
+    data: dict[str, Any] = {"id": task_id, "kind": reason.kind, "reason": reason.sentence}
+    if reason.failed_id:
+        data["failed_step"] = reason.failed_id
+    if reason.first_id:
+        data["first_of_key"] = reason.first_id
+
+    if timeline is not None and timeline.failure is not None:
+        data["failure"] = to_builtins(timeline.failure)
+    if timeline is not None and timeline.task.running is not None:
+        data["sent_at"] = timeline.task.sent_at
+        data["running"] = timeline.task.running.as_dict()
+    return data
+
+
+def _echo_details(timeline: Timeline) -> None:
+    task = timeline.task
+    if task.running is not None:
+        echo_lines(running_lines(task.running, task.sent_at, _LOG_LINES_MAX))
+    elif timeline.failure is not None:
+        echo_lines(failure_lines(timeline.failure))
+
+
+def _suggest_remedy(task_id: str, reason: Reason, timeline: Timeline | None) -> None:
+    message = reason.message
+
+    if timeline is not None and timeline.task.running is not None:
+        suggest_stack(task_id)
+    elif timeline is not None and task_id in timeline.kept_ids:
+        suggest_action(timeline)
+    elif reason.failed_id or reason.kind == "group":
+        suggest_workflow(task_id)
+    elif message is not None and reason.paused_lane:
+        command = f"queues resume {quote(message.queue)} --key {quote(reason.paused_lane)}"
+        click.echo(f"Resume the key with: {suggest_command(command)}", err=True)
+    elif message is not None and reason.kind in _REMEDIES:
+        introduction, command = _REMEDIES[reason.kind]
+        named_id = reason.first_id or message.id
+        task = min(reason.paused_tasks, default="")
+        command = command.format(queue=quote(message.queue), id=quote(named_id), task=quote(task))
+        click.echo(f"{introduction}: {suggest_command(command)}", err=True)

@@ -1,7 +1,8 @@
-"""One task as text and as plain data: its times, its log lines and its stack."""
+"""One task as text and as plain data: its timeline, its log lines and its stack."""
 
 from __future__ import annotations
 
+import textwrap
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
@@ -13,22 +14,31 @@ from msgspec.structs import asdict
 from celeriac._core.logs.format import on_one_line
 from celeriac._core.model.iso import moment_at
 from celeriac._core.model.shell import quote
+from celeriac._core.model.states import READY_STATES
 from celeriac.cli.invocation import suggest_command
 from celeriac.cli.output.outcome import format_progress
 from celeriac.cli.output.tables import format_duration
 from celeriac.cli.output.text import counted
+from celeriac.operations.state_words import state_word
 
 if TYPE_CHECKING:
-    from celeriac.operations import CurrentRun, JournalEntry, JournalView, LogLine, TaskAttempt, TaskDetails, TaskStack
+    from celeriac.operations import (
+        CurrentRun,
+        Failure,
+        LogLine,
+        StackFrame,
+        TaskAttempt,
+        TaskRun,
+        TaskStack,
+        Timeline,
+        TimelineRow,
+    )
 
-_CALLED_MAX = 3
-_STEP_OUTCOMES = {
-    "value": "done",
-    "error": "raised",
-    "timeout": "timed out",
-    "cancelled": "cancelled",
-    "abandoned": "abandoned",
-}
+_LABEL_CHARS = 13
+_DETAIL_INDENT = " " * 6
+_EXACT_S_MAX = 600.0
+"""A longer duration is rounded to minutes, hours or days."""
+_MARK_WORDS = {"retry": "Retried", "crash": "Crashed", "failure": "Failed"}
 
 
 def echo_lines(lines: Iterable[str]) -> None:
@@ -47,17 +57,39 @@ def suggest_workflow(task_id: str) -> None:
     click.echo(f"Show the workflow with: {suggest_command(f'workflows {quote(task_id)}')}", err=True)
 
 
-def task_to_dict(task: TaskDetails) -> dict[str, Any]:
+def suggest_action(timeline: Timeline) -> None:
+    """Print the command that retries a task or sends it its event, if that is what it needs."""
+    task = timeline.task
+    task_id = quote(task.id)
+
+    if timeline.action == "retry":
+        ids = " ".join(map(quote, timeline.kept_ids))
+        click.echo(f"Retry it with: {suggest_command(f'retry {ids}')}", err=True)
+    elif timeline.action == "retry_from_step" and timeline.failure is not None:
+        command = suggest_command(f"retry {task_id} --from {quote(timeline.failure.steps[0])}")
+        click.echo(f"It has caught the error, so a plain retry would fail again. Retry it with: {command}", err=True)
+    elif timeline.action == "send_event" and task.journal is not None and task.journal.wait is not None:
+        command = suggest_command(f"notify {task_id} {quote(task.journal.wait.events[0])}")
+        click.echo(f"Send the event with: {command} [VALUE]", err=True)
+
+
+def task_to_dict(timeline: Timeline) -> dict[str, Any]:
     """Return all that is known about a task. Times are POSIX seconds."""
+    task = timeline.task
     return {
         **{name: getattr(task, name) for name in ("id", "name", "state", "queue", "args", "kwargs", "parent_id")},
         "is_group": task.is_group,
         "kind": task.why.kind,
         "reason": task.why.sentence,
         "sent_at": task.sent_at,
+        "started_at": timeline.started_at,
+        "ended_at": timeline.ended_at,
         "running": task.running and task.running.as_dict(),
         "progress": to_builtins(task.progress),
         "result": to_builtins(task.result),
+        "failure": to_builtins(timeline.failure),
+        "timeline": to_builtins(timeline.rows),
+        "notes": timeline.notes,
         "journal": to_builtins(task.journal),
         "attempts": [_attempt_to_dict(each) for each in task.attempts],
     }
@@ -69,87 +101,155 @@ def _attempt_to_dict(attempt: TaskAttempt) -> dict[str, Any]:
     return {"number": attempt.number, **run, "log": list(map(asdict, attempt.run.log))}
 
 
-def task_lines(task: TaskDetails) -> Iterator[str]:
-    """Yield all that is known about a task, with its newest run last."""
-    result = task.result
+def task_lines(timeline: Timeline, arguments: str, now: float) -> Iterator[str]:
+    """Yield the head of a task, its failure, and the rows of its timeline.
+
+    Args:
+        timeline: The task's timeline.
+        arguments: Its arguments with their names.
+        now: The POSIX time, until which unfinished rows have lasted.
+    """
+    task = timeline.task
+    state = state_word(task.state)
+    has_reason = task.why.text and task.why.text != f"it has finished with the state {task.state}"
+    # The error of a task is shown with its failure.
+    result = task.result if timeline.failure is None else None
+
     yield from _facts(
         ("Group of" if task.is_group else "Task", task.name),
         ("Id", task.id),
-        ("State", f"{task.state}. {task.why.sentence}"),
+        ("State", f"{state}. {task.why.sentence}" if has_reason and timeline.failure is None else state),
         ("Progress", task.progress and format_progress(task.progress)),
         ("Queue", task.queue),
-        ("Arguments", " ".join(filter(None, (task.args, task.kwargs)))),
+        ("Arguments", arguments),
         ("Sent", _date_time(task.sent_at)),
         ("Sent by", task.parent_id),
+        ("Started", _date_time(timeline.started_at)),
+        ("Ended", _date_time(timeline.ended_at)),
+        ("Duration", _duration_between(timeline.started_at, timeline.ended_at or now)),
         ("Result", result and result.text),
     )
-    if result is not None and result.traceback and not task.attempts:
-        yield _indented(result.traceback)
-    if task.journal is not None:
-        yield from _journal_lines(task.journal)
-    for attempt in task.attempts:
-        run = attempt.run
-        yield f"\nAttempt {attempt.number}: {run.state}"
-        yield from _facts(
-            ("Started", _date_time(run.started_at)),
-            ("Ended", _date_time(run.ended_at)),
-            ("Runtime", run.runtime_s is not None and f"{run.runtime_s:.3f} s"),
-            ("Waited", run.wait_s is not None and f"{run.wait_s:.3f} s"),
-            ("CPU time", run.cpu_s is not None and f"{run.cpu_s:.3f} s"),
-            ("Memory", run.memory_growth_bytes is not None and f"{run.memory_growth_bytes / 2**20:+.1f} MB"),
-            ("Worker", _process(run.worker, run.pid)),
-            ("Release", run.release),
-            ("Outcome", run.outcome),
-        )
-        yield from _log_lines(run.log)
-        if run.traceback:
-            yield _indented(run.traceback)
+
+    if timeline.failure is not None:
+        yield ""
+        yield from failure_lines(timeline.failure)
+
+    if timeline.rows:
+        yield "\nTimeline:"
+        yield from _RowPrinter(timeline, now).lines()
+
     if task.running is not None:
-        yield f"\nAttempt {len(task.attempts) + 1}: RUNNING"
+        yield "\nCurrent run:"
         yield from running_lines(task.running)
 
+    for note in timeline.notes:
+        yield f"\n{note}"
 
-def _journal_lines(journal: JournalView) -> Iterator[str]:
-    if journal.steps:
-        yield "\nSteps:"
-    elif journal.has_expired_steps:
-        yield "\nThe task has succeeded, and its steps have expired (result_expires)."
+
+def failure_lines(failure: Failure) -> Iterator[str]:
+    """Yield the step and the call that have failed, their error, and the application's frames."""
+    call = failure.task if failure.arguments is None else f"{failure.task}({failure.arguments})"
+    yield from _facts(
+        ("Failed step", " > ".join(failure.steps)),
+        ("Failed task", f"{call} {failure.task_id}".strip()),
+        ("Failed too", failure.other_count and counted(failure.other_count, "other task")),
+        ("Failed at", _date_time(failure.at)),
+        ("Error", failure.error.replace("\n", "\n" + " " * _LABEL_CHARS)),
+    )
+    yield from _frame_lines(failure.frames)
+
+
+class _RowPrinter:
+    """Formats the rows of one timeline as a table, with the details of each row below it."""
+
+    def __init__(self, timeline: Timeline, now: float) -> None:
+        self._timeline = timeline
+        self._now = now
+        self._runs = {attempt.number: attempt.run for attempt in timeline.task.attempts}
+        self._printed_runs: set[int] = set()
+
+    def lines(self) -> Iterator[str]:
+        for row in self._timeline.rows:
+            yield from self._row_lines(row, indent="")
+
+            for member in row.members:
+                yield from self._row_lines(member, indent="  ")
+            if hidden_count := sum(row.member_states.values()) - len(row.members):
+                yield f"{_DETAIL_INDENT}and {hidden_count:,} more"
+
+    def _row_lines(self, row: TimelineRow, indent: str) -> Iterator[str]:
+        start = _date_time(row.started_at or row.ended_at) or ""
+        is_over = row.ended_at is not None or row.state in READY_STATES
+        duration = _duration_between(row.started_at, row.ended_at if is_over else self._now)
+        yield f"  {start:25}  {duration:>9}  {state_word(row.state):11} {indent}{_title_of(row)}"
+
+        # The job's row has all runs and marks, but they are printed under the steps to which they belong.
+        if row.kind != "job":
+            for line in self._details(row):
+                yield textwrap.indent(line, _DETAIL_INDENT + indent)
+
+    def _details(self, row: TimelineRow) -> Iterator[str]:
+        if row.value is not None:
+            label = "Cursor" if row.kind == "loop" and row.ended_at is None else "Value"
+            yield f"{label}: {on_one_line(row.value)}"
+
+        is_told_elsewhere = self._is_the_failure(row) or (row.kind == "attempt" and bool(row.marks))
+        if row.error is not None and not is_told_elsewhere:
+            yield f"Error: {on_one_line(row.error)}"
+
+        for mark in row.marks:
+            yield f"{_MARK_WORDS[mark.kind]} at {_date_time(mark.at)}: {on_one_line(mark.text)}"
+
+        for number in row.attempts:
+            if number not in self._printed_runs:
+                self._printed_runs.add(number)
+                yield from _run_lines(self._runs[number], is_attempt=row.kind == "attempt")
+
+    def _is_the_failure(self, row: TimelineRow) -> bool:
+        """Return whether the error of a row is the one that has been printed above the timeline."""
+        failure = self._timeline.failure
+        if failure is None:
+            return False
+        if row.kind == "task":
+            return row.task_id == failure.task_id
+        return row is self._timeline.rows[-1] if row.kind == "attempt" else row.name in failure.steps[:1]
+
+
+def _title_of(row: TimelineRow) -> str:
+    if row.kind == "task":
+        call = row.name if row.arguments is None else f"{row.name}({row.arguments})"
+        title = f"{call} {row.task_id}".strip()
+    elif row.kind in {"attempt", "folded"}:
+        title = row.name
     else:
-        yield "\nNo step has been recorded."
-    for step in journal.steps:
-        yield f"  {_date_time(step.started_at)}  {step.kind:8}  {step.name}: {_step_state(step)}"
-        if step.text is not None:
-            yield f"    {_text_label(step)}: {on_one_line(step.text)}"
-        if ids := step.task_ids:
-            yield f"    Tasks: {', '.join(ids[:_CALLED_MAX])}{', ...' if ids[_CALLED_MAX:] else ''}"
-    if journal.events:
-        yield "Unread events:"
-    for event in journal.events:
-        yield f"  {_date_time(event.at)}  {event.name}: {on_one_line(event.text or '')}"
-        if event.refusal:
-            yield f"    Passed over: {on_one_line(event.refusal)}"
+        title = f"{row.kind} {row.name}"
+
+    until = "" if row.until_at is None else f"until {_date_time(row.until_at)}"
+    remarks = ", ".join(filter(None, (row.summary, until)))
+    return on_one_line(f"{title}: {remarks}" if remarks else title)
 
 
-def _step_state(step: JournalEntry) -> str:
-    if step.ended_at is not None:
-        return f"{_STEP_OUTCOMES[step.outcome or 'value']} after {step.ended_at - step.started_at:,.3f} s"
-    if step.has_failed:
-        return "failed"
-    if step.outcome is not None:
-        retried = f" after retry {step.retries}" if step.retries else ""
-        return f"{_STEP_OUTCOMES[step.outcome]}{retried}, not yet recorded for good"
-    if step.retry:
-        return f"waits for retry {step.retry}, until {_date_time(step.until_at)}"
-    state = f"not finished, in retry {step.retries}" if step.retries else "not finished"
-    return state if step.until_at is None else f"{state}, until {_date_time(step.until_at)}"
+def _run_lines(run: TaskRun, *, is_attempt: bool) -> Iterator[str]:
+    """Yield the log of a run and, unless it is one of the many of a durable task, its process and what it has used."""
+    if is_attempt:
+        facts = (
+            run.pid is not None and f"process {run.pid}",
+            run.release and f"release {run.release}",
+            run.wait_s is not None and f"waited {run.wait_s:.3f} s",
+            run.cpu_s is not None and f"CPU time {run.cpu_s:.3f} s",
+            run.memory_growth_bytes is not None and f"memory {run.memory_growth_bytes / 2**20:+.1f} MB",
+        )
+        if known := ", ".join(fact for fact in facts if isinstance(fact, str) and fact):
+            yield known[0].upper() + known[1:]
+    yield from _log_lines(run.log)
 
 
-def _text_label(step: JournalEntry) -> str:
-    if step.outcome == "error":
-        return "Error"
-    if step.outcome is None:
-        return "Cursor"
-    return f"Event {step.events[0]}" if step.events else "Value"
+def _duration_between(started_at: float | None, ended_at: float | None) -> str:
+    if started_at is None or ended_at is None:
+        return ""
+
+    duration_s = max(0.0, ended_at - started_at)
+    return f"{duration_s:.3f} s" if duration_s < _EXACT_S_MAX else format_duration(duration_s)
 
 
 def running_lines(run: CurrentRun, sent_at: float | None = None, lines_max: int | None = None) -> Iterator[str]:
@@ -172,10 +272,14 @@ def stack_lines(found: TaskStack) -> Iterator[str]:
         yield found.note
     for stack in found.stacks:
         yield f"\n{stack.title}, most recent call last:"
-        for frame in stack.frames:
-            yield f'  File "{frame.file}", line {frame.line}, in {frame.function}'
-            if frame.source:
-                yield f"    {frame.source}"
+        yield from _frame_lines(stack.frames)
+
+
+def _frame_lines(frames: Sequence[StackFrame]) -> Iterator[str]:
+    for frame in frames:
+        yield f'  File "{frame.file}", line {frame.line}, in {frame.function}'
+        if frame.source:
+            yield f"    {frame.source}"
 
 
 def _log_lines(log: Sequence[LogLine]) -> Iterator[str]:
@@ -186,7 +290,7 @@ def _log_lines(log: Sequence[LogLine]) -> Iterator[str]:
 
 
 def _facts(*facts: tuple[str, object]) -> Iterator[str]:
-    return (f"{label + ':':13}{value}" for label, value in facts if value)
+    return (f"{label + ':':{_LABEL_CHARS}}{value}" for label, value in facts if value)
 
 
 def _indented(text: str) -> str:

@@ -2,62 +2,63 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Annotated, Any
 
+from msgspec import Meta
 from msgspec.structs import asdict
 
-from celeriac._core.monitoring.history import TaskRun
 from celeriac.console.as_data import progress_to_dict
 from celeriac.console.cluster import Cluster
-from celeriac.console.endpoint import Name, action, query
-from celeriac.operations import TaskStack
+from celeriac.console.endpoint import Limit, Name, action, query
+from celeriac.operations import TaskAttempt, TaskDetails, TaskStack
 from celeriac.operations.tasks import TEXT_CHARS_MAX
+from celeriac.operations.timeline.frames import application_frames
+from celeriac.operations.timeline.reading import MEMBERS_DEFAULT
 
 # ruff: noqa: A002 - `id` is a key of the request
 
-_ATTEMPTS_MAX = 100
+_RowIndex = Annotated[int, Meta(ge=0, le=1_000_000)]
+_RUN_FIELDS = (
+    "state", "queue", "worker", "release", "pid", "started_at", "ended_at", "runtime_s", "wait_s", "cpu_s",
+    "memory_growth_bytes", "retries", "traceback",
+)  # fmt: skip
 
 
 @query("task")
-def task(cluster: Cluster, id: Name) -> dict[str, Any]:
-    """Return all that is known about a task."""
-    found = cluster.operations.tasks.describe(id)
+def task(
+    cluster: Cluster, id: Name, rows_from: _RowIndex | None = None, members_max: Limit = MEMBERS_DEFAULT
+) -> dict[str, Any]:
+    """Return the timeline of a task, and the runs that its rows name."""
+    timeline = cluster.operations.timelines.read(id, rows_from=rows_from, members_max=members_max)
+    found = timeline.task
+
     arguments = cluster.operations.tasks.named_arguments(found.name or "", found.args or "", found.kwargs or "")
-    # A broker without an index of failures is not searched on each refresh.
-    kept = cluster.operations.failures.find(id) if cluster.operations.servers.keeps_failures() else None
     why = found.why
     other_id = why.failed_id or why.first_id or (why.message and why.message.id)
+    shown_numbers = {number for row in timeline.rows for number in row.attempts}
+
     return {
         "id": found.id,
         "name": found.name,
         "queue": found.queue,
         "arguments": None if found.args is None else arguments[:TEXT_CHARS_MAX],
         "parent_id": found.parent_id,
+        "is_group": found.is_group,
         "state": found.state,
         "why": {"kind": why.kind, "text": why.sentence, "task_id": other_id},
         "progress": progress_to_dict(found.progress),
-        "is_kept": kept is not None,
-        "kept_error": kept and kept.reason,
         "result": found.result,
         "sent_at": found.sent_at,
-        "journal": found.journal,
+        "started_at": timeline.started_at,
+        "ended_at": timeline.ended_at,
         "running": found.running and found.running.as_dict(),
-        "attempts": [
-            {
-                **_run_to_dict(attempt.run),
-                "number": attempt.number,
-                "traceback": attempt.run.traceback,
-                "started_at": attempt.run.started_at,
-                "pid": attempt.run.pid,
-                "wait_s": attempt.run.wait_s,
-                "cpu_s": attempt.run.cpu_s,
-                "memory_growth_bytes": attempt.run.memory_growth_bytes,
-                "log": list(map(asdict, attempt.run.log)),
-                "earlier_starts": attempt.earlier_starts,
-                "earlier_cause": attempt.earlier_cause,
-            }
-            for attempt in found.attempts[-_ATTEMPTS_MAX:]
-        ],
+        "durable": _durable_to_dict(found),
+        "failure": timeline.failure,
+        "action": timeline.action,
+        "kept_ids": timeline.kept_ids,
+        "notes": timeline.notes,
+        "rows": timeline.rows,
+        "attempts": [_attempt_to_dict(attempt) for attempt in found.attempts if attempt.number in shown_numbers],
     }
 
 
@@ -88,6 +89,29 @@ def notify(cluster: Cluster, id: Name, name: Name, value: Any = None, key: Name 
     return {"accepted": cluster.operations.tasks.notify(id, name, value, key=key)}
 
 
-def _run_to_dict(run: TaskRun) -> dict[str, Any]:
-    same = ("id", "name", "state", "queue", "worker", "release", "ended_at", "runtime_s", "retries", "parent_id")
-    return {name: getattr(run, name) for name in same} | {"outcome": (run.outcome or "")[:TEXT_CHARS_MAX]}
+def _durable_to_dict(task: TaskDetails) -> dict[str, Any] | None:
+    """Return what the page needs of a journal besides its rows, or None if the task has no journal."""
+    journal = task.journal
+    if journal is None:
+        return None
+
+    is_in_group = any(attempt.run.group_id for attempt in task.attempts)
+    return {
+        "step_count": sum(step.ended_at is not None for step in journal.steps),
+        "awaited_events": () if journal.wait is None else journal.wait.events,
+        "has_begun": journal.owner is not None,
+        "end": journal.end,
+        "is_in_workflow": journal.has_later_steps or is_in_group or task.parent_id is not None,
+    }
+
+
+def _attempt_to_dict(attempt: TaskAttempt) -> dict[str, Any]:
+    run = attempt.run
+    return {name: getattr(run, name) for name in _RUN_FIELDS} | {
+        "number": attempt.number,
+        "outcome": (run.outcome or "")[:TEXT_CHARS_MAX],
+        "frames": application_frames(run.traceback or "", run.name),
+        "log": list(map(asdict, run.log)),
+        "earlier_starts": attempt.earlier_starts,
+        "earlier_cause": attempt.earlier_cause,
+    }

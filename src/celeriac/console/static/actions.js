@@ -46,3 +46,9 @@ export const terminateButton = (page, body, which) =>
     path: "tasks/revoke", body: { ...body, terminate: true }, verb: "Terminate", done: "Terminated",
     consequence: "They are stopped in the middle of their work, and revoked. They cannot be retried.",
   });
+
+export const retryFromButton = (page, id, step, label) =>
+  bulkAction(page, label, {
+    path: "durable/retry", body: { id, from_step: step }, verb: "Retry", done: "Retried", isQuiet: true,
+    consequence: "The task forgets this step and the later ones. What they have done is not undone.",
+  });

@@ -40,7 +40,7 @@ class JournalEntry(Struct, frozen=True):
     outcome: StepOutcome | None = None
     """Provisional without `ended_at`: it becomes final if the body continues, and is dropped if the task fails."""
     until_at: float | None = None
-    """The deadline of a wait that has not ended, if it has one."""
+    """The deadline of a wait that has not ended, if the task has given it one, or the time of its next retry."""
     task_ids: tuple[str, ...] = ()
     """The first 100 tasks of a call that has failed or not ended."""
     events: tuple[str, ...] = ()
@@ -56,6 +56,12 @@ class JournalEntry(Struct, frozen=True):
 
     A placeholder in angle brackets stands for one that is encrypted, hidden, or in a format such as pickle.
     """
+    left_at: float | None = None
+    """When the task left it without a final outcome, as by failing. None while it goes on, and once that is final."""
+    is_in_handler: bool = False
+    """Whether the body has made it while it handled an error, as an undo."""
+    has_failed_members: bool = False
+    """Whether it is a call that is recorded with the error of a member."""
 
 
 class JournalEvent(Struct, frozen=True):
@@ -87,6 +93,15 @@ class JournalView(Struct, frozen=True):
     """The ticket of the pending retry, if the whole task is being retried instead of one step."""
     has_expired_steps: bool = False
     """Whether the task has succeeded, and its steps have since expired with its result."""
+    started_at: float | None = None
+    """When its first run began, in POSIX seconds."""
+    has_later_steps: bool = False
+    """Whether other tasks of a workflow follow it."""
+
+    @property
+    def calls(self) -> list[JournalEntry]:
+        """The steps that are calls of other tasks."""
+        return [step for step in self.steps if step.kind == "call"]
 
     def is_retried_by(self, continuation: Message) -> bool:
         """Return whether a continuation is the pending retry of the whole task."""
@@ -194,6 +209,8 @@ def read_journal(app: AppLike, task_id: str, *, with_texts: bool = False) -> Jou
         owner=journal.owner,
         retry_ticket=wait.ticket if wait is not None and wait.kind == "retry" and not wait.key else None,
         has_expired_steps=stored.has_expired_steps,
+        started_at=journal.started_at or None,
+        has_later_steps=bool(journal.workflow),
     )
 
 
@@ -206,6 +223,8 @@ def _recorded_entry(key: str, step: RecordedStep, texts: _Texts) -> JournalEntry
         outcome=step.outcome,
         events=(step.event,) if step.event else (),
         text=texts.of_step(key, step),
+        is_in_handler=step.is_in_handler,
+        has_failed_members=step.kind == "call" and (step.outcome == "error" or bool(step.failed_members)),
     )
 
 
@@ -217,7 +236,7 @@ def _open_entry(journal: Journal, key: str, progress: OpenStep, texts: _Texts) -
         progress.kind,
         progress.started_at,
         outcome=None if progress.raised is None else progress.raised.outcome,
-        until_at=progress.retry_at or progress.until_at,
+        until_at=progress.retry_at or rules.chosen_deadline(progress),
         task_ids=task_ids,
         events=wait.events if wait is not None and wait.key == key else (),
         retry=0 if progress.retry_at is None else progress.retries,
@@ -226,7 +245,22 @@ def _open_entry(journal: Journal, key: str, progress: OpenStep, texts: _Texts) -
         text=texts.of_value(rules.name_of(key), progress.cursor)
         if progress.raised is None
         else texts.of_step(key, progress.raised),
+        left_at=_left_at(journal, progress),
     )
+
+
+def _left_at(journal: Journal, progress: OpenStep) -> float | None:
+    """Return when a call that is not recorded for good has stopped, or None if it goes on."""
+    if progress.raised is not None:
+        return progress.raised.ended_at
+    if journal.end:
+        return max(journal.ended_at, progress.started_at)  # a sandbox's clock may be ahead of the real one
+
+    wait = journal.wait
+    is_whole_task_retried = wait is not None and wait.kind == "retry" and not wait.key
+    if wait is not None and is_whole_task_retried and progress.is_reopened:
+        return wait.since_at
+    return None
 
 
 def find_journal(app: AppLike, task_id: str, *, with_texts: bool = False) -> JournalView | None:

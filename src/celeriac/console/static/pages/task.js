@@ -1,11 +1,14 @@
-import { deleteButton, retryButton, runNowButton } from "../actions.js";
+// The page of a task. Its head says how the whole job stands and what to do about it, and its timeline how it got there.
+
+import { deleteButton, retryButton, retryFromButton, runNowButton } from "../actions.js";
 import { get, now } from "../api.js";
 import { h } from "../dom.js";
-import { clock, count, dateTime, duration, growth, number, relative, sentence } from "../format.js";
+import { count, dateTime, duration, number, relative, sentence } from "../format.js";
 import { graph } from "../graph.js";
-import { timeline } from "../journal.js";
-import { action, card, empty, historyHint, idLink, progressBar, queueLink, stateBadge, stateStyle, time, url } from "../widgets.js";
-import { failedSteps } from "./workflows.js";
+import { frames, logLines } from "../runs.js";
+import { parseJson } from "../send.js";
+import { timeline } from "../timeline.js";
+import { action, card, formAction, historyHint, idLink, progressBar, queueLink, stateBadge, stateStyle, url } from "../widgets.js";
 
 /** The heading and the colour for each kind of reason. */
 const REASONS = {
@@ -33,92 +36,176 @@ const REASONS = {
 const ISO_TIME = /\d{4}-\d\d-\d\dT[\d:]{8}\+00:00/g;
 const localTime = (iso) => `${dateTime(Date.parse(iso) / 1000)}, ${relative(Date.parse(iso) / 1000)}`;
 
-function reason({ id, why, progress }) {
-  if (why.kind === "finished") return null;
-  const [title, tone] = REASONS[why.kind];
-  return h(
-    "div.notice.why",
-    { class: tone },
-    h("b", title),
-    h("p", why.text.replace(ISO_TIME, localTime), why.task_id && why.task_id !== id && [" ", h("a", { href: url("task", { id: why.task_id }) }, "Open that task")]),
-    progress && progressBar(progress),
-  );
-}
+// The actions
 
-function actions(page, { id, state, why, is_kept: isKept }) {
-  if (isKept || state === "DEAD" || state === "PARKED") return [retryButton(page, { ids: [id] }), deleteButton(page, { ids: [id] })];
-  if (why.kind === "finished" || why.kind === "group" || state === "FAILURE" || (why.kind === "not_found" && page.info.can_peek)) return null;
-  const terminate = state === "RUNNING";
-  const keep = terminate && action(page, "Terminate and keep", {
+// `crypto.randomUUID` is missing on pages that are served without TLS.
+const randomKey = () => crypto.getRandomValues(new Uint32Array(4)).join("-");
+
+/** Each opening of the form has its own key, so it sends one event however often it is submitted. */
+const sendEventButton = (page, { id, durable }) =>
+  formAction(page, "Send event", {
+    title: "Send an event to this task",
+    fields: () => [
+      ["Name", [h("input", { name: "name", required: true, value: durable.awaited_events[0] ?? "" }), h("input", { name: "key", type: "hidden", value: randomKey() })]],
+      ["Value, as JSON", h("input", { name: "value", placeholder: '{"by": "ann"}' })],
+    ],
+    path: "task/notify",
+    body: ({ name, value, key }) => ({ id, name, key, value: parseJson(value, "the value is", null) }),
+    done({ accepted }) {
+      if (!accepted) throw new Error("this event has already been sent, or the task is over");
+      return "The event was sent.";
+    },
+  });
+
+const cancelButton = (page, { id, durable }) =>
+  action(page, "Cancel", {
+    path: "task/revoke",
+    body: { id },
+    confirm: ["Cancel this task?", durable?.has_begun ? "It stops after its current step, and runs its clean-up." : "It will not run."],
+    done: () => "The task was cancelled.",
+  });
+
+const terminateButton = (page, { id }) =>
+  action(page, "Terminate", {
+    path: "task/revoke",
+    body: { id, terminate: true },
+    confirm: ["Terminate this task?", "It is stopped in the middle of its work, and cancelled. It cannot be retried."],
+    done({ terminated }) {
+      if (!terminated) throw new Error("the task was cancelled, but no worker has confirmed that it terminated it");
+      return "The task was terminated.";
+    },
+  });
+
+const terminateAndKeepButton = (page, { id }) =>
+  action(page, "Terminate and keep", {
     path: "task/terminate-and-keep",
     body: { id },
     confirm: ["Terminate this task and keep it?", "It is stopped in the middle of its work, and fails. You can retry it when the cause is fixed."],
     done: () => "The task is being terminated, and will be kept for a retry.",
   });
-  const revoke = action(page, terminate ? "Terminate" : "Revoke", {
-    path: "task/revoke",
-    body: { id, terminate },
-    confirm: terminate ? ["Terminate this task?", "It is stopped in the middle of its work, and revoked. It cannot be retried."] : ["Revoke this task?", "It will not run."],
-    done({ terminated }) {
-      if (terminated === false) throw new Error("the task was revoked, but no worker has confirmed that it terminated it");
-      return terminate ? "The task was terminated." : "The task was revoked.";
-    },
-  });
-  return [keep, revoke];
+
+const BUTTONS = {
+  send_event: sendEventButton,
+  cancel: cancelButton,
+  terminate: terminateButton,
+  terminate_and_keep: terminateAndKeepButton,
+  retry: (page, { kept_ids: ids }) => retryButton(page, { ids }),
+  retry_from_step: (page, { id, failure }) => retryFromButton(page, id, failure.steps[0], `Retry from ${failure.steps[0]}`),
+  delete: (page, { kept_ids: ids }) => deleteButton(page, { ids }),
+  run_now: (page, { id, queue }) => runNowButton(page, { queue, ids: [id] }),
+};
+
+/** The names of all actions that are possible, besides the one that the server proposes. */
+function otherActions({ id, action: proposed, state, queue, durable, kept_ids: keptIds }) {
+  const isUnfinished = proposed !== null && !keptIds.length;
+  const possible = {
+    retry: keptIds.length > 0,
+    send_event: durable !== null && !["SUCCESS", "REVOKED"].includes(durable.end),
+    run_now: state === "SCHEDULED" && Boolean(queue),
+    cancel: (isUnfinished && (state !== "RUNNING" || durable !== null)) || (state === "PENDING" && keptIds.length > 0),
+    terminate: state === "RUNNING",
+    terminate_and_keep: state === "RUNNING",
+    delete: keptIds.includes(id),
+  };
+  return Object.keys(possible).filter((name) => possible[name] && name !== proposed);
 }
 
+function actions(page, task) {
+  const proposed = task.action && BUTTONS[task.action](page, task);
+  proposed?.classList.add("filled");
+  const others = otherActions(task).map((name) => BUTTONS[name](page, task)).filter(Boolean);
+  const close = ({ target, currentTarget: menu }) => {
+    if (target.closest("button")) menu.open = false;
+  };
+  return h("div.actions", proposed, others.length > 0 && h("details.more", { onclick: close }, h("summary.button", "More"), h("div", others)));
+}
+
+// The head
+
 function facts(task) {
-  const run = task.running ?? task.attempts.at(-1);
+  const { running, durable, started_at: startedAt, ended_at: endedAt } = task;
+  const hasEnded = endedAt !== null || task.why.kind === "finished";
   const rows = [
+    ["Sent", task.sent_at && !(durable && startedAt) && dateTime(task.sent_at)],
+    ["Started", startedAt && dateTime(startedAt)],
+    ["Ended", endedAt && dateTime(endedAt)],
+    ["Duration", startedAt && endedAt && duration(endedAt - startedAt)],
+    ["Duration so far", startedAt && !hasEnded && duration(now() - startedAt)],
     ["Queue", task.queue && queueLink(task.queue)],
-    ["Sent", task.sent_at && dateTime(task.sent_at)],
-    ["Started", run?.started_at && dateTime(run.started_at)],
-    ["Running for", task.running && duration(task.running.running_s)],
-    ["Last run ended", !task.running && run && dateTime(run.ended_at)],
-    ["Runtime", !task.running && run && duration(run.runtime_s ?? (run.started_at && run.ended_at - run.started_at))],
-    ["Waited", run?.wait_s > 0 && duration(run.wait_s)],
-    ["CPU time", run?.cpu_s > 0 && duration(run.cpu_s)],
-    ["Memory kept", run?.memory_growth_bytes && growth(run.memory_growth_bytes)],
-    [task.running ? "Worker" : "Last worker", run?.worker],
-    ["Release", run?.release],
-    ["Process", run?.pid],
+    ["Worker", running?.worker],
+    ["Process", running?.pid],
     ["Sent by", task.parent_id && idLink(task.parent_id)],
   ];
   const shown = rows.filter(([, value]) => value);
   return shown.length > 0 && h("dl.facts", shown.map(([label, value]) => h("div", h("dt", label), h("dd", value))));
 }
 
-/** The latest outcome of a task, from the result store or else from the history. */
-function outcomeOf({ result: stored, attempts, progress }) {
-  const result = progress ? null : stored;
-  const last = attempts.at(-1);
-  return {
-    state: result?.state ?? last?.state,
-    text: result?.text ?? last?.outcome,
-    traceback: result?.traceback ?? last?.traceback,
-    missing: result ? `The console does not decode this result (${result.content_type}).` : "There is no result yet.",
-  };
+/** The value of a task that has succeeded, from the result store or else from the history. */
+function resultOf({ state, result, attempts }) {
+  if (state !== "SUCCESS") return null;
+  if (!result) return attempts.at(-1)?.outcome;
+  return result.text ?? `The console does not decode this result (${result.content_type}).`;
 }
 
-const hasFailed = ({ state }) => state === "FAILURE" || state === "DEAD";
+function values(task) {
+  // A failure names the call that has failed, with its arguments.
+  const isInFailure = task.failure?.task_id === task.id;
+  const isCustomState = task.result && !task.progress && !["SUCCESS", "FAILURE", "REVOKED", "RETRY", "STARTED"].includes(task.result.state);
+  const rows = [
+    ["Arguments", !isInFailure && task.arguments],
+    ["Result", resultOf(task)],
+    ["Last error", task.result?.state === "RETRY" && !task.attempts.length && task.result.text],
+    ["Cause", task.result?.state === "REVOKED" && task.result.text],
+    [`State ${task.result?.state}`, isCustomState && task.result.text],
+  ];
+  const shown = rows.filter(([, text]) => text);
+  return shown.length > 0 && h("dl.values", shown.map(([label, text]) => h("div", h("dt", label), h("dd", h("pre", text)))));
+}
 
-function errorCard(task) {
-  const { text, traceback, missing } = outcomeOf(task);
-  const error = text ?? task.kept_error;
-  const step = task.journal?.steps.findLast((each) => each.has_failed);
-  return card(
-    ["Error", step && h("span.faint", `in step ${step.name}`)],
-    [error ? h("pre.toned.bad", error) : h("p.note", missing), traceback && h("div.log.brief", h("pre", traceback))],
+const quoted = (names) => names.map((name) => `“${name}”`).join(", ");
+
+function advice({ id, action: proposed, failure, durable, kept_ids: keptIds }) {
+  if (proposed === "retry_from_step") {
+    const [step] = failure.steps;
+    return `The job then ran ${quoted(failure.cleanup_steps.slice(0, 3))}, so a plain retry would fail in the same way. Fix the cause, and retry it from ${quoted([step])} or send it anew.`;
+  }
+  if (proposed !== "retry") return "It is not kept, so it cannot be retried here. Send it again once the cause is fixed.";
+  if (!keptIds.includes(id)) return "Fix the cause, and retry. The workflow then goes on.";
+  return durable ? "Fix the cause, and retry. What has succeeded is not repeated." : "Fix the cause, and retry.";
+}
+
+function failure(task) {
+  const { error, at, task_id: failedId, task: name, arguments: args, steps, other_count: others } = task.failure;
+  const isOwn = failedId === task.id;
+  const call = h("span.mono.call", isOwn ? name : h("a", { href: url("task", { id: failedId }) }, name || failedId), args !== null && `(${args})`);
+  const place = steps.length ? ` in ${steps.map((step) => `“${step}”`).join(" › ")}` : "";
+  const title = isOwn || task.durable ? `Failed${place}` : `A task of its workflow has failed${place}`;
+  return h(
+    "div.status.failure.bad",
+    h("p", h("b", title), at && h("span.faint", ` ${relative(at)}, ${dateTime(at)}`)),
+    h("p", call, others > 0 && h("span.faint", ` and ${count(others, "other task")}`)),
+    h("pre.error", error),
+    frames(task.failure),
+    h("p.advice", advice(task)),
   );
 }
 
-function callAndResult(task) {
-  const { state, text, missing } = outcomeOf(task);
-  const call = card("Arguments", task.arguments ? h("pre", task.arguments) : h("p.note", task.arguments === null ? "They are not known." : "There are none."));
-  if (hasFailed(task)) return task.arguments && call;
-  const isError = state === "FAILURE" || state === "RETRY";
-  return h("div.columns", call, card(isError ? "Error" : "Result", text ? h("pre", { class: isError && "toned bad" }, text) : h("p.note", missing)));
+function reason({ id, why, progress }) {
+  if (why.kind === "finished") return null;
+  const [title, tone] = REASONS[why.kind];
+  const link = why.task_id && why.task_id !== id && [" ", h("a", { href: url("task", { id: why.task_id }) }, "Open that task")];
+  return h("div.status.why", { class: tone }, h("p", h("b", title)), h("p", why.text.replace(ISO_TIME, localTime), link), progress && progressBar(progress));
 }
+
+function head(page, task) {
+  const name = `${task.is_group ? "Group of " : ""}${task.name ?? "Unknown name"}`;
+  const title = h("div", h("div.inline", h("h2.whole", name), stateBadge(task.state)), h("div.mono.faint", task.id));
+  // A task that is tried again, or that others of its group hold up, has both a failure and a reason.
+  const hasReason = !task.failure || !["step_failed", "dead_letter"].includes(task.why.kind);
+  return h("section.card.head", h("div.heading", title, actions(page, task)), facts(task), values(task), task.failure && failure(task), hasReason && reason(task));
+}
+
+// The cards below the timeline
 
 function workflow({ nodes, states, total, failed, is_complete: isComplete, has_history: hasHistory }, id) {
   const keys = Object.entries(states).map(([state, each]) => {
@@ -128,12 +215,6 @@ function workflow({ nodes, states, total, failed, is_complete: isComplete, has_h
   const size = count(total, "task") + (isComplete ? "" : ", of which the nearest are shown");
   const hint = !hasHistory && h("p.note", "Steps that have succeeded may be missing. ", historyHint());
   return card(["Workflow", h("span.faint", size)], [graph(nodes, id, failed.map((step) => step.id)), hint], h("div.legend", keys));
-}
-
-function logLines(log) {
-  const dropped = log[0].number - 1;
-  const lines = log.map(({ at, level, text }) => h("p", h("span.faint", { title: dateTime(at) }, `${clock(at, 1)} ${level}`), h("span", text)));
-  return h("div.log", h("div", dropped > 0 && h("p.faint", `${count(dropped, "earlier line")} not kept`), lines));
 }
 
 const GAPS = {
@@ -182,38 +263,30 @@ function currentRun(page, task) {
   ];
 }
 
-function attempt(run, index, newestFirst) {
-  // A worker that is killed cannot record its runs, but the message counts them.
-  const isUnrecorded = run.earlier_starts > 0 && !["INTERRUPTED", "FAILURE"].includes(newestFirst[index + 1]?.state);
-  return h(
-    "details.attempt",
-    { "data-key": run.number, open: index === 0 },
-    h(
-      "summary",
-      h("b", `#${run.number}`),
-      h("span", stateBadge(run.state)),
-      h("span.mono.clip", run.outcome),
-      h("span.faint.clip", run.worker),
-      h("span.number", duration(run.runtime_s)),
-      h("span.number", time(run.ended_at)),
-    ),
-    isUnrecorded && h("p.note", `It was started ${count(run.earlier_starts, "time")} before without an outcome: ${run.earlier_cause}.`),
-    run.started_at && h("p.note", `Started ${dateTime(run.started_at)} on ${run.worker}${run.release ? `, release ${run.release}` : ""}${run.pid ? `, process ${run.pid}` : ""}.`),
-    run.log.length > 0 && logLines(run.log),
-    h("pre.traceback", run.traceback ?? run.outcome),
-  );
-}
+/** The timeline of a durable task has the tasks that it calls, so it needs a graph only as a step of a workflow. */
+const mayHaveGraph = (task) => Boolean(task) && (task.durable === null || task.durable.is_in_workflow);
 
 export default {
   section: "tasks",
+  isCostly: true,
   title: () => "Task",
-  sources({ params: { id }, data }) {
+  sources({ params: { id }, data, state }) {
     // A finished workflow does not change, and a large one takes long to read. The history may be a moment behind.
-    const isOver = data.task?.attempts.length && data.workflow?.total > 20 && Object.keys(data.workflow.states).every((state) => state === "SUCCESS");
+    const isOver = data.task?.attempts.length && data.workflow?.total > 20 && Object.keys(data.workflow.states).every((each) => each === "SUCCESS");
     const hasAllOutput = data.output?.is_finished && data.output.state === data.task?.state;
-    return { task: ["task", { id }], ...(hasAllOutput ? {} : { output: ["task/output", { id }] }), ...(isOver ? {} : { workflow: ["workflow", { id }] }) };
+    return {
+      task: ["task", { id, rows_from: state.rowsFrom, members_max: state.membersMax }],
+      ...(hasAllOutput ? {} : { output: ["task/output", { id }] }),
+      ...(mayHaveGraph(data.task) && !isOver ? { workflow: ["workflow", { id }] } : {}),
+    };
   },
-  onDrawn({ state }) {
+  onDrawn(page) {
+    const { state, data } = page;
+    if (mayHaveGraph(data.task) && !state.hasAskedForGraph) {
+      state.hasAskedForGraph = true;
+      page.refresh();
+    }
+
     const current = !state.isCentred && (document.querySelector(".node[data-failed]") ?? document.querySelector(".node[aria-current]"));
     if (!current) return;
     const box = current.closest(".graph");
@@ -221,30 +294,15 @@ export default {
     state.isCentred = true;
   },
   render(page) {
-    const { task, workflow: flow } = page.data;
-    const failed = flow?.failed.filter((step) => step.id !== task.id) ?? [];
-    const hasOutput = page.data.output?.parts.length > 0;
-    const isErrorFirst = hasFailed(task) && !flow?.is_group;
-    const traceback = !isErrorFirst && !task.attempts.length && task.result?.traceback;
+    const { task, workflow: flow, output: emitted } = page.data;
+    // A card keeps its place while it is absent, so that the ones below it keep their focus and scroll position.
+    const slot = (content) => h("div", { hidden: !content }, content);
     return [
-      card(null, [
-        h(
-          "div.heading",
-          h("div", h("div.inline", h("h2.name.clip", `${flow?.is_group ? "Group of " : ""}${task.name ?? "Unknown name"}`), stateBadge(task.state)), h("div.mono.faint", task.id)),
-          h("div.actions", task.state === "SCHEDULED" && task.queue && runNowButton(page, { queue: task.queue, ids: [task.id] }), actions(page, task)),
-        ),
-        facts(task),
-      ]),
-      h("div.stack", isErrorFirst && [errorCard(task), callAndResult(task)]),
-      reason(task),
-      h("div", { hidden: !hasOutput }, hasOutput && output(page.data.output)),
-      h("div", { hidden: !task.journal }, task.journal && timeline(page, task)),
+      head(page, task),
+      slot(timeline(page)),
+      slot(emitted?.parts.length > 0 && output(emitted)),
+      slot(mayHaveGraph(task) && flow?.total > 1 && workflow(flow, task.id)),
       currentRun(page, task),
-      h("div", { hidden: !failed.length }, failed.length > 0 && failedSteps(page, failed)),
-      h("div", { hidden: !(flow?.total > 1) }, flow?.total > 1 && workflow(flow, task.id)),
-      !flow?.is_group && !isErrorFirst && callAndResult(task),
-      traceback && card("Traceback", h("pre.traceback", traceback)),
-      card("Attempts", task.attempts.length ? [...task.attempts].reverse().map(attempt) : empty("No finished run has been recorded")),
     ];
   },
 };

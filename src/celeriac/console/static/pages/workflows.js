@@ -1,30 +1,11 @@
 import { h } from "../dom.js";
 import { number } from "../format.js";
-import { retryButton } from "../actions.js";
 import { action, badge, card, empty, historyHint, meter, table, tabs, time, url } from "../widgets.js";
-
-const SHOWN_STEPS_MAX = 5;
 
 const stepCell = (step) => [
   h("a.name.clip", { href: url("task", { id: step.id }), title: step.id }, step.name || "Unknown step"),
   h("div.mono.clip.toned.bad", { title: step.error }, step.error),
 ];
-
-/** The failed steps of one workflow, each with a button if its message was kept. */
-export function failedSteps(page, steps) {
-  const retry = (step) => (step.can_retry ? retryButton(page, { ids: [step.id] }) : h("span.faint", "Not kept"));
-  const columns = [
-    { title: "Step", cell: stepCell },
-    { title: "Failed", class: "number", width: 124, cell: (step) => time(step.failed_at) },
-    { title: "", width: 110, cell: (step) => h("div.actions", retry(step)) },
-  ];
-  const more = steps.length - SHOWN_STEPS_MAX;
-  return card(
-    steps.length === 1 ? "Failed step" : "Failed steps",
-    table(columns, steps.slice(0, SHOWN_STEPS_MAX), (step) => step.id),
-    more > 0 && h("span.faint", `and ${steps.length < 100 ? "" : "at least "}${number(more)} more`),
-  );
-}
 
 const COLUMNS = [
   { title: "State", width: 104, cell: ({ state }) => (state === "failed" ? badge("Failed", "bad") : badge("Open", "busy")) },

@@ -1,0 +1,328 @@
+"""The tasks that a durable task has called, and the failed steps of a workflow.
+
+No single store lists the tasks of every call. The journal has their ids only until the call is recorded for good. After
+that, the task history has those that have run, and the broker has those that have failed and are kept. Neither names
+the call. But a task waits in one call at a time, so a called task belongs to the call during which it began.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+
+from msgspec import Struct
+
+from celeriac._core.model.cancel_scope import scope_of
+from celeriac._core.model.derived_ids import block_of, is_derived
+from celeriac._core.model.errors import DecodeError, JournalLost
+from celeriac._core.model.internal_tasks import UNLISTED_TASKS
+from celeriac._core.model.message import DeadLetter, Message
+from celeriac._core.model.states import FAILURE, PENDING, READY_STATES, RETRY, SUCCESS, SUSPENDED
+from celeriac._core.monitoring.history import TaskRun
+from celeriac._core.monitoring.history.steps import successors_of
+from celeriac._core.runtime.batches import batched
+from celeriac._features.durable.journals.call_outcomes import MemberOutcome, read_outcomes
+from celeriac._features.durable.journals.store import find_stored, journals_of
+from celeriac._features.durable.journals.views import JournalEntry
+from celeriac._features.durable.rules import Journal, SentCall
+from celeriac.operations.connections import Connections
+from celeriac.operations.failed_steps import failures_since
+from celeriac.operations.messages import describe_message, head_of, request_of
+from celeriac.operations.state_words import QUEUED, RUNNING, SCHEDULED
+from celeriac.operations.tasks import result_text
+from celeriac.operations.workers import WorkerOperations
+
+_RESULTS_PER_READ = 500
+_LETTERS_MAX = 100
+"""How many failed tasks of a call are looked up among the kept failures, to find the one that has failed last."""
+_COMMIT_DELAY_S = 60.0
+"""A member's failure is kept after its caller has been told, and so possibly after the call has ended."""
+_ORDER = {FAILURE: 0, RUNNING: 1, SUCCESS: 3}
+"""Other states come between these."""
+
+
+class Member(Struct):
+    """What has been found out about one task. The sources fill it in one after the other."""
+
+    id: str
+    state: str = ""
+    name: str = ""
+    args: str | None = None
+    """The sender's `argsrepr`, or None if the call is not known."""
+    kwargs: str = ""
+    started_at: float | None = None
+    ended_at: float | None = None
+    text: str | None = None
+    """Its value or its error."""
+    traceback: str | None = None
+    root_id: str | None = None
+    run_count: int = 0
+    is_kept: bool = False
+
+    def add_run(self, run: TaskRun) -> None:
+        """Take over what a run shows. Runs are added oldest first."""
+        self.state = run.state
+        self.name = run.name
+        self.args = run.args
+        self.kwargs = run.kwargs
+        self.started_at = self.started_at or run.started_at
+        self.ended_at = run.ended_at
+        self.text = run.outcome
+        self.traceback = run.traceback
+        self.root_id = run.root_id
+        self.run_count += 1
+
+    def set_unfinished(self, state: str) -> None:
+        """Note that the task is to run, or is running, whatever its last run has ended in."""
+        self.state = state
+        self.ended_at = None
+        self.text = None
+
+
+class CallMembers(Struct, frozen=True):
+    """The tasks of one call."""
+
+    first: Sequence[Member]
+    """Failed ones first, and of those the latest first, since a call that retries has left the earlier ones behind."""
+    states: Mapping[str, int]
+
+
+class MemberReader:
+    """Reads the members of calls. One instance serves one timeline."""
+
+    def __init__(self, connections: Connections, workers: WorkerOperations) -> None:
+        self._connections = connections
+        self._app = connections.app
+        self._workers = workers
+
+    def of_calls(
+        self, task_id: str, root_id: str | None, calls: Sequence[JournalEntry], wanted: Collection[str], limit: int
+    ) -> dict[str, CallMembers]:
+        """Return the members of some calls of a durable task, by the name of the call.
+
+        Args:
+            task_id: The durable task.
+            root_id: The first task of its workflow, if that is another one.
+            calls: All its calls, oldest first.
+            wanted: The names of those whose members are needed.
+            limit: How many members of each are described.
+        """
+        if not wanted:
+            return {}
+
+        found: defaultdict[str, dict[str, Member]] = defaultdict(dict)
+        self._add_from_history(found, task_id, root_id, calls)
+        self._add_kept_failures(found, task_id, calls, wanted)
+
+        journal = self._journal_of(task_id)
+        for name, begun in journal.open_steps.items():
+            if begun.sent is not None and name in wanted:
+                self._add_sent(found[name], begun.sent)
+
+        by_call = {name: list(found[name].values()) for name in wanted}
+        self._note_running([member for members in by_call.values() for member in members])
+        failed = [[member for member in members if member.state == FAILURE] for members in by_call.values()]
+        self._add_letters([member for members in failed for member in members[:_LETTERS_MAX]])
+
+        first = {name: sorted(members, key=_sort_key)[:limit] for name, members in by_call.items()}
+        described = [member for members in first.values() for member in members]
+        self._add_results(described)
+        self._add_sent_messages(described, journal)
+        return {
+            name: CallMembers(first[name], Counter(member.state for member in members))
+            for name, members in by_call.items()
+        }
+
+    def of_failed(self, task_ids: Sequence[str]) -> list[Member]:
+        """Return what is known about tasks that have failed or expired."""
+        members = {task_id: Member(task_id, FAILURE) for task_id in task_ids}
+        for run in self._connections.related_runs(set(task_ids)):
+            if run.id in members and run.name not in UNLISTED_TASKS:
+                members[run.id].add_run(run)
+
+        found = list(members.values())
+        self._add_letters(found)
+        self._add_results(found)
+        return found
+
+    def _journal_of(self, task_id: str) -> Journal:
+        with suppress(JournalLost):  # the view of the journal was read a moment ago
+            return find_stored(self._app, task_id).journal
+        return Journal()
+
+    # Finding the members
+
+    def _add_from_history(
+        self, found: dict[str, dict[str, Member]], task_id: str, root_id: str | None, calls: Sequence[JournalEntry]
+    ) -> None:
+        runs = self._connections.related_runs({task_id, root_id or task_id})
+        sent_ids = {step.id for run in runs if run.id == task_id for step in run.steps}
+        others = [run for run in runs if run.id != task_id and run.name not in UNLISTED_TASKS]
+
+        # A task that a step has sent with `delay` is no member. Its id is neither derived nor among `sent_ids`.
+        call_by_block: dict[str, str] = {}
+        for run in others:
+            is_first_of_member = run.parent_id == task_id and (is_derived(run.id) or run.id in sent_ids)
+            if is_first_of_member and (call := _call_at(calls, run.started_at or run.ended_at)) is not None:
+                call_by_block.setdefault(block_of(run.id), call.name)
+
+        # The later steps of a called workflow have ids from the same block as its first.
+        for run in others:
+            if (name := call_by_block.get(block_of(run.id))) is not None:
+                found[name].setdefault(run.id, Member(run.id)).add_run(run)
+
+    def _add_kept_failures(
+        self, found: dict[str, dict[str, Member]], task_id: str, calls: Sequence[JournalEntry], wanted: Collection[str]
+    ) -> None:
+        """Add the failed members of recorded calls, which only the broker knows if the history is off."""
+        unknown = [call for call in calls if call.name in wanted and call.has_failed_members and not found[call.name]]
+        if not unknown:
+            return
+
+        names = {call.name for call in unknown}
+        until_at = (unknown[-1].ended_at or math.inf) + _COMMIT_DELAY_S
+        for letter in failures_since(self._connections, unknown[0].started_at):
+            if letter.buried_at > until_at:
+                break
+            if (name := self._call_of_letter(letter, task_id, calls)) in names:
+                member = Member(letter.message.id, FAILURE)
+                self._add_letter(member, letter)
+                found[name][member.id] = member
+
+    def _call_of_letter(self, letter: DeadLetter, task_id: str, calls: Sequence[JournalEntry]) -> str:
+        """Return the name of the task's call that has sent a failure, or an empty string."""
+        message = letter.message
+        is_sent_by_task = head_of(message).parent_id == task_id
+        if message.id == task_id or not (is_sent_by_task or task_id in scope_of(message).owners):
+            return ""
+
+        request = request_of(message, self._connections.message_formats())
+        if request is not None:
+            with suppress(DecodeError):  # its signatures are malformed
+                callers = successors_of(request).callers
+                return next((caller.key for caller in callers if caller.task_id == task_id), "")
+
+        call = _call_at(calls, letter.buried_at, _COMMIT_DELAY_S) if is_sent_by_task else None
+        return "" if call is None else call.name
+
+    def _add_sent(self, members: dict[str, Member], sent: SentCall) -> None:
+        """Add the tasks of a call that is not recorded yet, with their present states."""
+        outcomes: Sequence[MemberOutcome | None] = [None] * len(sent.task_ids)
+        with suppress(JournalLost):  # the results still show the states
+            outcomes = read_outcomes(self._app, sent)
+
+        undecided_ids = [
+            task_id
+            for task_ids, outcome in zip(sent.task_ids, outcomes, strict=True)
+            if outcome is None or outcome.is_error
+            for task_id in task_ids
+        ]
+        stored_states = dict(self._stored_states(undecided_ids))
+
+        for task_ids, outcome in zip(sent.task_ids, outcomes, strict=True):
+            for task_id in task_ids:
+                member = members.setdefault(task_id, Member(task_id))
+                _set_state(member, outcome, stored_states.get(task_id), is_only_task=len(task_ids) == 1)
+
+    def _stored_states(self, task_ids: Sequence[str]) -> Iterator[tuple[str, str]]:
+        for batch in batched(task_ids, _RESULTS_PER_READ):
+            for record in self._connections.records(batch):
+                if record is not None:
+                    yield record.id, record.state
+
+    def _note_running(self, members: Sequence[Member]) -> None:
+        unfinished = {member.id: member for member in members if member.ended_at is None and member.state != SUCCESS}
+        if all(member.state in READY_STATES for member in unfinished.values()):
+            return  # which spares the request to the workers
+
+        for active in self._workers.running():
+            if (member := unfinished.get(active.id)) is not None:
+                member.set_unfinished(RUNNING)
+                member.name = active.name
+                member.args = active.args
+                member.kwargs = active.kwargs
+                member.started_at = member.started_at or active.started_at
+
+    # Describing some of them
+
+    def _add_letters(self, members: Sequence[Member]) -> None:
+        by_id = {member.id: member for member in members}
+        letters = self._connections.letters(list(by_id)) if by_id else {}
+        for task_id, letter in letters.items():
+            self._add_letter(by_id[task_id], letter)
+
+    def _add_letter(self, member: Member, letter: DeadLetter) -> None:
+        self._add_message(member, letter.message)
+        member.is_kept = True
+        member.ended_at = member.ended_at or letter.buried_at
+        member.text = member.text or letter.reason
+
+    def _add_message(self, member: Member, message: Message) -> None:
+        call = describe_message(self._app, message)
+        member.name = call.name
+        member.args = call.args
+        member.kwargs = call.kwargs
+
+    def _add_results(self, members: Iterable[Member]) -> None:
+        ended = [member for member in members if member.state in READY_STATES]
+        for batch in batched(ended, _RESULTS_PER_READ):
+            records = self._connections.records([member.id for member in batch])
+            for member, record in zip(batch, records, strict=True):
+                if record is not None and record.state == member.state:
+                    result = result_text(self._connections, record)
+                    member.text = result.text or member.text
+                    member.traceback = result.traceback or member.traceback
+
+    def _add_sent_messages(self, members: Sequence[Member], journal: Journal) -> None:
+        """Name the members that have not run from the wait of their caller, and find those that are suspended."""
+        messages = {} if journal.wait is None else {message.id: message for message in journal.wait.messages}
+        for member in members:
+            if not member.name and member.id in messages:
+                self._add_message(member, messages[member.id])
+
+        waiting = {member.id: member for member in members if member.state in {QUEUED, PENDING}}
+        for stored in journals_of(self._app, list(waiting), unreadable=set()):
+            if stored.journal.wait is not None and not stored.journal.end:
+                member = waiting[stored.task_id]
+                member.state = SUSPENDED
+                member.started_at = stored.journal.started_at
+
+
+def _call_at(calls: Sequence[JournalEntry], at: float, grace_s: float = 0.0) -> JournalEntry | None:
+    """Return the call in which the task was waiting at a time, or had been until `grace_s` before."""
+    index = bisect_right(calls, at, key=lambda call: call.started_at)
+    if index == 0:
+        return None
+
+    call = calls[index - 1]
+    has_ended_before = call.ended_at is not None and call.ended_at + grace_s < at
+    return None if has_ended_before else call
+
+
+def _set_state(member: Member, outcome: MemberOutcome | None, stored_state: str | None, *, is_only_task: bool) -> None:
+    """Give a task of an open call its state, from the outcome of its member, its result and its last run."""
+    if outcome is not None and not outcome.is_error:
+        member.state = SUCCESS
+    elif outcome is not None and outcome.failed_id == member.id:
+        member.state = stored_state or FAILURE
+    elif outcome is not None and outcome.failed_id and stored_state == FAILURE:
+        member.set_unfinished(PENDING)  # a failure is stored for the later steps of a chain too
+    elif stored_state is not None and stored_state in READY_STATES:
+        member.state = stored_state
+    elif RETRY in {stored_state, member.state}:
+        member.set_unfinished(SCHEDULED)
+    elif member.state != SUCCESS:
+        member.set_unfinished(QUEUED if is_only_task else PENDING)
+
+    if outcome is not None and is_only_task:
+        member.ended_at = member.ended_at or outcome.at
+
+
+def _sort_key(member: Member) -> tuple[int, float]:
+    rank = _ORDER.get(member.state, 2)
+    if member.state == FAILURE:
+        return rank, -(member.ended_at or 0.0)
+    return rank, member.started_at or member.ended_at or math.inf

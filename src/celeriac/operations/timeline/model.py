@@ -1,0 +1,110 @@
+"""The values of a timeline. Times are POSIX seconds, by the clock of the worker that has recorded them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Literal
+
+from msgspec import Struct
+
+from celeriac._core.model.inspection import StackFrame
+from celeriac.operations.tasks import TaskDetails
+
+RowKind = Literal["job", "step", "loop", "sleep", "wait_for", "call", "event", "attempt", "task", "folded"]
+"""What a row stands for.
+
+``job`` is a whole durable task, and the kinds from ``step`` to ``call`` are its durable calls. ``event`` is an event
+that it has not read. ``attempt`` is one run of any other task. ``task`` is a member of a call, or a failed step of a
+workflow. ``folded`` stands for rows that are left out.
+"""
+
+Action = Literal["send_event", "cancel", "terminate", "retry", "retry_from_step"]
+
+
+class Mark(Struct, frozen=True):
+    """A run that has ended badly, after which the task has gone on or is to go on."""
+
+    at: float
+    """The end of the run. For one that was lost with its worker, the start of the next."""
+    kind: Literal["retry", "crash", "failure"]
+    """``failure`` if the task had finally failed, and somebody has retried it."""
+    text: str
+    """The error, or the cause of the crash."""
+    attempt: int
+    """The `TaskAttempt.number` of that run, or of the next one if it was lost."""
+
+
+class TimelineRow(Struct, frozen=True, kw_only=True):
+    """One thing that has happened in a job, or is happening."""
+
+    key: str
+    """Identifies the row within its timeline, also when that is read again."""
+    kind: RowKind
+    name: str
+    """Empty for a task whose name is not known."""
+    state: str
+    """A state of a task, or TIMED_OUT or UNFINISHED. Empty for an event and for folded rows."""
+    started_at: float | None = None
+    """None if it has not started, or if that is not known."""
+    ended_at: float | None = None
+    """None while it goes on."""
+    until_at: float | None = None
+    """The deadline of a wait, or the time of the next retry."""
+    summary: str = ""
+    """A few words, such as ``1 failed, 39 succeeded``."""
+    value: str | None = None
+    """Its value or the cursor of a loop, as shortened text."""
+    error: str | None = None
+    task_id: str | None = None
+    """For a row of the kind ``task``, that task's id."""
+    arguments: str | None = None
+    """For such a row, the arguments with their names, if they are known."""
+    attempts: Sequence[int] = ()
+    """The numbers of the runs in `TaskDetails.attempts` that have ended it or left a mark on it."""
+    marks: Sequence[Mark] = ()
+    members: Sequence[TimelineRow] = ()
+    """The first tasks of a call: failed ones, then unfinished ones, then the others."""
+    member_states: Mapping[str, int] = {}
+    """The number of all its known tasks by state."""
+    folded_from: int | None = None
+    """For folded rows, the value of `rows_from` that shows the first of them."""
+
+
+class Failure(Struct, frozen=True, kw_only=True):
+    """The error with which a job or a workflow has failed, where it was first raised."""
+
+    error: str
+    at: float | None
+    task_id: str
+    """The task that has raised it. That may be a member of a call, or an earlier step of a workflow."""
+    task: str
+    """Its name, or an empty string if that is not known."""
+    arguments: str | None
+    steps: Sequence[str] = ()
+    """The names of the durable calls through which it has passed, the outermost first."""
+    frames: Sequence[StackFrame] = ()
+    """The application's frames of the traceback, without those of Celeriac and of libraries. The innermost is last."""
+    traceback: str | None = None
+    other_count: int = 0
+    """How many further tasks of the same call or workflow have failed."""
+    cleanup_steps: Sequence[str] = ()
+    """The steps that the job has run after it caught the error. If there are any, a plain retry fails in the same way."""
+
+
+class Timeline(Struct, frozen=True, kw_only=True):
+    """The account of a whole job."""
+
+    task: TaskDetails
+    rows: Sequence[TimelineRow]
+    """In the order of their starts."""
+    started_at: float | None
+    """When the first run began. None if it has not, or if that is not known."""
+    ended_at: float | None
+    """None until the task has ended."""
+    failure: Failure | None
+    action: Action | None
+    """The one thing that an operator would most likely do now, or None if nothing can be done."""
+    kept_ids: Sequence[str]
+    """The kept failures to retry or delete: the task's own, or else those of the failed steps of its workflow."""
+    notes: Sequence[str]
+    """Sentences that say what is missing, and why."""

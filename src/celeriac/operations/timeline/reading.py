@@ -1,0 +1,283 @@
+"""The timeline of a task: `app.operations.timelines`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from msgspec.structs import replace
+
+from celeriac._core.model.errors import InvalidArgument
+from celeriac._core.model.states import FAILURE, IGNORED, READY_STATES, SUCCESS
+from celeriac._features.durable.journals.views import JournalView, find_journal
+from celeriac.operations.connections import Connections
+from celeriac.operations.failures import FailureOperations
+from celeriac.operations.letters import DeadTask
+from celeriac.operations.state_words import DEAD, PARKED, RUNNING, count_states
+from celeriac.operations.tasks import TaskDetails, TaskOperations
+from celeriac.operations.timeline import rows
+from celeriac.operations.timeline.causes import CauseFinder
+from celeriac.operations.timeline.members import CallMembers, Member, MemberReader
+from celeriac.operations.timeline.model import Action, Failure, Timeline, TimelineRow
+from celeriac.operations.workers import WorkerOperations
+from celeriac.operations.workflow_graph import FailedStep
+from celeriac.operations.workflows import WorkflowOperations
+
+MEMBERS_DEFAULT = 10
+MEMBERS_MAX = 1000
+_TEXT_CHARS_MAX = 500
+_FAILED_STATES = frozenset({FAILURE, DEAD})
+_ENDED_STATES = frozenset({*READY_STATES, IGNORED, DEAD})
+
+_HISTORY_IS_OFF = (
+    "The task history is off, so {missing} are not shown. "
+    "Except on SQLite, workers record it only with --task-history or worker_task_history = True."
+)
+_HISTORY_HAS_EXPIRED = "The task history has {what}, so {missing} may be missing. It has expired, or was not recorded."
+_STEPS_HAVE_EXPIRED = "The task has succeeded, and its steps have expired (result_expires)."
+
+
+class TimelineOperations:
+    """What a task has done over all its runs, what it waits for, and why it has failed."""
+
+    def __init__(
+        self,
+        connections: Connections,
+        tasks: TaskOperations,
+        workflows: WorkflowOperations,
+        workers: WorkerOperations,
+        failures: FailureOperations,
+    ) -> None:
+        self._connections = connections
+        self._tasks = tasks
+        self._workflows = workflows
+        self._failures = failures
+        self._members = MemberReader(connections, workers)
+        self._causes = CauseFinder(connections.app, self._members, self._arguments_of)
+
+    def read(
+        self, task_id: str, *, fold: bool = True, rows_from: int | None = None, members_max: int = MEMBERS_DEFAULT
+    ) -> Timeline:
+        """Return the timeline of a task, from its journal, the task history, the result store and the kept failures.
+
+        Args:
+            task_id: The id of a task, a workflow or a group. An unknown one has a timeline without rows.
+            fold: Whether a timeline of over 100 rows keeps only its first, last and notable rows. Each stretch of
+                other rows is then replaced by one row of the kind ``folded``.
+            rows_from: The `TimelineRow.folded_from` of such a row, to see 100 rows from there on too.
+            members_max: The most members to describe for each call, up to 1,000. All of them are counted.
+
+        Raises:
+            InvalidArgument: `rows_from` or `members_max` is out of range.
+        """
+        if rows_from is not None and rows_from < 0:
+            raise InvalidArgument("rows_from", f"expected 0 or more, not {rows_from!r}")
+        if not 1 <= members_max <= MEMBERS_MAX:
+            raise InvalidArgument("members_max", f"expected a number from 1 to {MEMBERS_MAX}, not {members_max!r}")
+
+        task = self._tasks.describe(task_id)
+        letter = self._letter_of(task)
+        started_at = _start_of(task)
+        ended_at = _end_of(task, letter)
+        marks = rows.marks_of(task.attempts, has_failed=task.state in _FAILED_STATES)
+
+        journal = task.journal
+        if journal is None:
+            own_rows = rows.attempt_rows(task, marks)
+        else:
+            own_rows = rows.step_rows(task, journal, marks) + rows.event_rows(journal.events)
+            own_rows.sort(key=lambda row: row.started_at or 0.0)
+        if fold:
+            own_rows = rows.folded(own_rows, rows_from)
+
+        calls: dict[str, CallMembers] = {}
+        if journal is not None:
+            calls = self._members_of(task, journal, own_rows, members_max)
+            own_rows = [self._with_details(row, task, calls) for row in own_rows]
+            if journal.owner is not None:
+                own_rows.insert(0, rows.job_row(task, marks, started_at, ended_at))
+
+        failed_steps = self._failed_steps(task)
+        failed_members = self._read_failed(failed_steps[:members_max])
+        failure = None
+        if failed_members:
+            first = failed_members[0]
+            first_journal = find_journal(self._connections.app, first.id, with_texts=True)
+            failure = self._causes.failure_of(first, first_journal, {}, other_count=len(failed_steps) - 1)
+        elif task.state in _FAILED_STATES:
+            failure = self._causes.failure_of(_as_member(task, letter, ended_at), journal, calls)
+
+        is_kept = letter is not None or task.state in {DEAD, PARKED}
+        kept_ids = [task.id] if is_kept else [step.id for step in failed_steps if step.can_retry]
+        return Timeline(
+            task=task,
+            rows=[*map(self._member_row, failed_members), *own_rows],
+            started_at=started_at,
+            ended_at=ended_at,
+            failure=failure,
+            action=self._action_for(task, failure, kept_ids),
+            kept_ids=kept_ids,
+            notes=list(self._notes_on(task)),
+        )
+
+    def _letter_of(self, task: TaskDetails) -> DeadTask | None:
+        # A broker without an index of failures would have to be searched on each refresh of the page.
+        if task.state == SUCCESS or self._connections.broker().failures is None:
+            return None
+        return self._failures.find(task.id)
+
+    # Members
+
+    def _members_of(
+        self, task: TaskDetails, journal: JournalView, shown: Sequence[TimelineRow], members_max: int
+    ) -> dict[str, CallMembers]:
+        root_id = task.attempts[-1].run.root_id if task.attempts else None
+        names = {row.name for row in shown if row.kind == "call"}
+        return self._members.of_calls(task.id, root_id, journal.calls, names, members_max)
+
+    def _with_details(self, row: TimelineRow, task: TaskDetails, calls: dict[str, CallMembers]) -> TimelineRow:
+        """Add the runs and the members to a row of a durable task. That is done only for rows that are shown."""
+        if row.kind in {"event", "folded"}:
+            return row
+
+        row = rows.with_attempts(row, task.attempts)
+        if row.kind != "call":
+            return row
+
+        call = calls[row.name]
+        has_failed_member = FAILURE in call.states
+        return replace(
+            row,
+            summary=", ".join(filter(None, (count_states(call.states), row.summary))),
+            error=None if has_failed_member else row.error,  # the member's row has it, without the ChordError
+            members=[self._member_row(member) for member in call.first],
+            member_states=call.states,
+        )
+
+    def _member_row(self, member: Member) -> TimelineRow:
+        text = None if member.text is None else _shortened(member.text)
+        is_value = member.state == SUCCESS
+        return TimelineRow(
+            key=f"task:{member.id}",
+            kind="task",
+            name=member.name,
+            state=member.state,
+            started_at=member.started_at,
+            ended_at=member.ended_at,
+            summary=f"{member.run_count:,} runs" if member.run_count > 1 else "",
+            value=text if is_value else None,
+            error=None if is_value else text,
+            task_id=member.id,
+            arguments=self._arguments_of(member),
+        )
+
+    def _arguments_of(self, member: Member) -> str | None:
+        if member.args is None:
+            return None
+        return self._tasks.named_arguments(member.name, member.args, member.kwargs)
+
+    def _failed_steps(self, task: TaskDetails) -> Sequence[FailedStep]:
+        """Return the failed tasks of a group, or those that keep a later step of a workflow from running."""
+        waits_for_failed_step = task.why.failed_id not in {None, task.id}
+        if not (waits_for_failed_step or task.is_group):
+            return ()
+        return [step for step in self._workflows.graph(task.id).failed if step.id != task.id]
+
+    def _read_failed(self, steps: Sequence[FailedStep]) -> list[Member]:
+        members = self._members.of_failed([step.id for step in steps]) if steps else []
+        for member, step in zip(members, steps, strict=True):
+            member.state = step.state
+            member.name = member.name or step.name
+            member.text = member.text or step.error
+            member.ended_at = member.ended_at or step.failed_at
+        return members
+
+    # The head
+
+    def _action_for(self, task: TaskDetails, failure: Failure | None, kept_ids: Sequence[str]) -> Action | None:
+        if kept_ids:
+            has_caught_error = failure is not None and bool(failure.cleanup_steps) and task.id in kept_ids
+            return "retry_from_step" if has_caught_error else "retry"
+
+        is_unknown = task.why.kind == "not_found" and self._connections.broker().facts.admin_sees_all
+        if task.state in _ENDED_STATES or task.why.kind in {"finished", "group"} or is_unknown:
+            return None
+
+        journal = task.journal
+        if journal is None:
+            return "terminate" if task.state == RUNNING else "cancel"
+        waits_for_event = journal.wait is not None and bool(journal.wait.events)
+        return "send_event" if waits_for_event else "cancel"
+
+    def _notes_on(self, task: TaskDetails) -> Iterator[str]:
+        journal = task.journal
+        if journal is not None and journal.has_expired_steps:
+            yield _STEPS_HAVE_EXPIRED
+
+        missing = "attempts" if journal is None else "crashes, retries, log lines and the members of finished calls"
+        if task.attempts:
+            if journal is not None and _lacks_first_run(task, journal):
+                yield _HISTORY_HAS_EXPIRED.format(what="only the later runs of this task", missing=f"earlier {missing}")
+        elif _has_ended_run(task):
+            if self._connections.has_history():
+                yield _HISTORY_HAS_EXPIRED.format(what="no run of this task", missing=missing)
+            else:
+                yield _HISTORY_IS_OFF.format(missing=missing)
+
+
+def _start_of(task: TaskDetails) -> float | None:
+    starts = [attempt.run.started_at for attempt in task.attempts]
+    if task.journal is not None:
+        starts.append(task.journal.started_at)
+    if task.running is not None:
+        starts.append(task.running.task.started_at)
+    return min(filter(None, starts), default=None)
+
+
+def _end_of(task: TaskDetails, letter: DeadTask | None) -> float | None:
+    if task.state not in _ENDED_STATES:
+        return None
+
+    # The history is a moment behind the other sources, and may lack the last run.
+    ends = [task.finished_at, letter and letter.buried_at, *(attempt.run.ended_at for attempt in task.attempts[-1:])]
+    if task.journal is not None:
+        ends += (step.ended_at or step.left_at for step in task.journal.steps[-1:])
+    return max((at for at in ends if isinstance(at, float)), default=None)
+
+
+def _as_member(task: TaskDetails, letter: DeadTask | None, ended_at: float | None) -> Member:
+    """Return what is known about the failure of the task itself."""
+    member = Member(task.id)
+    if task.attempts:
+        member.add_run(task.attempts[-1].run)
+
+    if task.result is not None and task.result.state == FAILURE:
+        member.text = task.result.text or member.text
+        member.traceback = task.result.traceback or member.traceback
+    elif letter is not None and member.state != FAILURE:  # as after a crash, which leaves no result
+        member.text = letter.reason
+
+    member.name = task.name or ""
+    member.args = task.args
+    member.kwargs = task.kwargs or ""
+    member.ended_at = ended_at
+    return member
+
+
+def _has_ended_run(task: TaskDetails) -> bool:
+    """Return whether a run of the task has certainly ended, so that a complete history would have it."""
+    if task.journal is not None:
+        return task.journal.owner not in {None, ""} or task.journal.wait is not None or task.journal.end is not None
+    has_own_outcome = task.why.failed_id in {None, task.id} and not task.is_group
+    return has_own_outcome and task.state in {SUCCESS, *_FAILED_STATES}
+
+
+def _lacks_first_run(task: TaskDetails, journal: JournalView) -> bool:
+    """Return whether a durable task had ended steps before the oldest of its runs that the history has."""
+    oldest = task.attempts[0]
+    if oldest.earlier_starts or oldest.run.started_at is None or journal.started_at is None:
+        return False
+    return journal.started_at < oldest.run.started_at - rows.START_ERROR_S
+
+
+def _shortened(text: str) -> str:
+    return text if len(text) <= _TEXT_CHARS_MAX else f"{text[:_TEXT_CHARS_MAX]}..."
