@@ -80,6 +80,10 @@ def off_loop(drain, app: Celeriac) -> None:
         thread.submit(drain, app).result()
 
 
+def row(page, name: str):
+    return page.locator(".timeline li", has=page.get_by_text(name, exact=True))
+
+
 def test_a_suspended_task_shows_its_steps_and_is_notified(shop, page, drain):
     result = shop.tasks["shop.fulfil"].delay(7)
     off_loop(drain, shop)
@@ -91,12 +95,13 @@ def test_a_suspended_task_shows_its_steps_and_is_notified(shop, page, drain):
     expect(page.get_by_text("No tasks match")).to_be_visible()
     page.go_back()
     page.get_by_role("link", name="shop.fulfil").click()
-    expect(page.locator("tr", has_text="charge")).to_contain_text("Done")
-    expect(page.locator("tr", has_text="charge")).to_contain_text("'7'")
-    expect(page.locator("tr", has_text="approval")).to_contain_text("Waiting")
+    expect(row(page, "charge")).to_contain_text("Succeeded")
+    row(page, "charge").click()
+    expect(row(page, "charge")).to_contain_text("'7'")
+    expect(row(page, "approval")).to_contain_text("Suspended")
     look(page, "steps")
 
-    page.get_by_role("button", name="Notify").click()
+    page.get_by_role("button", name="Send event").click()
     expect(page.get_by_label("Name")).to_have_value("approval")
     page.get_by_label("Value, as JSON").fill("ann")
     page.keyboard.press("Enter")
@@ -106,14 +111,15 @@ def test_a_suspended_task_shows_its_steps_and_is_notified(shop, page, drain):
     page.locator("dialog form").evaluate(
         "form => [1, 2].map(() => form.dispatchEvent(new SubmitEvent('submit', { submitter: form.querySelector('button:last-child'), cancelable: true })))"
     )
-    expect(page.locator("table", has_text="Unread event").locator("tbody tr")).to_contain_text(["{'by': 'ann'}"])
+    page.locator(".line", has_text="not read").click()
+    expect(page.locator(".timeline li", has_text="not read")).to_contain_text(["{'by': 'ann'}"])
     page.wait_for_load_state("networkidle")
     assert len(shop.operations.tasks.journal(result.id).events) == 1
     off_loop(drain, shop)
     assert result.get(timeout=WAIT_S) == {"by": "ann"}
-    expect(page.get_by_text("Unread event")).to_have_count(0)
-    expect(page.locator("tr", has_text="approval")).to_contain_text("Done")
-    expect(page.get_by_role("button", name="Notify")).to_have_count(0)
+    expect(page.get_by_text("not read")).to_have_count(0)
+    expect(row(page, "approval")).to_contain_text("Succeeded")
+    expect(page.get_by_role("button", name="Send event")).to_have_count(0)
 
 
 def test_a_task_says_that_its_steps_have_expired(shop, page, drain):
@@ -139,11 +145,12 @@ def test_a_failed_task_is_retried_from_a_step(shop, page, drain):
     off_loop(drain, shop)
     prices.append(5)
     page.goto(f"#/task?id={result.id}")
-    expect(page.locator("tr", has_text="share")).to_contain_text("Failed")
-    expect(page.locator("#page .card").nth(1)).to_contain_text("in step share")
-    expect(page.locator("pre.bad", has_text="ZeroDivisionError")).to_be_in_viewport()
+    expect(row(page, "share")).to_contain_text("Failed")
+    expect(page.locator(".failure")).to_contain_text("Failed in “share”")
+    expect(page.locator("pre.error", has_text="ZeroDivisionError")).to_be_in_viewport()
     look(page, "failed steps")
-    page.locator("tr", has_text="price").get_by_role("button", name="Retry from here").click()
+    row(page, "price").click()
+    row(page, "price").get_by_role("button", name="Retry from here").click()
     expect(page.get_by_role("dialog")).to_contain_text("run again: 'price', 'share'")
     page.get_by_role("dialog").get_by_role("button", name="Retry").click()
     expect(page.get_by_text("Retried 1 task.")).to_be_visible()
@@ -158,5 +165,8 @@ def test_a_call_links_to_its_task(shop, page, drain):
     result = basket.delay()
     off_loop(drain, shop)
     page.goto(f"#/task?id={result.id}")
-    page.locator("section", has_text="Steps").get_by_role("link", name="order-7").click()
-    expect(page.locator("tr", has_text="approval")).to_contain_text("Waiting")
+    row(page, "order").click()
+    expect(page.locator(".members .line")).to_contain_text("Suspended")
+    page.locator(".members .line").click()
+    page.get_by_role("link", name="order-7").click()
+    expect(row(page, "approval")).to_contain_text("Suspended")

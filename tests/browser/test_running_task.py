@@ -39,7 +39,7 @@ def test_a_hanging_task_shows_its_log_and_its_stack_and_keeps_its_log_when_it_is
     page.set_viewport_size({"width": width, "height": 900})
     page.goto(f"#/task?id={shop.send_task('watched_jobs.export', ('globex',)).id}")
     expect(page.locator(".log")).to_contain_text("globex printed")
-    for fact in ("Sent", "Started", "Running for", "web@test", "Process"):
+    for fact in ("Sent", "Started", "Duration so far", "web@test", "Process"):
         expect(page.locator(".facts")).to_contain_text(fact)
     expect(page.locator(".log")).to_contain_text("<b id=planted>called</b>")
 
@@ -52,5 +52,5 @@ def test_a_hanging_task_shows_its_log_and_its_stack_and_keeps_its_log_when_it_is
     page.get_by_role("button", name="Terminate", exact=True).click()
     page.locator("dialog").get_by_role("button", name="Terminate").click()
     expect(page.locator(".toast")).to_have_text("The task was terminated.")
-    expect(page.locator(".attempt .log")).to_contain_text("globex printed")
+    expect(page.locator(".timeline .log")).to_contain_text("globex printed")
     expect(page.get_by_role("button", name="Refresh stack")).to_have_count(0)

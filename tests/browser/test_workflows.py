@@ -51,9 +51,10 @@ def test_a_failed_workflow_is_found_retried_and_leaves_the_list(page, shop, tmp_
     expect(page.locator(".node[data-failed]")).to_contain_text("reviewed")
     check_widths(page, "failed-workflow")
     stock.write_text("1")
-    page.locator(".card", has_text="Failed step").get_by_role("button", name="Retry").click()
+    expect(page.locator(".failure")).to_contain_text("FileNotFoundError")
+    page.get_by_role("button", name="Retry").click()
     expect(page.locator(".heading .badge")).to_have_text("Running")
-    expect(page.get_by_text("Failed step")).to_have_count(0)
+    expect(page.locator(".failure")).to_have_count(0)
 
     page.goto("#/workflows?state=open")
     expect(row).to_contain_text("5 of 6")

@@ -16,7 +16,8 @@ from . import reader
 
 pytestmark = pytest.mark.slow
 
-PAGES = sorted([*ROOT.glob("docs/learn/*.md"), *ROOT.glob("docs/recipes/*.md")])
+_GUIDES_WITH_OUTPUT = [ROOT / "docs/guides/operating/timelines.md"]
+PAGES = sorted([*ROOT.glob("docs/learn/*.md"), *ROOT.glob("docs/recipes/*.md"), *_GUIDES_WITH_OUTPUT])
 _AGENT = "$HOME/celeriac/examples/agent"
 _REDIS = "redis://queue.internal"
 _DATABASE = re.compile(r"(postgresql\+\w+)://localhost/shop")

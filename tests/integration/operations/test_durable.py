@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import re
 from collections.abc import Iterator
 
 import pytest
@@ -69,7 +70,7 @@ def test_the_steps_are_shown_and_the_event_is_sent_once(app, drain, capsys, capl
         accepted = [app.operations.tasks.notify(result.id, "approval", value, key="click") for _ in range(2)]
     elif way == "command":
         assert main(["task", result.id], app=app) == 0
-        assert "wait_for  approval: not finished, until" in capsys.readouterr().out
+        assert 'suspended   wait_for approval: event "approval", until' in capsys.readouterr().out
         assert main(["task", result.id, "--json"], app=app) == 0
         found = json.loads(capsys.readouterr().out)
         state, why, steps = found["state"], found["reason"], [step["name"] for step in found["journal"]["steps"]]
@@ -81,7 +82,7 @@ def test_the_steps_are_shown_and_the_event_is_sent_once(app, drain, capsys, capl
             found = client.get(f"/api/task?id={result.id}").json()
             body = {"id": result.id, "name": "approval", "value": value, "key": "click"}
             accepted = [client.post("/api/task/notify", json=body).json()["accepted"] for _ in range(2)]
-        state, why, steps = found["state"], found["why"]["text"], [step["name"] for step in found["journal"]["steps"]]
+        state, why, steps = found["state"], found["why"]["text"], [row["name"] for row in found["rows"][1:]]
         assert "task/notify" in caplog.text
         assert "ann" not in caplog.text
     assert (state, steps, accepted) == ("SUSPENDED", ["charge", "approval"], [True, False])
@@ -124,7 +125,7 @@ def test_why_and_task_lead_from_a_call_to_its_tasks(app, drain, capsys):
     text = app.operations.tasks.why(result.id).text
     assert f"task {child}, which has to finish first, is waiting in queue 'other'" in text
     assert main(["task", result.id], app=app) == 0
-    assert f"Tasks: {child}" in capsys.readouterr().out
+    assert f"waiting       plain() {child}" in capsys.readouterr().out
 
 
 @on_sqlite
@@ -411,12 +412,12 @@ def test_values_errors_and_refused_events_are_shown_also_after_a_success(app, dr
     result.notify("amount", "many")
     drain(app)
     assert main(["task", result.id], app=app) == 0
-    assert "amount: 'many'\n    Passed over: " in capsys.readouterr().out
+    assert re.search(r"event amount: passed over: .+\n +Value: 'many'\n", capsys.readouterr().out)
     result.notify("amount", 12)
     drain(app)
     assert main(["task", result.id], app=app) == 0
     printed = capsys.readouterr().out
-    for text in ("SUCCESS", "Value: {'card': 4242}", "Error: KeyError('card 4242')", "Event amount: 12"):
+    for text in ("succeeded", "Value: {'card': 4242}", "Error: KeyError('card 4242')", '"amount"\n      Value: 12'):
         assert text in printed
     assert 400 < len(app.operations.tasks.journal(result.id).steps[1].text) < 600
 
@@ -487,7 +488,7 @@ def test_retries_cancellations_and_provisional_errors_are_shown(app, drain, caps
     looking = start(app, drain, look)
     assert (printed[-1].outcome, printed[-1].ended_at, printed[-1].text) == ("error", None, "KeyError('card 4242')")
     show(looking.id)
-    assert "charge: failed" in printed[-1]
+    assert "failed      step charge" in printed[-1]
 
 
 def test_a_cancelled_wait_is_shown():

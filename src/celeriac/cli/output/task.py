@@ -189,7 +189,7 @@ class _RowPrinter:
                 yield textwrap.indent(line, _DETAIL_INDENT + indent)
 
     def _details(self, row: TimelineRow) -> Iterator[str]:
-        if row.value is not None:
+        if row.value is not None and row.value != repr(None):
             label = "Cursor" if row.kind == "loop" and row.ended_at is None else "Value"
             yield f"{label}: {on_one_line(row.value)}"
 

@@ -97,7 +97,7 @@ def _durable_to_dict(task: TaskDetails) -> dict[str, Any] | None:
 
     is_in_group = any(attempt.run.group_id for attempt in task.attempts)
     return {
-        "step_count": sum(step.ended_at is not None for step in journal.steps),
+        "step_count": len(journal.steps),
         "awaited_events": () if journal.wait is None else journal.wait.events,
         "has_begun": journal.owner is not None,
         "end": journal.end,

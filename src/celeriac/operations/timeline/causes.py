@@ -15,7 +15,7 @@ from celeriac._core.model.errors import ChordError, WaitTimeout
 from celeriac._core.model.states import FAILURE
 from celeriac._features.durable.journals.views import JournalEntry, JournalView, find_journal
 from celeriac.operations.timeline.frames import application_frames
-from celeriac.operations.timeline.members import CallMembers, Member, MemberReader
+from celeriac.operations.timeline.members import CallMembers, MemberReader, MemberTask
 from celeriac.operations.timeline.model import Failure
 
 _NESTING_MAX = 10
@@ -33,14 +33,14 @@ class CauseFinder:
         arguments_of: Returns the arguments of a task as text, or None if they are not known.
     """
 
-    def __init__(self, app: AppLike, members: MemberReader, arguments_of: Callable[[Member], str | None]) -> None:
+    def __init__(self, app: AppLike, members: MemberReader, arguments_of: Callable[[MemberTask], str | None]) -> None:
         self._app = app
         self._members = members
         self._arguments_of = arguments_of
 
     def failure_of(
         self,
-        task: Member,
+        task: MemberTask,
         journal: JournalView | None,
         known_calls: dict[str, CallMembers],
         other_count: int = 0,
@@ -86,7 +86,7 @@ class CauseFinder:
         )
 
     def _members_of(
-        self, task: Member, journal: JournalView, step: JournalEntry, known_calls: dict[str, CallMembers]
+        self, task: MemberTask, journal: JournalView, step: JournalEntry, known_calls: dict[str, CallMembers]
     ) -> CallMembers | None:
         if step.kind != "call":
             return None
@@ -116,7 +116,7 @@ def failed_step(journal: JournalView, error: str) -> JournalEntry | None:
     return last if last.outcome == "error" and is_same_error else None
 
 
-def _has_passed_on(caller: Member, call: CallMembers) -> bool:
+def _has_passed_on(caller: MemberTask, call: CallMembers) -> bool:
     """Return whether a task has failed with the error of a member, and not with one that it has raised instead."""
     if not call.first or call.first[0].state != FAILURE:
         return False

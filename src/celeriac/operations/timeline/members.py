@@ -44,7 +44,7 @@ _ORDER = {FAILURE: 0, RUNNING: 1, SUCCESS: 3}
 """Other states come between these."""
 
 
-class Member(Struct):
+class MemberTask(Struct):
     """What has been found out about one task. The sources fill it in one after the other."""
 
     id: str
@@ -85,7 +85,7 @@ class Member(Struct):
 class CallMembers(Struct, frozen=True):
     """The tasks of one call."""
 
-    first: Sequence[Member]
+    first: Sequence[MemberTask]
     """Failed ones first, and of those the latest first, since a call that retries has left the earlier ones behind."""
     states: Mapping[str, int]
 
@@ -113,7 +113,7 @@ class MemberReader:
         if not wanted:
             return {}
 
-        found: defaultdict[str, dict[str, Member]] = defaultdict(dict)
+        found: defaultdict[str, dict[str, MemberTask]] = defaultdict(dict)
         self._add_from_history(found, task_id, root_id, calls)
         self._add_kept_failures(found, task_id, calls, wanted)
 
@@ -136,9 +136,9 @@ class MemberReader:
             for name, members in by_call.items()
         }
 
-    def of_failed(self, task_ids: Sequence[str]) -> list[Member]:
+    def of_failed(self, task_ids: Sequence[str]) -> list[MemberTask]:
         """Return what is known about tasks that have failed or expired."""
-        members = {task_id: Member(task_id, FAILURE) for task_id in task_ids}
+        members = {task_id: MemberTask(task_id, FAILURE) for task_id in task_ids}
         for run in self._connections.related_runs(set(task_ids)):
             if run.id in members and run.name not in UNLISTED_TASKS:
                 members[run.id].add_run(run)
@@ -156,7 +156,7 @@ class MemberReader:
     # Finding the members
 
     def _add_from_history(
-        self, found: dict[str, dict[str, Member]], task_id: str, root_id: str | None, calls: Sequence[JournalEntry]
+        self, found: dict[str, dict[str, MemberTask]], task_id: str, root_id: str | None, calls: Sequence[JournalEntry]
     ) -> None:
         runs = self._connections.related_runs({task_id, root_id or task_id})
         sent_ids = {step.id for run in runs if run.id == task_id for step in run.steps}
@@ -172,10 +172,14 @@ class MemberReader:
         # The later steps of a called workflow have ids from the same block as its first.
         for run in others:
             if (name := call_by_block.get(block_of(run.id))) is not None:
-                found[name].setdefault(run.id, Member(run.id)).add_run(run)
+                found[name].setdefault(run.id, MemberTask(run.id)).add_run(run)
 
     def _add_kept_failures(
-        self, found: dict[str, dict[str, Member]], task_id: str, calls: Sequence[JournalEntry], wanted: Collection[str]
+        self,
+        found: dict[str, dict[str, MemberTask]],
+        task_id: str,
+        calls: Sequence[JournalEntry],
+        wanted: Collection[str],
     ) -> None:
         """Add the failed members of recorded calls, which only the broker knows if the history is off."""
         unknown = [call for call in calls if call.name in wanted and call.has_failed_members and not found[call.name]]
@@ -188,7 +192,7 @@ class MemberReader:
             if letter.buried_at > until_at:
                 break
             if (name := self._call_of_letter(letter, task_id, calls)) in names:
-                member = Member(letter.message.id, FAILURE)
+                member = MemberTask(letter.message.id, FAILURE)
                 self._add_letter(member, letter)
                 found[name][member.id] = member
 
@@ -208,7 +212,7 @@ class MemberReader:
         call = _call_at(calls, letter.buried_at, _COMMIT_DELAY_S) if is_sent_by_task else None
         return "" if call is None else call.name
 
-    def _add_sent(self, members: dict[str, Member], sent: SentCall) -> None:
+    def _add_sent(self, members: dict[str, MemberTask], sent: SentCall) -> None:
         """Add the tasks of a call that is not recorded yet, with their present states."""
         outcomes: Sequence[MemberOutcome | None] = [None] * len(sent.task_ids)
         with suppress(JournalLost):  # the results still show the states
@@ -224,7 +228,7 @@ class MemberReader:
 
         for task_ids, outcome in zip(sent.task_ids, outcomes, strict=True):
             for task_id in task_ids:
-                member = members.setdefault(task_id, Member(task_id))
+                member = members.setdefault(task_id, MemberTask(task_id))
                 _set_state(member, outcome, stored_states.get(task_id), is_only_task=len(task_ids) == 1)
 
     def _stored_states(self, task_ids: Sequence[str]) -> Iterator[tuple[str, str]]:
@@ -233,7 +237,7 @@ class MemberReader:
                 if record is not None:
                     yield record.id, record.state
 
-    def _note_running(self, members: Sequence[Member]) -> None:
+    def _note_running(self, members: Sequence[MemberTask]) -> None:
         unfinished = {member.id: member for member in members if member.ended_at is None and member.state != SUCCESS}
         if all(member.state in READY_STATES for member in unfinished.values()):
             return  # which spares the request to the workers
@@ -248,25 +252,25 @@ class MemberReader:
 
     # Describing some of them
 
-    def _add_letters(self, members: Sequence[Member]) -> None:
+    def _add_letters(self, members: Sequence[MemberTask]) -> None:
         by_id = {member.id: member for member in members}
         letters = self._connections.letters(list(by_id)) if by_id else {}
         for task_id, letter in letters.items():
             self._add_letter(by_id[task_id], letter)
 
-    def _add_letter(self, member: Member, letter: DeadLetter) -> None:
+    def _add_letter(self, member: MemberTask, letter: DeadLetter) -> None:
         self._add_message(member, letter.message)
         member.is_kept = True
         member.ended_at = member.ended_at or letter.buried_at
         member.text = member.text or letter.reason
 
-    def _add_message(self, member: Member, message: Message) -> None:
+    def _add_message(self, member: MemberTask, message: Message) -> None:
         call = describe_message(self._app, message)
         member.name = call.name
         member.args = call.args
         member.kwargs = call.kwargs
 
-    def _add_results(self, members: Iterable[Member]) -> None:
+    def _add_results(self, members: Iterable[MemberTask]) -> None:
         ended = [member for member in members if member.state in READY_STATES]
         for batch in batched(ended, _RESULTS_PER_READ):
             records = self._connections.records([member.id for member in batch])
@@ -276,7 +280,7 @@ class MemberReader:
                     member.text = result.text or member.text
                     member.traceback = result.traceback or member.traceback
 
-    def _add_sent_messages(self, members: Sequence[Member], journal: Journal) -> None:
+    def _add_sent_messages(self, members: Sequence[MemberTask], journal: Journal) -> None:
         """Name the members that have not run from the wait of their caller, and find those that are suspended."""
         messages = {} if journal.wait is None else {message.id: message for message in journal.wait.messages}
         for member in members:
@@ -302,7 +306,9 @@ def _call_at(calls: Sequence[JournalEntry], at: float, grace_s: float = 0.0) -> 
     return None if has_ended_before else call
 
 
-def _set_state(member: Member, outcome: MemberOutcome | None, stored_state: str | None, *, is_only_task: bool) -> None:
+def _set_state(
+    member: MemberTask, outcome: MemberOutcome | None, stored_state: str | None, *, is_only_task: bool
+) -> None:
     """Give a task of an open call its state, from the outcome of its member, its result and its last run."""
     if outcome is not None and not outcome.is_error:
         member.state = SUCCESS
@@ -321,7 +327,7 @@ def _set_state(member: Member, outcome: MemberOutcome | None, stored_state: str 
         member.ended_at = member.ended_at or outcome.at
 
 
-def _sort_key(member: Member) -> tuple[int, float]:
+def _sort_key(member: MemberTask) -> tuple[int, float]:
     rank = _ORDER.get(member.state, 2)
     if member.state == FAILURE:
         return rank, -(member.ended_at or 0.0)

@@ -16,7 +16,7 @@ from celeriac.operations.state_words import DEAD, PARKED, RUNNING, count_states
 from celeriac.operations.tasks import TaskDetails, TaskOperations
 from celeriac.operations.timeline import rows
 from celeriac.operations.timeline.causes import CauseFinder
-from celeriac.operations.timeline.members import CallMembers, Member, MemberReader
+from celeriac.operations.timeline.members import CallMembers, MemberReader, MemberTask
 from celeriac.operations.timeline.model import Action, Failure, Timeline, TimelineRow
 from celeriac.operations.workers import WorkerOperations
 from celeriac.operations.workflow_graph import FailedStep
@@ -153,7 +153,7 @@ class TimelineOperations:
             member_states=call.states,
         )
 
-    def _member_row(self, member: Member) -> TimelineRow:
+    def _member_row(self, member: MemberTask) -> TimelineRow:
         text = None if member.text is None else _shortened(member.text)
         is_value = member.state == SUCCESS
         return TimelineRow(
@@ -170,7 +170,7 @@ class TimelineOperations:
             arguments=self._arguments_of(member),
         )
 
-    def _arguments_of(self, member: Member) -> str | None:
+    def _arguments_of(self, member: MemberTask) -> str | None:
         if member.args is None:
             return None
         return self._tasks.named_arguments(member.name, member.args, member.kwargs)
@@ -182,7 +182,7 @@ class TimelineOperations:
             return ()
         return [step for step in self._workflows.graph(task.id).failed if step.id != task.id]
 
-    def _read_failed(self, steps: Sequence[FailedStep]) -> list[Member]:
+    def _read_failed(self, steps: Sequence[FailedStep]) -> list[MemberTask]:
         members = self._members.of_failed([step.id for step in steps]) if steps else []
         for member, step in zip(members, steps, strict=True):
             member.state = step.state
@@ -213,7 +213,7 @@ class TimelineOperations:
         if journal is not None and journal.has_expired_steps:
             yield _STEPS_HAVE_EXPIRED
 
-        missing = "attempts" if journal is None else "crashes, retries, log lines and the members of finished calls"
+        missing = "attempts" if journal is None else "crashes, retries, log lines and most finished members"
         if task.attempts:
             if journal is not None and _lacks_first_run(task, journal):
                 yield _HISTORY_HAS_EXPIRED.format(what="only the later runs of this task", missing=f"earlier {missing}")
@@ -244,9 +244,9 @@ def _end_of(task: TaskDetails, letter: DeadTask | None) -> float | None:
     return max((at for at in ends if isinstance(at, float)), default=None)
 
 
-def _as_member(task: TaskDetails, letter: DeadTask | None, ended_at: float | None) -> Member:
+def _as_member(task: TaskDetails, letter: DeadTask | None, ended_at: float | None) -> MemberTask:
     """Return what is known about the failure of the task itself."""
-    member = Member(task.id)
+    member = MemberTask(task.id)
     if task.attempts:
         member.add_run(task.attempts[-1].run)
 

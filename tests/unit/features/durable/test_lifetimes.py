@@ -265,13 +265,13 @@ def test_a_fault_at_a_write_of_the_success_loses_nothing(app, did, monkeypatch, 
 
 def test_the_command_line_says_when_the_steps_have_expired(app, sandbox, did):
     def text(task_id):
-        return "\n".join(task_lines(app.operations.tasks.describe(task_id)))
+        return "\n".join(task_lines(app.operations.timelines.read(task_id), "", now=0.0))
 
     start(make_order(app, did), sandbox, "sleep")
     without_steps = app.task(name="empty", durable=True)(lambda: None).delay()
     sandbox.advance("1 hour")
-    assert "charge: done" in text("id")
-    assert "No step has been recorded." in text(without_steps.id)
+    assert "succeeded   step charge" in text("id")
+    assert "expired" not in text(without_steps.id)
 
     sandbox.advance("1 day")
     assert "The task has succeeded, and its steps have expired" in text("id")

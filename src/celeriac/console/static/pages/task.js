@@ -150,7 +150,7 @@ function resultOf({ state, result, attempts }) {
 function values(task) {
   // A failure names the call that has failed, with its arguments.
   const isInFailure = task.failure?.task_id === task.id;
-  const isCustomState = task.result && !task.progress && !["SUCCESS", "FAILURE", "REVOKED", "RETRY", "STARTED"].includes(task.result.state);
+  const isCustomState = task.result && !task.progress && !["SUCCESS", "FAILURE", "REVOKED", "RETRY", "STARTED", "PENDING"].includes(task.result.state);
   const rows = [
     ["Arguments", !isInFailure && task.arguments],
     ["Result", resultOf(task)],
