@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import difflib
+from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any, TypeVar
@@ -111,11 +112,45 @@ def check_command(name: str, known: Iterable[str]) -> None:
     raise CommandError(f"Unknown command {name!r}.", hint, EXIT_USAGE)
 
 
+class OverridableOption(click.Option):
+    """An option of Celery's that selects no tasks, such as a timeout. If it is repeated, the last value counts."""
+
+
+class OverridableCommand(GlobalOptionHint):
+    """A command that selects no tasks, such as `worker`. If an option is repeated, the last value counts.
+
+    Scripts rely on that to override their own defaults, and Celery's commands allow it.
+    """
+
+
 class CliCommand(GlobalOptionHint):
-    """The class of every CLI command that has no subcommands."""
+    """The usual class of a command, which refuses a second value for an option that takes one.
+
+    Click would keep only the last. If that drops a filter, the command changes other tasks than it was asked to.
+    `celeriac.cli.filters` has the options that combine their values instead.
+    """
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parse the arguments. Raises UsageError for a repeated option."""
+        rest = super().parse_args(ctx, args)
+        if ctx.resilient_parsing:
+            return rest
+
+        _, _, used = self.make_parser(ctx).parse_args(list(args))
+        for option, count in Counter(used).items():
+            if count > 1 and option in self.params and _takes_one_value(option):
+                name = " / ".join(option.opts)
+                raise click.UsageError(f"{name} is given {count} times, but takes one value. Give it once.", ctx)
+        return rest
 
 
-class CliGroup(GlobalOptionHint, click.Group):
+def _takes_one_value(option: click.Parameter) -> bool:
+    if not isinstance(option, click.Option) or isinstance(option, OverridableOption):
+        return False
+    return not (option.multiple or option.is_flag or option.count)
+
+
+class CliGroup(CliCommand, click.Group):
     """The class of a command that has subcommands."""
 
     def resolve_command(

@@ -9,6 +9,7 @@ import click
 
 from celeriac.cli import params as cli_params
 from celeriac.cli.bulk import read_selection
+from celeriac.cli.filters import match_option
 from celeriac.operations import FailureFilter
 
 
@@ -21,7 +22,7 @@ def filter_options(command: Callable[..., Any]) -> Callable[..., Any]:
         click.option("--queue", metavar="QUEUE", help="Only this queue."),
         click.option("--since", type=cli_params.SINCE, help="Only failures since then: 15m, 2h, 7d, or an ISO time."),
         click.option("--until", "--before", "until", type=cli_params.SINCE, help="Only failures up to then."),
-        click.option("--match", "search", metavar="WORDS", help="Only those with all these words, or argument=value."),
+        match_option(),
     )):  # fmt: skip
         command = option(command)
     return command

@@ -21,9 +21,8 @@ from celeriac._core.control.commands import (
     commands_of,
     find_command,
 )
-from celeriac.cli import params as cli_params
 from celeriac.cli.admin import check_shared
-from celeriac.cli.command import CliCommand, GlobalOptionHint, check_command
+from celeriac.cli.command import CliCommand, OverridableOption, check_command
 from celeriac.cli.failure import (
     EXIT_CONFIG,
     EXIT_FAILED,
@@ -32,6 +31,7 @@ from celeriac.cli.failure import (
     NO_REMOTE_CONTROL_HINT,
     CommandError,
 )
+from celeriac.cli.filters import names_option
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, import_app, notice, suggest_command
 from celeriac.cli.output.as_data import dump
@@ -78,17 +78,16 @@ def remote_options(command: Any) -> Any:
     """Add the options shared by all remote commands."""
     for option in (
         click.option("-j", "--json", "wants_json", is_flag=True, help="Print a JSON object keyed by node name."),
-        click.option(
+        names_option(
             "-d",
             "--destination",
-            type=cli_params.NAMES,
-            metavar="A,B",
             help="Send only to these nodes, named as in `celeriac status`.",
         ),
         click.option(
             "-t",
             "--timeout",
             "timeout_s",
+            cls=OverridableOption,
             type=click.FloatRange(min=0, max=_TIMEOUT_MAX_S),
             metavar="SECONDS",
             help=f"Maximum time to wait for replies. [default: {DEFAULT_TIMEOUT_S:g}]",
@@ -99,15 +98,14 @@ def remote_options(command: Any) -> Any:
 
 
 def merge_remote_options(*params: Mapping[str, Any]) -> RemoteOptions:
-    """Merge sets of parsed options; later ones take precedence."""
-    merged: dict[str, Any] = {"timeout_s": None, "destination": None, "wants_json": False}
-    for some in params:
-        merged.update({name: some[name] for name in merged if some.get(name)})
-        if some.get("timeout_s") is not None:
-            merged["timeout_s"] = some["timeout_s"]
-    timeout_s = DEFAULT_TIMEOUT_S if merged["timeout_s"] is None else merged["timeout_s"]
-    destination = merged["destination"]
-    return RemoteOptions(timeout_s, None if destination is None else tuple(destination), merged["wants_json"])
+    """Merge the options before and after the name of a subcommand. Destinations add up, and the last timeout counts."""
+    timeouts_s = [some["timeout_s"] for some in params if some.get("timeout_s") is not None]
+    nodes = [node for some in params for node in some.get("destination") or ()]
+    return RemoteOptions(
+        timeout_s=timeouts_s[-1] if timeouts_s else DEFAULT_TIMEOUT_S,
+        destination=tuple(dict.fromkeys(nodes)) or None,
+        wants_json=any(some.get("wants_json") for some in params),
+    )
 
 
 def check_reachable(app: Celeriac, remote: RemoteOptions) -> None:
@@ -197,7 +195,7 @@ RemoteRunner = Callable[[Invocation, Command, dict[str, Any], RemoteOptions], in
 """A function that executes one remote command and returns the exit code."""
 
 
-class RemoteGroup(GlobalOptionHint, click.Group):
+class RemoteGroup(CliCommand, click.Group):
     """A command group whose subcommands are the remote commands of one kind."""
 
     kind: Kind
@@ -342,7 +340,7 @@ def _parameter(argument: Argument) -> Callable[[Any], Any]:
         if argument.kind == "flag":
             return click.option(name, argument.name, is_flag=True, help=argument.help)
         shown = f"{argument.help.rstrip('.')}. [default: {argument.default}]"
-        return click.option(name, argument.name, metavar="NAME", help=shown)
+        return click.option(name, argument.name, cls=OverridableOption, metavar="NAME", help=shown)
     metavar = "ID" if argument.name in {"task_id", "ids"} else argument.name.upper()
     if argument.kind == "pairs":
         return click.argument(argument.name, nargs=-1, required=argument.is_required, metavar="NAME=VALUE...")

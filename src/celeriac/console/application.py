@@ -217,7 +217,11 @@ def _responder(cluster: Cluster, endpoint: ApiEndpoint) -> Callable[[Request], A
     is_action = endpoint.method == "POST"
 
     async def respond(request: Request) -> Response:
-        params = await read_body(request, kind, BODY_BYTES_MAX) if is_action else read_query(request, kind)
+        if is_action:
+            params = await read_body(request, kind, BODY_BYTES_MAX, has_filters=True)
+        else:
+            params = read_query(request, kind)
+
         if not is_action or getattr(getattr(params, "step", None), "dry_run", False):
             return (await run(params))[0]
         status = 500

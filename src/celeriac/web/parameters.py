@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import re
+from collections import Counter
+from collections.abc import Sequence
 from typing import TypeVar
 
 import msgspec
@@ -22,23 +25,35 @@ def _refusal(exc: msgspec.ValidationError, whole: str) -> RequestError:
     return RequestError(field, str(exc)[:300])
 
 
+def _refuse_repeated(pairs: Sequence[tuple[str, object]]) -> None:
+    """Raise RequestError for a name that has several values. To keep only the last could drop a filter."""
+    for name, count in Counter(name for name, _ in pairs).items():
+        if count > 1:
+            raise RequestError(name[:100], f"it is given {count} times; give it once")
+
+
 def read_query(request: Request, kind: type[T]) -> T:
     """Return the query parameters. Raises RequestError."""
+    _refuse_repeated(request.query_params.multi_items())
     try:
         return msgspec.convert(dict(request.query_params), kind, strict=False)
     except msgspec.ValidationError as exc:
         raise _refusal(exc, "query") from None
 
 
-async def read_body(request: Request, kind: type[T], bytes_max: int) -> T:
-    """Return the JSON body. An empty one counts as ``{}``. Raises RequestError."""
+async def read_body(request: Request, kind: type[T], bytes_max: int, *, has_filters: bool = False) -> T:
+    """Return the JSON body. An empty one counts as ``{}``. If it `has_filters`, no key may repeat. Raises RequestError."""
     data = bytearray()
     try:
         async for chunk in request.stream():
             data += chunk
             if len(data) > bytes_max:
                 raise RequestError("body", f"it is larger than {bytes_max} bytes", 413)
-        return msgspec.json.decode(data or b"{}", type=kind)
+
+        body = msgspec.json.decode(data or b"{}", type=kind)
+        if has_filters:  # msgspec does not report a repeated key. Numbers stay text, because `int` refuses long ones.
+            json.loads(data or b"{}", object_pairs_hook=_refuse_repeated, parse_int=str)
+        return body
     except msgspec.ValidationError as exc:
         raise _refusal(exc, "body") from None
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, ClientDisconnect) as exc:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from celeriac.cli import params as cli_params
-from celeriac.cli.command import CliCommand, DeferredRun
+from celeriac.cli.command import DeferredRun, OverridableCommand
 from celeriac.cli.daemon import daemon_options, daemonize, release_terminal
 from celeriac.cli.extra_settings import read_settings
 from celeriac.cli.find_app import cwd_in_path
@@ -29,7 +29,7 @@ Any number of schedulers may run, unless the banner says otherwise. Each due tas
 """
 
 
-@click.command(cls=CliCommand, epilog=_EPILOG)
+@click.command(cls=OverridableCommand, epilog=_EPILOG)
 @click.option("-S", "--scheduler", metavar="CLASS", help="Scheduler class, as module:Class or an alias.")
 @click.option(
     "-s", "--schedule", metavar="FILE", help="State file, if there is no state store. [default: celerybeat-schedule]"

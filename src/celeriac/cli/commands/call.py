@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from celeriac.cli import params as cli_params
-from celeriac.cli.command import CliCommand, suggest_task, without_none
+from celeriac.cli.command import OverridableCommand, suggest_task, without_none
 from celeriac.cli.failure import EXIT_NOT_YET, EXIT_USAGE, CommandError
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app, notice, suggest_command
@@ -35,7 +35,7 @@ Exit code with --wait: 0 success, 1 the task failed, 75 no result in time.
 _CALL_OPTIONS = ("queue", "exchange", "routing_key", "countdown", "eta", "expires", "priority", "serializer")
 
 
-@click.command(cls=CliCommand, epilog=_EPILOG)
+@click.command(cls=OverridableCommand, epilog=_EPILOG)
 @click.argument("name")
 @click.option("-a", "--args", type=cli_params.JSON_LIST, metavar="JSON", help="Positional arguments: '[2, 3]'")
 @click.option("-k", "--kwargs", type=cli_params.JSON_OBJECT, metavar="JSON", help="Keyword arguments: '{\"x\": 2}'")

@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from celeriac.cli.command import CliCommand
+from celeriac.cli.command import OverridableCommand
 from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app, load_tasks
@@ -30,7 +30,7 @@ The charts and the list of tasks need the task history: on SQLite it is on, else
 """
 
 
-@click.command(cls=CliCommand, epilog=_EPILOG)
+@click.command(cls=OverridableCommand, epilog=_EPILOG)
 @server_options(5555)
 @click.option("--user-header", metavar="NAME", help="Header in which a proxy names the user who has logged in.")
 @click.option(

@@ -13,6 +13,7 @@ import msgspec
 from celeriac.cli.bulk import warn_of_unreadable
 from celeriac.cli.command import CliCommand
 from celeriac.cli.failure import EXIT_CONFIG, CommandError
+from celeriac.cli.filters import match_option
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app
 from celeriac.cli.output import as_data
@@ -33,7 +34,7 @@ Examples:
 @click.command(cls=CliCommand, epilog=_EPILOG)
 @click.option("--task", metavar="NAME", help="Only this task.")
 @click.option("--awaits", metavar="NAME", help="Only those that wait for this event, or in this step.")
-@click.option("--match", "search", metavar="WORDS", help="Only suspended ones with all these words, or argument=value.")
+@match_option(help="Only suspended ones with all these words, or argument=value.")
 @click.option(
     "-n",
     "--limit",

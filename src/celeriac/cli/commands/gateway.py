@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from celeriac.cli import params as cli_params
-from celeriac.cli.command import CliCommand
+from celeriac.cli.command import OverridableCommand
 from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app, load_tasks
@@ -25,7 +25,7 @@ The gateway describes its endpoints at /openapi.json.
 """
 
 
-@click.command(cls=CliCommand, epilog=_EPILOG)
+@click.command(cls=OverridableCommand, epilog=_EPILOG)
 @click.option(
     "--expose",
     type=cli_params.NAMES,

@@ -10,7 +10,7 @@ import click
 from celeriac._core.model.urls import mask_url
 from celeriac._settings.adapters import backend_url, broker_url
 from celeriac.app.base import Celeriac
-from celeriac.cli.command import CliCommand, CliGroup
+from celeriac.cli.command import CliGroup, OverridableCommand
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app
 from celeriac.cli.remote import DEFAULT_TIMEOUT_S, RemoteOptions, broadcast_command, error_of
@@ -53,7 +53,7 @@ def graph() -> None:
     """Draw the bootsteps or the workers as a Graphviz graph."""
 
 
-@graph.command(cls=CliCommand)
+@graph.command(cls=OverridableCommand)
 @click.argument("blueprints", nargs=-1, type=click.Choice(_BLUEPRINTS), metavar="[worker] [consumer]")
 @click.pass_obj
 def bootsteps(invocation: Invocation, /, blueprints: Sequence[str]) -> None:
@@ -76,7 +76,7 @@ def bootsteps(invocation: Invocation, /, blueprints: Sequence[str]) -> None:
     click.echo(drawn.dot("bootsteps"))
 
 
-@graph.command(cls=CliCommand)
+@graph.command(cls=OverridableCommand)
 @click.option(
     "-t",
     "--timeout",

@@ -16,6 +16,7 @@ from celeriac.cli.admin import paging_options, print_history_hint, print_next_pa
 from celeriac.cli.bulk import warn_of_unreadable
 from celeriac.cli.command import CliCommand
 from celeriac.cli.failure import EXIT_USAGE, CommandError
+from celeriac.cli.filters import match_option
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app, suggest_command
 from celeriac.cli.output import as_data
@@ -41,9 +42,7 @@ Exit code: 0, or 1 if ID has no run.
 @click.option("--queue", metavar="QUEUE", help="List only runs from this queue.")
 @click.option("--worker", metavar="NODE", help="List only runs on this worker.")
 @click.option("--release", metavar="LABEL", help="List only runs of this release (worker_release).")
-@click.option(
-    "--match", "text", metavar="WORDS", help="Words in the id, name, arguments, result or error, and KEY=VALUE."
-)
+@match_option(help="Words in the id, name, arguments, result or error, and KEY=VALUE.")
 @click.option("--since", "since_at", metavar="TIME", type=cli_params.SINCE, help="An age such as 15m, or a time.")
 @paging_options("List runs that ended before this time.")
 @click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
@@ -55,6 +54,7 @@ def history(invocation: Invocation, /, task_id: str | None, limit: int, wants_js
     with closing(load_app(invocation)) as app, cwd_in_path():
         if task_id is None:
             before_at = conditions.pop("before_at")
+            conditions["text"] = conditions.pop("search")
             if conditions["queue"]:
                 conditions["queue"] = app._celeriac.router().name_of(conditions["queue"])
             pages = read_pages(

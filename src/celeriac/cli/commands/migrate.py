@@ -15,9 +15,9 @@ from celeriac._core.control.move_marks import refuse_marked
 from celeriac._core.model.errors import ImproperlyConfigured
 from celeriac.app.base import Celeriac
 from celeriac.app.migrate import Body, MigrationState, QueuedMessage, migrate_tasks
-from celeriac.cli import params as cli_params
-from celeriac.cli.command import CliCommand
+from celeriac.cli.command import CliCommand, OverridableOption
 from celeriac.cli.failure import EXIT_USAGE, CommandError
+from celeriac.cli.filters import names_option
 from celeriac.cli.invocation import Invocation, load_app
 from celeriac.cli.output.text import counted
 from celeriac.operations.migrate.copying import Tally
@@ -51,11 +51,12 @@ _PROGRESS_S = 1.0
 @click.option("--messages-only", is_flag=True, help="Copy only the waiting messages, as Celery does.")
 @click.option("-a", "--ack-messages", is_flag=True, help="Remove each message from the source once it is copied.")
 @click.option("-Q", "--queues", metavar="A,OLD:NEW", help="Queues to migrate. [default: all configured queues]")
-@click.option("-T", "--tasks", type=cli_params.NAMES, metavar="A,B", help="Migrate only the tasks with these names.")
+@names_option("-T", "--tasks", help="Migrate only the tasks with these names.")
 @click.option("-n", "--limit", type=click.IntRange(min=0), metavar="N", help="Stop after this many messages.")
 @click.option(
     "-t",
     "--timeout",
+    cls=OverridableOption,
     type=click.FloatRange(min=0),
     default=1.0,
     metavar="SECONDS",

@@ -13,11 +13,11 @@ import click
 from celeriac._core.model.errors import CeleriacError
 from celeriac.app.base import Celeriac
 from celeriac.beat.store import ScheduleStore
-from celeriac.cli import params as cli_params
 from celeriac.cli.admin import open_operations
 from celeriac.cli.command import CliCommand
 from celeriac.cli.confirm import confirm
 from celeriac.cli.failure import EXIT_USAGE, CommandError
+from celeriac.cli.filters import names_option
 from celeriac.cli.invocation import Invocation, load_app
 from celeriac.cli.output.text import counted, one_line
 from celeriac.operations.clearing import StoreClearing
@@ -44,10 +44,8 @@ exit code is 1.
 
 @click.command(cls=CliCommand, epilog=_EPILOG)
 @click.option("-f", "--force", is_flag=True, help="Do not ask for confirmation.")
-@click.option(
-    "-Q", "--queues", type=cli_params.NAMES, metavar="A,B", help="Queues to purge. [default: all configured queues]"
-)
-@click.option("-X", "--exclude-queues", type=cli_params.NAMES, metavar="A,B", help="Queues to skip.")
+@names_option("-Q", "--queues", help="Queues to purge. [default: all configured queues]")
+@names_option("-X", "--exclude-queues", help="Queues to skip.")
 @click.option("--everything", is_flag=True, help="Empty the app's stores, for all apps that share them.")
 @click.option("--dry-run", is_flag=True, help="With --everything: only show what would be deleted.")
 @click.option(

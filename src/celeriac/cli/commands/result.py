@@ -15,7 +15,7 @@ from celeriac._core.model.errors import TimeoutError as ResultTimeoutError
 from celeriac._core.model.progress import Progress, progress_of
 from celeriac._core.model.states import PENDING, READY_STATES
 from celeriac.cli.admin import open_operations
-from celeriac.cli.command import CliCommand, ignored_option
+from celeriac.cli.command import OverridableCommand, ignored_option
 from celeriac.cli.failure import EXIT_CONFIG, CommandError
 from celeriac.cli.invocation import Invocation, load_app, suggest_command
 from celeriac.cli.output.outcome import (
@@ -50,7 +50,7 @@ Exit code: 0 success, 1 the task failed, 75 there is no result (yet), 130 stoppe
 """
 
 
-@click.command(cls=CliCommand, epilog=_EPILOG)
+@click.command(cls=OverridableCommand, epilog=_EPILOG)
 @click.argument("task_id", metavar="ID")
 @ignored_option("--task", "-t", is_flag=False, why="the id alone identifies a result")
 @click.option("--traceback", is_flag=True, help="Print the traceback if the task failed.")

@@ -8,9 +8,9 @@ from collections.abc import Sequence
 import click
 import msgspec
 
-from celeriac.cli import params as cli_params
 from celeriac.cli.command import CliCommand
 from celeriac.cli.failure import EXIT_CONFIG, CommandError
+from celeriac.cli.filters import names_option
 from celeriac.cli.invocation import Invocation, load_app
 from celeriac.cli.output import as_data
 
@@ -34,7 +34,7 @@ The option create_tables does not apply to this command.
 
 @click.command(cls=CliCommand, epilog=_EPILOG)
 @click.argument("action", type=click.Choice(["show", "grant", "create", "upgrade", "sql"]), default="show")
-@click.option("-Q", "--queues", type=cli_params.NAMES, metavar="A,B", help="Include these queues too.")
+@names_option("-Q", "--queues", help="Include these queues too.")
 @click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
 @click.pass_obj
 def schema(invocation: Invocation, /, action: str, queues: Sequence[str] | None, wants_json: bool) -> int:

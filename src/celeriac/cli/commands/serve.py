@@ -12,7 +12,7 @@ from celeriac._core.model.urls import mask_url
 from celeriac._core.system.processes import raise_descriptor_limit
 from celeriac._core.system.signals import Signals, set_handler
 from celeriac.adapters.registry import open_server
-from celeriac.cli.command import CliCommand, DeferredRun
+from celeriac.cli.command import DeferredRun, OverridableCommand
 from celeriac.cli.failure import EXIT_CONFIG, EXIT_UNAVAILABLE, CommandError
 
 _EPILOG = """
@@ -27,7 +27,7 @@ Set CELERY_SERVE_URL instead of URL to keep the password out of the process list
 """
 
 
-@click.command(cls=CliCommand, epilog=_EPILOG)
+@click.command(cls=OverridableCommand, epilog=_EPILOG)
 @click.argument("url", envvar="CELERY_SERVE_URL")
 @click.option(
     "-d",

@@ -14,7 +14,7 @@ import celeriac
 from celeriac import canvas
 from celeriac._core.model.errors import MissingDependency
 from celeriac._core.model.extras import pip_command
-from celeriac.cli.command import CliCommand, ignored_option
+from celeriac.cli.command import OverridableCommand, ignored_option
 from celeriac.cli.invocation import Invocation, load_app
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ _PACKAGES = {"ipython": "IPython", "bpython": "bpython"}
 """The package required by each optional shell."""
 
 
-@click.command(cls=CliCommand, epilog=_EPILOG)
+@click.command(cls=OverridableCommand, epilog=_EPILOG)
 @click.option("-P", "--python", "kind", flag_value="python", help="Use plain Python.")
 @click.option("-I", "--ipython", "kind", flag_value="ipython", help="Use IPython.")
 @click.option("-B", "--bpython", "kind", flag_value="bpython", help="Use bpython.")

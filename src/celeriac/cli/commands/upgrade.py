@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from celeriac.cli.command import CliCommand, CliGroup, ignored_option
+from celeriac.cli.command import CliGroup, OverridableCommand, ignored_option
 from celeriac.cli.failure import EXIT_FAILED, EXIT_SOFTWARE, EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, load_app
 from celeriac.cli.output.as_data import dump
@@ -58,7 +58,7 @@ def upgrade() -> None:
     """Check a Celery project for compatibility."""
 
 
-@upgrade.command(cls=CliCommand, epilog=_EPILOG)
+@upgrade.command(cls=OverridableCommand, epilog=_EPILOG)
 @click.argument("source", required=False)
 @click.option(
     "--namespace",

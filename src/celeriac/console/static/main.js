@@ -34,7 +34,10 @@ let depths = [];
 
 function address() {
   const [, name, query] = location.hash.match(/^#?\/?([^?]*)\??(.*)$/);
-  return { name, params: Object.fromEntries(new URLSearchParams(query)) };
+  const given = new URLSearchParams(query);
+  // The values of a repeated parameter are joined. Keeping only the last would select more than the address asks for.
+  const joined = (key) => [...new Set(given.getAll(key))].join(" ");
+  return { name, params: Object.fromEntries([...given.keys()].map((key) => [key, joined(key)])) };
 }
 
 function open() {

@@ -12,7 +12,7 @@ import click
 from celeriac._core.logs.setup import LogOptions, report_fatal_error, setup_logs
 from celeriac._core.system.signals import Signals, set_handler
 from celeriac._core.wire.serialization.serializers import JSON
-from celeriac.cli.command import CliCommand, DeferredRun
+from celeriac.cli.command import DeferredRun, OverridableCommand
 from celeriac.cli.daemon import daemon_options, daemonize
 from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.find_app import cwd_in_path
@@ -37,7 +37,7 @@ Workers always send worker events. They send task events when started with -E, o
 """
 
 
-@click.command(cls=CliCommand, epilog=_EPILOG)
+@click.command(cls=OverridableCommand, epilog=_EPILOG)
 @click.option("-d", "--dump", is_flag=True, help="Print one line per event.")
 @click.option("--json", "as_json", is_flag=True, help="With --dump: print one JSON object per line.")
 @click.option("--only", metavar="KEY", default="#", help="Only these events: task.#, worker.online, ... [default: all]")

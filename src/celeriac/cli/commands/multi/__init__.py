@@ -17,7 +17,7 @@ from celeriac._core.logs.setup import file_name_of
 from celeriac._core.system.daemons import change_owner
 from celeriac._core.system.processes import is_running, send_signal
 from celeriac._core.system.signals import Signals, signal_number
-from celeriac.cli.command import CliCommand, check_command
+from celeriac.cli.command import OverridableCommand, check_command
 from celeriac.cli.commands.multi.arguments import MultiNode, parse_nodes
 from celeriac.cli.commands.worker import worker
 from celeriac.cli.daemon import user_and_group
@@ -59,7 +59,7 @@ _OWN_FLAGS = ("-q", "--quiet", "--verbose", "--nosplash", "--no-color", "-C")
 _POLL_S = 0.05
 
 
-class _MultiCommand(CliCommand):
+class _MultiCommand(OverridableCommand):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Pass the arguments on unparsed, including a ``--`` among them."""
         return super().parse_args(ctx, args if {"-h", "--help"} & set(args) else ["--", *args])

@@ -31,7 +31,7 @@ from celeriac._settings.adapters import backend_url, broker_url, database_file
 from celeriac._settings.pools import parse_pool_names
 from celeriac.app.worker_options import queues_of, spawns_all
 from celeriac.cli import params as cli_params
-from celeriac.cli.command import CliCommand, DeferredRun, ignored_option, without_none
+from celeriac.cli.command import DeferredRun, OverridableCommand, ignored_option, without_none
 from celeriac.cli.commands.worker.probe import Probe
 from celeriac.cli.daemon import daemon_options, daemonize, release_terminal
 from celeriac.cli.extra_settings import read_settings
@@ -69,7 +69,7 @@ _COUNT = cli_params.OrEmpty(click.IntRange(min=0))
 _SECONDS = cli_params.OrEmpty(click.FloatRange(min=0))
 
 
-@click.command(cls=CliCommand, epilog=_EPILOG)
+@click.command(cls=OverridableCommand, epilog=_EPILOG)
 @click.option(
     "-n",
     "--hostname",

@@ -1,0 +1,91 @@
+"""No command drops a filter because it is repeated. The tests walk all commands, so they cover new ones too."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import click
+import pytest
+
+from celeriac.cli.command_table import COMMANDS
+from celeriac.cli.program import program
+from celeriac.cli.remote import merge_remote_options
+
+SELECT_NO_TASKS = set("worker beat multi call result events shell graph upgrade logtool console gateway serve".split())  # noqa: SIM905
+"""The commands in which the last value of any option counts."""
+NO_FILTERS = {"--timeout", "--signal"}
+"""Celery's options of the other commands in which it does."""
+VALUES = {"time": ("2h", "1h"), "duration": ("1s", "2s"), "moment": ("2030-01-01", "2031-01-01")}
+
+
+def walk(path: str, command: click.Command) -> Iterator[tuple[str, click.Command]]:
+    yield path, command
+    if isinstance(command, click.Group):
+        context = click.Context(command)
+        for name in command.list_commands(context):
+            yield from walk(f"{path} {name}", command.get_command(context, name))
+
+
+def two_values(parameter: click.Parameter) -> tuple[str, str]:
+    if isinstance(parameter.type, click.Choice):
+        return parameter.type.choices[0], parameter.type.choices[1]
+    if parameter.name == "solar":
+        return "sunrise,51,0", "sunset,51,0"
+    if parameter.name == "at":
+        return VALUES["moment"]
+    if parameter.type.name == "json":
+        return ("[1]", "[2]") if parameter.name == "args" else ('{"a": 1}', '{"a": 2}')
+    return VALUES.get(parameter.type.name, ("1", "2"))
+
+
+def parsed(command: click.Command, option: click.Option, *values: str) -> object:
+    """Return the value of an option that is given once for each of `values`."""
+    words = [word for value in values for word in (option.opts[-1], value)]
+    for other in command.params:
+        if other.required and other is not option:
+            words += [*(other.opts[-1:] if isinstance(other, click.Option) else ()), two_values(other)[0]]
+    return command.make_context("command", words).params[option.name]
+
+
+def options_of(name: str) -> Iterator[tuple[str, click.Command, click.Option]]:
+    for path, command in walk(name, program.commands[name]):
+        for option in command.params:
+            if isinstance(option, click.Option) and not option.is_flag:
+                yield path, command, option
+
+
+@pytest.mark.parametrize("name", [name for name in COMMANDS if name not in SELECT_NO_TASKS])
+def test_a_repeated_option_is_combined_or_refused(name):
+    for path, command, option in options_of(name):
+        first, second = two_values(option)
+        where = f"{path} {option.opts}"
+        if NO_FILTERS.intersection(option.opts) and name != "doctor":
+            assert parsed(command, option, first, second) == parsed(command, option, second), where
+        elif "--match" in option.opts:
+            assert parsed(command, option, "a=1", "b=2 word") == "a=1 b=2 word", where
+            with pytest.raises(click.UsageError, match="empty"):
+                parsed(command, option, "", "b=2")
+        elif option.multiple:
+            assert parsed(command, option, first, second) == (first, second), where
+        else:
+            with pytest.raises(click.UsageError, match=f"{option.opts[-1]} is given 2 times"):
+                parsed(command, option, first, second)
+
+
+@pytest.mark.parametrize("name", sorted(SELECT_NO_TASKS))
+def test_a_command_that_lets_the_last_value_count_has_no_filter(name):
+    assert not [path for path, _, option in options_of(name) if option.opts[-1] in {"--match", "--state", "--since"}]
+
+
+def test_a_script_can_override_its_own_options_of_a_worker_as_in_celery():
+    words = ["-Q", "a", "-l", "info", "-Q", "b", "-l", "error"]
+
+    params = program.commands["worker"].make_context("worker", words).params
+
+    assert (params["queues"], params["loglevel"]) == (("b",), "ERROR")
+
+
+def test_destinations_before_and_after_a_remote_command_add_up():
+    merged = merge_remote_options({"destination": ("a",), "timeout_s": 5}, {"destination": ("b",), "timeout_s": 0})
+
+    assert (merged.destination, merged.timeout_s) == (("a", "b"), 0)
