@@ -39,7 +39,7 @@ from celeriac._client.errbacks import check_errbacks
 from celeriac._client.hidden import with_hidden
 from celeriac._client.lanes import scheduled_as_served, with_lane
 from celeriac._client.maps import map_options, routed_as
-from celeriac._client.options import MAP_TASKS, publish_retries_for_call, resolve_options_by_name
+from celeriac._client.options import publish_retries_for_call, resolve_options_by_name
 from celeriac._client.other_brokers import BROKER_CHOICES, producer_for
 from celeriac._client.overrides import keeping_own_headers, with_lineage, with_signatures
 from celeriac._client.protocols import AppLike, TaskLike
@@ -56,7 +56,7 @@ from celeriac._core.model.errors import EncodeError
 from celeriac._core.model.facts import BrokerFacts
 from celeriac._core.model.hidden import ALL_HIDDEN
 from celeriac._core.model.ids import is_derived, new_id
-from celeriac._core.model.internal_tasks import INTERNAL_TASKS
+from celeriac._core.model.internal_tasks import INTERNAL_TASKS, MAP_TASKS
 from celeriac._core.model.message import Message
 from celeriac._core.model.ports import Serializer
 from celeriac._core.model.replacements import WATCHED_PROPERTY

@@ -10,7 +10,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from celeriac._client.options import MAP_TASKS, resolve_options_by_name
+from celeriac._client.options import resolve_options_by_name
 from celeriac._client.protocols import AppLike
 from celeriac._client.resolved import ResolvedOptions
 from celeriac._core.model.call import Call
@@ -18,7 +18,7 @@ from celeriac._core.model.canvas import NODES, Chord, Group, Leaf, Node, parts_o
 from celeriac._core.model.dumped import PassedResult
 from celeriac._core.model.durable import NOTIFY_TASK
 from celeriac._core.model.errors import EncodeError
-from celeriac._core.model.internal_tasks import ACCUMULATE_TASK
+from celeriac._core.model.internal_tasks import ACCUMULATE_TASK, MAP_TASKS
 from celeriac._core.wire.arguments import TaskModels
 from celeriac._core.wire.serialization.models import holds_model
 from celeriac._core.wire.serialization.serializers import is_pickle, serializer_named

@@ -59,7 +59,7 @@ def make_limits(
     limits = with_task_rate(limits, task, _task_rate(option, conf))
     if limits == TaskLimits():
         return None
-    return limits if conf is None else _with_hidden_keys(limits, function, option("serializer"), conf)
+    return limits if conf is None else _with_hidden_keys(limits, option("serializer"), conf)
 
 
 def make_step_limits(
@@ -67,15 +67,13 @@ def make_step_limits(
 ) -> TaskLimits:
     """Return the limits of a step of `task`. Raises ValueError if they do not fit the step's function."""
     limits = TaskLimits(shared=tuple(_named_limits(task, function, declared)))
-    return _with_hidden_keys(limits, function, serializer, conf)
+    return _with_hidden_keys(limits, serializer, conf)
 
 
-def _with_hidden_keys(
-    limits: TaskLimits, function: Callable[..., Any], serializer: str | None, conf: Settings
-) -> TaskLimits:
+def _with_hidden_keys(limits: TaskLimits, serializer: str | None, conf: Settings) -> TaskLimits:
     if not limits.key_groups:
         return limits
-    hidden = hidden_by_settings(conf, function, serializer)
+    hidden = hidden_by_settings(conf, serializer)
     hides_all = has_key_secret(conf)
     shared = [replace(limit, hides_key=hides_all or _is_hidden(limit.by, hidden)) for limit in limits.shared]
     return replace(limits, shared=tuple(shared), read_secret=secret_reader(conf))
@@ -163,7 +161,7 @@ def make_stats_split(
     by = _parsed(option, name, partial(key_arguments, function))
     if conf is None or not by:
         return by
-    is_hidden = _is_hidden(by, hidden_by_settings(conf, function, option("serializer")))
+    is_hidden = _is_hidden(by, hidden_by_settings(conf, option("serializer")))
     if name == "fair_by":
         if is_hidden or has_key_secret(conf):
             return ()

@@ -267,9 +267,6 @@ class TaskOptions:
 _NAMES_MAX = 1000
 """The most unregistered task names whose options are cached; programs usually send few."""
 
-MAP_TASKS = frozenset({"celery.map", "celery.starmap"})
-"""Built-in tasks whose arguments contain the arguments of another task."""
-
 FROM_SETTINGS: Mapping[str, str] = {name: option.setting for name, option in OPTIONS.items() if option.setting}
 """Task attribute to the setting that supplies its value when the attribute is unset."""
 
@@ -561,7 +558,7 @@ def make_task_policy(task: TaskLike, app: AppLike) -> TaskPolicy:
         limits=make_limits(task.name, partial(explicit_option, task), task.run, conf),
         unique=make_uniqueness(partial(explicit_option, task), task.run),
         debounce=make_debounce(partial(explicit_option, task), task.run),
-        hidden=hidden_by_settings(conf, task.run, explicit_option(task, "serializer")),
+        hidden=hidden_by_settings(conf, explicit_option(task, "serializer"), task._celeriac.argument_names),
         is_durable=task._celeriac.is_durable,
         is_atomic=task._celeriac.is_atomic,
         has_own_backend=task._celeriac.has_own_backend(),

@@ -24,6 +24,7 @@ from celeriac._core.model.result_handle import ResultHandle
 from celeriac._core.model.run import Runnable, RunnableInternals
 from celeriac._core.model.streams import StreamEvent
 from celeriac._core.model.ticks import ContinuedRun
+from celeriac._core.rules.argument_names import ArgumentNames
 from celeriac._core.rules.route import Router
 from celeriac._core.wire.arguments import TaskModels
 from celeriac._core.wire.records import ResultMeta
@@ -46,6 +47,11 @@ class TaskInternalsLike(RunnableInternals, Protocol):
 
     def open_eager_journal(self, run: Run, earlier: Run | None = None) -> DurableControl:
         """Return the journal of a durable task's eager run. `earlier` is the run that it retries."""
+        ...
+
+    @property
+    def argument_names(self) -> ArgumentNames:
+        """The task's parameters, and whether its positional arguments can be named by them."""
         ...
 
     @property

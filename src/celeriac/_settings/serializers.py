@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
 
 from msgspec.structs import replace
 
 from celeriac._core.model.errors import ImproperlyConfigured
 from celeriac._core.model.hidden import ALL_HIDDEN, HiddenArguments
 from celeriac._core.model.ports import Serializer
+from celeriac._core.rules.argument_names import ArgumentNames
 from celeriac._core.wire.encrypted_results import ENCRYPTED_RESULTS_ONLY
 from celeriac._core.wire.sealing import Sealing
 from celeriac._core.wire.serialization.encryption import KEY_RINGS, NO_KEYS, WITHOUT_KEYS, EncryptedSerializer
@@ -108,9 +108,11 @@ def value_formats(conf: Settings, result_formats: frozenset[str]) -> frozenset[s
 
 
 def hidden_by_settings(
-    conf: Settings, function: Callable[..., Any] | None = None, serializer: str | None = None
+    conf: Settings, serializer: str | None = None, names: ArgumentNames | None = None
 ) -> HiddenArguments | None:
-    """Return what to hide of a task with this function and serializer: everything if its calls or results are encrypted."""
+    """Return what to hide of a task with this serializer and parameters: all if its calls or results are encrypted."""
     if WITHOUT_KEYS.name in {serializer or conf["task_serializer"], conf["result_serializer"]}:
         return ALL_HIDDEN
-    return HiddenArguments.of(conf["task_hidden_arguments"], function)
+
+    hidden = HiddenArguments.of(conf["task_hidden_arguments"])
+    return hidden if hidden is None or names is None else names.with_positions(hidden)

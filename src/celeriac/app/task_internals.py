@@ -19,8 +19,9 @@ has changed.
 Some features read the arguments of a call by the names of their parameters. *Keys* are the arguments that an option
 such as `limit_by` or `ordered_by` names. *Models* are the conversions between annotated parameter types, such as
 dataclasses, and plain data (`celeriac._core.wire.arguments`). If a decorator or a `__call__` supplies arguments of its
-own, the positional arguments of a call may be *shifted*: they reach other parameters than the signature suggests. The
-``require_`` methods refuse such a call with a TypeError, so that no feature reads the wrong argument.
+own, the positional arguments of a call may be *shifted*: they reach other parameters than the signature suggests.
+`argument_names` decides whether that can happen. The ``require_`` methods refuse such a call with a TypeError, so that
+no feature reads the wrong argument.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ from celeriac._client.resolved import ResolvedOptions
 from celeriac._client.retry import counted_retries, raise_original
 from celeriac._client.seeds import read_id_secret
 from celeriac._core.limits.definitions import limit_costs
-from celeriac._core.limits.keys import argument_values, may_be_shifted
+from celeriac._core.limits.keys import argument_values
 from celeriac._core.model.blobs import BodyOffloader
 from celeriac._core.model.canvas import Leaf
 from celeriac._core.model.chords import ChordHeader, CompletedHeader, HeaderResult, SharedForm
@@ -77,7 +78,6 @@ from celeriac._core.model.introspection import (
     signature_of,
     wrapper_keeps_self,
     wrapper_may_keep_self,
-    wrapper_parameters,
 )
 from celeriac._core.model.message import Message, Record
 from celeriac._core.model.options import OPTIONS, TASK_OPTIONS
@@ -88,6 +88,7 @@ from celeriac._core.model.states import FAILURE, PENDING, RETRY, REVOKED, STARTE
 from celeriac._core.model.streams import STREAMS_PROPERTY
 from celeriac._core.model.ticks import ContinuedRun
 from celeriac._core.model.tolerance import refuse_or_warn
+from celeriac._core.rules.argument_names import ArgumentNames
 from celeriac._core.rules.prepare import ArgumentCheck
 from celeriac._core.rules.retry import backoff_s, retries_automatically
 from celeriac._core.rules.unfit import as_unfit
@@ -147,8 +148,7 @@ class TaskInternals:
         """Whether the first parameter is only assumed to get the task, which a wrapper may keep to itself."""
         self.hides_signature = False
         """Whether a decorator or a `__call__` stands before the function, and may supply some of its arguments."""
-        self._consumed: Sequence[str] = ()
-        """The parameters that only such a decorator has."""
+        self._argument_names: ArgumentNames | None = None
         self._has_unread_options = False
         self._pydantic_options: Mapping[str, Any] = {}
         self._validated_run: Any = None
@@ -205,7 +205,6 @@ class TaskInternals:
         self._apply_pydantic()
         self._choose_body()
         self.hides_signature = self.batching is None and (self._calls_itself or passes_arguments_on(body))
-        self._consumed = wrapper_parameters(body) if passes_arguments_on(body) else []
         if not self.hides_signature:  # or else the values may be injected
             refuse_dependencies(task.name, function)
         self._models = None
@@ -277,11 +276,12 @@ class TaskInternals:
         """Check the task's options, and forget what was derived from earlier ones."""
         self._resolved = None
         self._policy = None
+        self._argument_names = None
         check_task(self.task)
         if self.pydantic_options() != self._pydantic_options:
             self._read_body()
         self._find_kind()
-        checks = self.task.app.strict_typing if self.task.typing is None else self.task.typing
+        checks = self._wants_check()
         may_keep_task = wrapper_may_keep_self(self.task.run)
         self.checks_arguments = checks and not self._calls_itself and not may_keep_task
         self._is_first_unclear = checks and may_keep_task and not wrapper_keeps_self(self.task.run)
@@ -291,6 +291,10 @@ class TaskInternals:
         self._find_hooks()
         self._find_preload()
         self._has_unread_options = False
+
+    def _wants_check(self) -> bool:
+        """Return the option `typing` as it takes effect."""
+        return self.task.app.strict_typing if self.task.typing is None else self.task.typing
 
     def _find_kind(self) -> None:
         batching = inspect.getattr_static(self.task, "batching", None)
@@ -307,6 +311,7 @@ class TaskInternals:
             name for name in HOOKS if getattr(getattr(self.task, name), "__func__", None) is not vars(TaskOptions)[name]
         }
         self.own_hooks = frozenset(own_hooks)
+        self._argument_names = None
 
     def annotate(self) -> None:
         """See `Task.annotate`."""
@@ -331,6 +336,9 @@ class TaskInternals:
 
     def changed(self, name: str) -> None:
         """Invalidate the cached values that depend on this attribute."""
+        if name == "run":
+            self._argument_names = None
+
         if name == "run" and self.is_bound and not self._calls_itself:
             has_models = self._read_models is not None or self._models is not None
             self._body = self._first_body(self.task.run) if has_models else self.task.run
@@ -410,6 +418,23 @@ class TaskInternals:
 
     # Arguments
 
+    @property
+    def argument_names(self) -> ArgumentNames:
+        """The task's parameters, and whether its positional arguments can be named by them."""
+        if self._argument_names is None:
+            is_validated = self.task.run is self._validated_run  # that wrapper is ours, and moves no argument
+            body = self._validated_run.__wrapped__ if is_validated else self.task.run
+
+            own_classes = [cls for cls in type(self.task).__mro__ if cls not in self._base.__mro__]
+            calls = [vars(cls)["__call__"] for cls in own_classes if "__call__" in vars(cls)]
+            self._argument_names = ArgumentNames(
+                body,
+                [call for call in calls if call is not self._base.__call__],
+                has_changing_hook="before_start" in self.own_hooks and not self._wants_check(),
+                is_batch=self.batching is not None,
+            )
+        return self._argument_names
+
     def check_call_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         """Raise TypeError if `apply_async` would refuse these arguments. An override of it may add others."""
         if type(self.task).apply_async is not self._base.apply_async:
@@ -424,8 +449,11 @@ class TaskInternals:
         keys = self.policy.key_arguments
         if self._named_limits is not None and self._named_limits.cost_arguments:
             return True
-        may_be_shifted = self.hides_signature or self.may_change_arguments
-        return any(key.path for key in keys) or (may_be_shifted and bool(keys or self.models()))
+        if any(key.path for key in keys):
+            return True
+
+        is_enclosed = self.hides_signature or self.may_change_arguments
+        return is_enclosed and bool(keys or self.models()) and not self.argument_names.are_known
 
     def require_known_positions(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         """Raise TypeError if the keys or models of a call cannot be found, as when a supplied argument shifts them."""
@@ -437,13 +465,18 @@ class TaskInternals:
 
     def require_unshifted_types(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         """Raise TypeError if a call shows that a decorator would give one of its values a neighbour's annotation."""
-        left_out = self._maybe_supplied(args, kwargs)
-        if not left_out or (models := self.models()) is None:
+        models = self.models()
+        if models is None:
             return
-        missing = self.check_arguments.missing(args, kwargs)
-        shifts = range(-len(self._consumed), len(left_out) - len(self._consumed) + 1)
-        if models.may_be_shifted(args, missing, shifts, self.resolved().serializer):
-            raise self._unclear_positions(left_out)
+
+        names = self.argument_names
+        left_open = names.left_open(args, kwargs)
+        if not left_open:
+            return
+
+        shifts = range(-len(names.consumed), len(left_open) - len(names.consumed) + 1)
+        if models.may_be_shifted(args, names.missing(args, kwargs), shifts, self.resolved().serializer):
+            raise self._unclear_positions(left_open)
 
     def require_unshifted_keys(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         """Raise TypeError if a supplied argument may shift the keys of a call that is about to be sent.
@@ -453,7 +486,7 @@ class TaskInternals:
         """
         run = get_worker_run()
         follows_body = run is not None and not run.in_body
-        if follows_body and not self.check_arguments.missing(args, kwargs):
+        if follows_body and not self.argument_names.missing(args, kwargs):
             return
         self._require_key_positions(args, kwargs)
 
@@ -463,36 +496,18 @@ class TaskInternals:
         self._require_key_values(args, kwargs)
 
     def _require_key_positions(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-        keys = self.policy.key_arguments
-        left_out = self._maybe_supplied(args, kwargs)
-        if left_out and may_be_shifted(keys, kwargs, is_first_unclear=self._may_shift_first(args, kwargs)):
-            raise self._unclear_positions(left_out)
-
-    def count_unshifted(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> int:
-        """Return how many of a call's first arguments are taken to be for the parameters at their positions, as keys are."""
-        if not self._maybe_supplied(args, kwargs):
-            return len(args)
-        return 0 if self._may_shift_first(args, kwargs) else 1
-
-    def _may_shift_first(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
-        return bool(self._consumed or self.check_arguments.missing(args, kwargs))
+        names = self.argument_names
+        if names.may_shift_keys(self.policy.key_arguments, args, kwargs):
+            raise self._unclear_positions(names.left_open(args, kwargs))
 
     def _require_key_values(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         argument_values(self.policy.key_arguments, args, kwargs)
         if self._named_limits is not None:
             limit_costs(self._named_limits, args, kwargs)
 
-    def _maybe_supplied(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[str]:
-        """Return the parameters because of which the positional arguments of a call may be shifted."""
-        if args and self.hides_signature:
-            return [*self._consumed, *self.check_arguments.left_out(args, kwargs)]
-        if args and self.may_change_arguments:
-            return self.check_arguments.missing(args, kwargs)
-        return []
-
-    def _unclear_positions(self, left_out: Sequence[str]) -> TypeError:
+    def _unclear_positions(self, left_open: Sequence[str]) -> TypeError:
         return TypeError(
-            f"{self.task.name}: a decorator or the task's class may add or remove arguments (see {', '.join(left_out)}), "
+            f"{self.task.name}: a decorator or the task's class may add or remove arguments (see {', '.join(left_open)}), "
             "so it is unclear which parameters the positional ones are for; keys and types are found by name, so pass "
             "the arguments by keyword"
         )

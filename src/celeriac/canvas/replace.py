@@ -11,7 +11,6 @@ from msgspec.structs import replace
 from celeriac._client.embedded_calls import dump_workflow
 from celeriac._client.encrypted_calls import as_encrypted, has_encrypted_task
 from celeriac._client.lanes import as_served
-from celeriac._client.options import MAP_TASKS
 from celeriac._client.protocols import TaskLike
 from celeriac._client.seeds import read_id_secret
 from celeriac._core.execution.chords import chord_life_s, retry_backend_call
@@ -22,7 +21,7 @@ from celeriac._core.model.context import amend_fields, get_current_run
 from celeriac._core.model.derived_ids import DerivedIds
 from celeriac._core.model.durable import Replacing
 from celeriac._core.model.errors import ImproperlyConfigured, Replaced
-from celeriac._core.model.internal_tasks import ACCUMULATE_TASK
+from celeriac._core.model.internal_tasks import ACCUMULATE_TASK, MAP_TASKS
 from celeriac._core.model.replacements import holds_back_others
 from celeriac._core.model.tolerance import follows_celery
 from celeriac._core.rules.workflow.build import chain_of

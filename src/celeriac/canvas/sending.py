@@ -16,7 +16,7 @@ from celeriac._client.embedded_calls import dump_workflow
 from celeriac._client.encrypted_calls import as_encrypted, has_encrypted_task
 from celeriac._client.errbacks import check_errbacks
 from celeriac._client.maps import check_maps
-from celeriac._client.options import MAP_TASKS, resolve_options_by_name
+from celeriac._client.options import resolve_options_by_name
 from celeriac._client.other_brokers import BROKER_CHOICES, broker_choice, check_chord
 from celeriac._client.overrides import with_signatures
 from celeriac._client.producer import BatchBlock
@@ -39,6 +39,7 @@ from celeriac._core.model.chords import UNLOCK_TASK, ChordHeader
 from celeriac._core.model.context import get_worker_run, is_in_dry_run
 from celeriac._core.model.derived_ids import SEED_PROPERTY, DerivedIds
 from celeriac._core.model.errors import CeleriacWarning, EncodeError
+from celeriac._core.model.internal_tasks import MAP_TASKS
 from celeriac._core.model.tolerance import follows_celery
 from celeriac._core.rules.options import LINK_OPTIONS, check_lane_options
 from celeriac._core.rules.prepare import check_deferred_options

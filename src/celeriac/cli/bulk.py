@@ -49,7 +49,8 @@ def warn_of_unreadable(count: int) -> None:
     """Say how many tasks a search could not read, if any."""
     if count:
         text = (
-            "may match, but could not be searched: their arguments are too long, hidden or encrypted, or have no names. "
+            "may match, but could not be searched: their arguments are too long, hidden, encrypted or not shown as "
+            "plain values, the app cannot name them, or they are chunks of which only some items match. "
             "Behind a decorator, pass arguments by keyword."
         )
         click.echo(f"{click.style('Warning:', fg='yellow')} {counted(count, 'task')} {text}", err=True)

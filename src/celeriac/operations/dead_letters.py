@@ -7,6 +7,7 @@ from itertools import islice
 
 from celeriac.operations.bulk import BulkAction
 from celeriac.operations.connections import Connections
+from celeriac.operations.failures import FailureList
 from celeriac.operations.letter_actions import DeleteLetters, RetryLetters, Selection
 from celeriac.operations.letters import DeadLetterFilter, DeadTask, LetterQuery, describe_letter, find_letters
 from celeriac.operations.messages import LISTED_MAX, listing_limit
@@ -32,13 +33,18 @@ class DeadLetterOperations:
         Raises:
             InvalidArgument: `limit` is not positive, or the filter is invalid.
         """
+        return self.search(selection, limit=limit).tasks
+
+    def search(self, selection: DeadLetterFilter = ALL, *, limit: int | None = 50) -> FailureList:
+        """Like `list`, with the number of those that the search cannot decide about."""
         query = LetterQuery(self._connections, selection)
         limit = listing_limit(limit)
         is_narrowed = selection != DeadLetterFilter(queue=selection.queue)  # the broker can filter only by queue
         letters = self._connections.admin().dead(selection.queue, LISTED_MAX if is_narrowed else limit)
-        return [
-            describe_letter(self._connections.app, letter) for letter in islice(filter(query.matches, letters), limit)
-        ]
+
+        found = islice(filter(query.matches, letters), limit)
+        tasks = [describe_letter(self._connections.app, letter) for letter in found]
+        return FailureList(tasks, next_until=None, unreadable=query.unreadable)
 
     def find(self, task_id: str) -> DeadTask | None:
         """Return the dead letter of a task, or None if it has none."""

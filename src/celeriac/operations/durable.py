@@ -9,6 +9,7 @@ from msgspec import Struct
 
 from celeriac._client.protocols import AppLike
 from celeriac._core.model.errors import InvalidArgument
+from celeriac._core.monitoring.search import Match
 from celeriac._features.durable import rules
 from celeriac._features.durable.journals.index import INDEX_PREFIX, index_key, read_journals, scan_index
 from celeriac._features.durable.journals.store import StoredJournal, journals_of
@@ -105,8 +106,8 @@ class DurableOperations:
         """
         _refuse_empty(task=task, awaits=awaits)
 
-        def compare(found: DurableTask, _journal: Journal) -> bool:
-            return awaits is None or _awaits(found.wait, awaits)
+        def compare(found: DurableTask, _journal: Journal) -> Match:
+            return Match.of(awaits is None or _awaits(found.wait, awaits))
 
         return self._page(task, compare, limit, cursor, with_running=awaits is None)
 
@@ -128,11 +129,11 @@ class DurableOperations:
         calls = CallMatcher(self._connections, search)
         queue = queue and self._connections.queue_name(queue)
 
-        def compare(found: DurableTask, journal: Journal) -> bool | None:
+        def compare(found: DurableTask, journal: Journal) -> Match:
             if found.wait is None or journal.wait is None or queue not in {None, found.queue}:
-                return False
+                return Match.NO
             if awaits is not None and not _awaits(found.wait, awaits):
-                return False
+                return Match.NO
             return calls.compare(journal.wait.messages[0], found.wait.text, found.wait.step)
 
         return self._page(task, compare, limit, cursor, with_running=False)
@@ -140,7 +141,7 @@ class DurableOperations:
     def _page(
         self,
         task: str | None,
-        compare: Callable[[DurableTask, Journal], bool | None],
+        compare: Callable[[DurableTask, Journal], Match],
         limit: int | None,
         cursor: str | None,
         *,
@@ -157,9 +158,9 @@ class DurableOperations:
                 return DurablePage(tasks, after.hex(), unreadable)
             if stored is not None:
                 found = _describe(app, stored, now)
-                is_match = compare(found, stored.journal)
-                unreadable += is_match is None
-                if is_match:
+                match = compare(found, stored.journal)
+                unreadable += match is Match.UNKNOWN
+                if match is Match.YES:
                     if len(tasks) == wanted:
                         return DurablePage(tasks, after.hex(), unreadable)
                     tasks.append(found)

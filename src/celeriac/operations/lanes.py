@@ -16,19 +16,25 @@ from celeriac._core.limits.definitions import joint_digest, limit_keys
 from celeriac._core.limits.lanes import FAIR, LIMIT, ORDER, is_lane_of, keyed_lane, lane_within, limit_lane, pause_lane
 from celeriac._core.model.errors import InvalidArgument
 from celeriac._core.model.hidden import HiddenArguments
+from celeriac._core.model.internal_tasks import MAP_TASKS
 from celeriac._core.model.message import LANE_CHARS_MAX, Message
 from celeriac._core.model.policy import TaskPolicy
 from celeriac._core.model.ports import Lanes
-from celeriac._core.monitoring.search import Search, parameters_of, search_word
+from celeriac._core.monitoring.search import Knows, Match, Search, search_word
+from celeriac._core.monitoring.shown_calls import ShownCall, read_map, without_false_values
+from celeriac._core.wire.saferepr import DEPTH_MAX, saferepr
 from celeriac.operations.connections import Connections
-from celeriac.operations.messages import head_of
+from celeriac.operations.messages import head_of, request_of
+from celeriac.result.diagnosis import DATA_FORMATS
 
 UNREADABLE = (
-    "not selected, although they may match: their arguments are too long, hidden or encrypted, or the app cannot "
-    "name the positional ones, because it does not know their task or a decorator may shift them."
+    "not selected, although they may match: their arguments are too long, hidden, encrypted or not shown as plain "
+    "values, the app cannot name them, or they are chunks of which only some items match."
 )
-"""The warning about the tasks that search words could not be compared with."""
+"""The warning about the tasks that a search cannot decide about."""
 _SEARCHED_MAX = 1000
+_MAP_CHARS_MAX = 1_000_000
+"""The items of a map are searched if their text is no longer than this."""
 _EXPECTED = "expected a key such as tenant=acme, or another one that `celeriac queues keys` shows"
 _LANE_NAME = re.compile(rf"(?:{FAIR}|{ORDER}|{LIMIT})\S*:[0-9a-f]{{32}}\S*")
 
@@ -83,11 +89,11 @@ class LaneSelection:
         """Return whether a lane is selected."""
         return lane in self._names or (lane.startswith(LIMIT) and lane.endswith(self._endings))
 
-    def compare(self, lane: str) -> bool | None:
-        """Return whether the tasks of a lane have the key, or None if the lane is by other parameters."""
+    def compare(self, lane: str) -> Match:
+        """Return whether the tasks of a lane have the key. That is unknown if the lane is by other parameters."""
         if self.has(lane):
-            return True
-        return False if _kind_of(lane) in self._kinds else None
+            return Match.YES
+        return Match.NO if _kind_of(lane) in self._kinds else Match.UNKNOWN
 
 
 def _kind_of(lane: str) -> str:
@@ -139,7 +145,7 @@ def tasks_outside(connections: Connections, queue: str, key: Mapping[str, str]) 
         if not key or key.keys() == set(_lane_key_names(policy)):
             continue
         is_declared = key.keys() <= set(key_names(policy))
-        is_taken = key.keys() <= {one.name for one in parameters_of(task) or ()}
+        is_taken = key.keys() <= task._celeriac.argument_names.parameters.keys()
         if is_declared or (is_taken and task._celeriac.usual_queue() in {None, queue}):
             found.append(name)
     return found
@@ -161,32 +167,76 @@ def key_of_lane(connections: Connections, lane: str, message: Message) -> str:
 
 
 class CallMatcher:
-    """Search words for messages. The lane answers for a key that the arguments do not show. Raises InvalidArgument."""
+    """A task's name and search words, for messages. Raises InvalidArgument.
 
-    def __init__(self, connections: Connections, search: str | None) -> None:
+    A message tells more than its texts do. Its lane answers for a key that they do not show, and its body has all the
+    items of a map.
+    """
+
+    def __init__(self, connections: Connections, search: str | None, task: str | None = None) -> None:
         self.words = connections.search(search)
+        self._task = task
         self._connections = connections
         self._named = [select_lanes(connections, word) for word in (search or "").split() if _LANE_NAME.fullmatch(word)]
         self._lanes_by_key: dict[tuple[tuple[str, str], ...], LaneSelection] = {}
 
     def __bool__(self) -> bool:
-        """Return whether a message may fail to match."""
+        """Return whether there are search words."""
         return bool(self.words)
 
-    def compare(self, message: Message, *texts: str | None) -> bool | None:
-        """Return whether a message matches, or None if it cannot be told. Plain words are also looked for in `texts`."""
-        if not self.words:
-            return True
+    def compare(self, message: Message, *texts: str | None) -> Match:
+        """Return whether a message matches. Plain words are also looked for in `texts`."""
+        is_map = message.task in MAP_TASKS
+        if not is_map and self._task not in {None, message.task}:
+            return Match.NO
+        if not self.words and self._task in {None, message.task}:
+            return Match.YES
         if not all(lanes.has(message.lane) for lanes in self._named):
-            return False
-        head = head_of(message)
-        knows = partial(self._lane_has_value, message.lane) if message.lane else None
-        texts = (message.id, head.shadow, *texts, *(lanes.label for lanes in self._named))
-        return self.words.compare(message.task, head.argsrepr, head.kwargsrepr, texts, knows)
+            return Match.NO
 
-    def _lane_has_value(self, lane: str, name: str, value: str) -> bool | None:
+        head = head_of(message)
+        shown = ShownCall(message.task, head.argsrepr, head.kwargsrepr)
+        call = _with_all_items(shown, message) if is_map else self._checked(shown, message)
+
+        texts = (message.id, head.shadow, *texts, *(lanes.label for lanes in self._named))
+        if not is_map and call is not shown:  # plain words are looked for in what the operator sees
+            texts += self.words.masked_texts(shown)
+
+        knows = partial(self._lane_has_value, message.lane) if message.lane else None
+        return self.compare_shown(call, *texts, knows=knows)
+
+    def compare_shown(self, call: ShownCall, *texts: str | None, knows: Knows | None = None) -> Match:
+        """Like `compare`, for a call whose message is not at hand."""
+        has_task = self._compare_task(call)
+        if has_task is Match.NO:
+            return Match.NO
+
+        has_words = self.words.compare(call.task, call.args, call.kwargs, texts, knows)
+        return Match.of_all([has_task, has_words])
+
+    def _compare_task(self, call: ShownCall) -> Match:
+        """Return whether a call has the task. A map of that task has another name, so it is only counted."""
+        if self._task in {None, call.task}:
+            return Match.YES
+
+        may_call_task = call.task in MAP_TASKS and read_map(call).task in {None, self._task}
+        return Match.UNKNOWN if may_call_task else Match.NO
+
+    def _checked(self, shown: ShownCall, message: Message) -> ShownCall:
+        """Return a call without the values that its sender's own `argsrepr` or `kwargsrepr` only pretends."""
+        if not self.words.values:
+            return shown
+
+        request = request_of(message, DATA_FORMATS)
+        if request is None:
+            return shown
+
+        is_usual_text = shown.args == saferepr(tuple(request.args)) and shown.kwargs == saferepr(request.kwargs)
+        return shown if is_usual_text else without_false_values(shown, request.args, request.kwargs)
+
+    def _lane_has_value(self, lane: str, name: str, value: str) -> Match:
         known = self._lanes_of((name, value)).compare(lane)
-        if known is None and dict(self.words.values)[name] == value:  # a key may have several parameters
+        if known is Match.UNKNOWN and dict(self.words.values)[name] == value:  # a key may have several parameters
             return self._lanes_of(*self.words.values).compare(lane)
         return known
 
@@ -194,3 +244,14 @@ class CallMatcher:
         if key not in self._lanes_by_key:
             self._lanes_by_key[key] = _lanes_of_key(self._connections, dict(key), text="")
         return self._lanes_by_key[key]
+
+
+def _with_all_items(shown: ShownCall, message: Message) -> ShownCall:
+    """Return the call of a map with a text that is not cut off. A text of the sender's own hides the items, and stays."""
+    is_usual_text = shown.kwargs.startswith(("{'task': {", "{'it': "))
+    request = request_of(message, DATA_FORMATS) if is_usual_text else None
+    if request is None:
+        return shown
+
+    # The items lie two levels deeper than the arguments of a call.
+    return ShownCall(shown.task, shown.args, saferepr(request.kwargs, _MAP_CHARS_MAX, DEPTH_MAX + 2))

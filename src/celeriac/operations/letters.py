@@ -13,8 +13,10 @@ from msgspec.structs import replace
 from celeriac._client.protocols import AppLike
 from celeriac._core.model.errors import InvalidArgument
 from celeriac._core.model.failures import PAGE_MAX, FailureGroup
+from celeriac._core.model.internal_tasks import MAP_TASKS
 from celeriac._core.model.message import DeadLetter, ErrorSummary
 from celeriac._core.model.ports import FailureStore
+from celeriac._core.monitoring.search import Match
 from celeriac._core.rules.durations import Since, since_at
 from celeriac.operations.bulk import digest_of
 from celeriac.operations.connections import Connections
@@ -95,9 +97,9 @@ class LetterQuery:
         if wanted.queue is not None:
             wanted = replace(wanted, queue=connections.queue_name(wanted.queue))
         self.wanted = wanted
-        self.calls = CallMatcher(connections, wanted.search)
+        self.calls = CallMatcher(connections, wanted.search, wanted.task)
         self.unreadable = 0
-        """How often `matches` has returned False only because a letter's arguments cannot be read."""
+        """How often `matches` has returned False only because the search cannot tell."""
         self.since_at = 0.0 if wanted.since is None else since_at(wanted.since, time.time())
         self.until_at = math.inf if wanted.until is None else since_at(wanted.until, time.time(), "until")
         if self.until_at < self.since_at:
@@ -116,9 +118,9 @@ class LetterQuery:
         if is_other_kind or not self.since_at <= letter.buried_at <= self.until_at:
             return False
         worker = self.calls.words.whole_word(error.worker)
-        is_match = self.calls.compare(message, letter.reason, f"{error.exception}: {error.text}", error.line, worker)
-        self.unreadable += is_match is None
-        return is_match is True
+        match = self.calls.compare(message, letter.reason, f"{error.exception}: {error.text}", error.line, worker)
+        self.unreadable += match is Match.UNKNOWN
+        return match is Match.YES
 
     def selected_among(self, letters: Sequence[DeadLetter]) -> list[DeadLetter]:
         """Return the selected ones among letters of any group."""
@@ -137,7 +139,8 @@ class LetterQuery:
         return [letter for letter in matching if key_of(letter) in in_group]
 
     def _has_kind(self, task: str, error: ErrorSummary) -> bool:
-        return self.wanted.task in {None, task} and self.wanted.error in {None, error.exception}
+        may_have_task = self.wanted.task in {None, task} or task in MAP_TASKS
+        return may_have_task and self.wanted.error in {None, error.exception}
 
     def groups(self, store: FailureStore) -> list[FailureGroup]:
         """Return the groups that may have matching letters, the largest first."""
@@ -155,6 +158,8 @@ class LetterQuery:
         """Return whether every letter of one of `groups` is known to match."""
         wanted = self.wanted
         if self.calls or wanted.queue or (group.is_mixed and (wanted.task or wanted.error)):
+            return False
+        if wanted.task not in {None, group.task}:  # these are maps, which may call it
             return False
         return self.since_at <= group.first_at and group.last_at <= self.until_at
 

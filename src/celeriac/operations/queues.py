@@ -31,6 +31,7 @@ from celeriac._core.model.ports.backlog import ScanStep
 from celeriac._core.model.states import REVOKED
 from celeriac._core.monitoring.counts import QueueCounts, ReadyAge
 from celeriac._core.monitoring.queue_age import sent_at
+from celeriac._core.monitoring.search import Match
 from celeriac._core.runtime.batches import batched
 from celeriac._features.durable.journals.messages import without_spent_timers
 from celeriac._features.equal_calls.unique import record_purge
@@ -393,9 +394,9 @@ class QueueOperations:
         for step in self._steps(queue, matches.state, cursor, min(wanted + 1, STEP_SIZE)):
             examined += step.passed
             for view in step.messages:
-                is_match = matches.compare(view.message)
-                unreadable += is_match is None
-                if is_match:
+                match = matches.compare(view.message)
+                unreadable += match is Match.UNKNOWN
+                if match is Match.YES:
                     if len(tasks) == wanted:
                         return page(cursor)
                     tasks.append(_describe(self._connections, view))
@@ -442,10 +443,10 @@ class QueueOperations:
             examined += len(views)
             live = without_spent_timers(self._connections.app, views) if is_sample else views
             for view in live:
-                is_match = matches.compare(view.message)
-                if is_match is None:
+                match = matches.compare(view.message)
+                if match is Match.UNKNOWN:
                     unreadable += size / len(views)
-                if not is_match:
+                if match is not Match.YES:
                     continue
                 call = describe_message(self._connections.app, view.message)
                 calls[call.task] += 1

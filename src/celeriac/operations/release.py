@@ -12,7 +12,6 @@ from msgspec.structs import replace
 
 from celeriac._client.blobs import make_blobs
 from celeriac._client.maps import calls_of_map
-from celeriac._client.options import MAP_TASKS
 from celeriac._client.protocols import AppLike, TaskLike
 from celeriac._core.execution.chords import (
     ChordPosition,
@@ -27,6 +26,7 @@ from celeriac._core.model.canvas import Chain, Chord, Leaf, Node, apply_partial,
 from celeriac._core.model.chords import HeaderResult
 from celeriac._core.model.errors import CeleriacError, DecodeError, ImproperlyConfigured, SecurityError
 from celeriac._core.model.hidden import ENCRYPTED_TEXT, hides_all
+from celeriac._core.model.internal_tasks import MAP_TASKS
 from celeriac._core.model.introspection import wrapper_keeps_self
 from celeriac._core.model.message import Depth, Message, WaitingState
 from celeriac._core.model.ports.transfer import StoredChord

@@ -23,6 +23,8 @@ from celeriac._core.model.progress import Progress
 from celeriac._core.model.states import FAILURE, REVOKED, SUCCESS, SUSPENDED
 from celeriac._core.monitoring.counts import QueueCounts
 from celeriac._core.monitoring.history import TaskRun
+from celeriac._core.monitoring.search import Match
+from celeriac._core.monitoring.shown_calls import ShownCall
 from celeriac.operations.bulk import decode_cursor, encode_cursor
 from celeriac.operations.connections import Connections
 from celeriac.operations.durable import DurableOperations, DurableTask
@@ -110,7 +112,7 @@ class TaskPage(Struct, frozen=True, kw_only=True):
     cursor: str | None = None
     """Continues the search. A page may be short or empty and still have one."""
     unreadable: int = 0
-    """How many more tasks may match, but have arguments that are too long, hidden or encrypted."""
+    """How many more tasks may match, although the search cannot tell."""
     examined: int | None = None
     """How many messages were read, on the tabs that read queues."""
     reached_at: float | None = None
@@ -298,10 +300,10 @@ class TaskList:
         matches = Matcher(self._connections, wanted)
         fronts = [self._connections.admin().peek(each.queue, COUNTED_MAX, wanted.state) for each in queues]
         compared = [(view, matches.compare(view.message)) for front in fronts for view in front]
-        found = describe_waiting(self._connections, [view for view, is_match in compared if is_match])
+        found = describe_waiting(self._connections, [view for view, match in compared if match is Match.YES])
         return TaskPage(
             tasks=[listed_waiting(each) for each in found],
-            unreadable=sum(is_match is None for _, is_match in compared),
+            unreadable=sum(match is Match.UNKNOWN for _, match in compared),
             examined=len(compared),
             is_cut_off=any(len(front) == COUNTED_MAX for front in fronts),
         )
@@ -320,11 +322,11 @@ class TaskList:
         for message in claimed.values():
             row = rows.get(message.id) or _listed(describe_message(self._connections.app, message), "RESERVED")
             rows[message.id] = replace(row, task=message.task, queue=message.queue)
-        calls = CallMatcher(self._connections, selection.search)
+        calls = CallMatcher(self._connections, selection.search, selection.task)
         compared = [(row, _compare_running(row, claimed.get(row.id), selection, calls)) for row in rows.values()]
         return TaskPage(
-            tasks=[row for row, is_match in compared if is_match],
-            unreadable=sum(is_match is None for _, is_match in compared),
+            tasks=[row for row, match in compared if match is Match.YES],
+            unreadable=sum(match is Match.UNKNOWN for _, match in compared),
             examined=len(rows),
             is_cut_off=any(len(front) == EXAMINED_MAX for front in fronts),
         )
@@ -384,15 +386,14 @@ def _positions(queues: Sequence[QueueCounts], cursor: str | None) -> list[_Queue
     return current + [each for each in starts if each > at and each.queue != at.queue]
 
 
-def _compare_running(
-    row: ListedTask, message: Message | None, selection: TaskFilter, calls: CallMatcher
-) -> bool | None:
-    if selection.task not in {None, row.task} or selection.queue not in {None, row.queue}:
-        return False
+def _compare_running(row: ListedTask, message: Message | None, selection: TaskFilter, calls: CallMatcher) -> Match:
+    if selection.queue not in {None, row.queue}:
+        return Match.NO
+
     worker = calls.words.whole_word(row.worker)
     if message is not None:
         return calls.compare(message, worker)
-    return calls.words.compare(row.task, row.args, row.kwargs, (row.id, worker))
+    return calls.compare_shown(ShownCall(row.task, row.args, row.kwargs), row.id, worker)
 
 
 def _failure_filter(selection: TaskFilter) -> FailureFilter:

@@ -17,6 +17,7 @@ from celeriac._core.model.errors import InvalidArgument
 from celeriac._core.model.ids import created_at
 from celeriac._core.model.message import CountLimits, Message, WaitingState
 from celeriac._core.model.ports.backlog import Change, ScannedMessage
+from celeriac._core.monitoring.search import Match
 from celeriac._core.wire.protocol2 import without_eta
 from celeriac._features.durable.journals.messages import is_continuation, without_spent_timers
 from celeriac._features.equal_calls.unique import move_calls
@@ -78,16 +79,15 @@ class Matcher:
             if (text := getattr(selection, name)) is not None and not text.strip():
                 raise InvalidArgument(name, "it is empty; leave it out to select all tasks")
         self.state: WaitingState | None = selection.state
-        self._task = selection.task
         self._has_timers = not isinstance(selection, DelayedFilter)
-        self._calls = CallMatcher(connections, selection.search)
+        self._calls = CallMatcher(connections, selection.search, selection.task)
         self.words = self._calls.words
 
-    def compare(self, message: Message) -> bool | None:
-        """Return whether a message has the task and the words, or None if its arguments cannot be read."""
+    def compare(self, message: Message) -> Match:
+        """Return whether a message has the task and the words."""
         if not self._has_timers and is_continuation(message):
-            return False
-        return self._task in {None, message.task} and self._calls.compare(message)
+            return Match.NO
+        return self._calls.compare(message)
 
 
 class _Position(Struct, frozen=True, array_like=True):
@@ -227,10 +227,10 @@ class _WaitingAction(BulkAction):
         sent_at = view.stored_at or created_at(message.id) or 0
         if sent_at > scan.at.until_at:
             return False
-        is_match = self._matches.compare(message)
-        if is_match is None:
+        match = self._matches.compare(message)
+        if match is Match.UNKNOWN:
             scan.warnings[UNREADABLE] += 1
-        return is_match is True
+        return match is Match.YES
 
     def _next_position(self, scan: _Scan, go_on: str | _Next) -> _Position | None:
         """Return where the next step begins, if there is one."""

@@ -9,6 +9,7 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac._core.model.hidden import MASK, HiddenArguments
+from celeriac._core.rules.argument_names import ArgumentNames
 from celeriac.console import console_app
 from celeriac.exceptions import MaxRetriesExceededError
 from celeriac.operations import FailureFilter
@@ -40,7 +41,7 @@ def pay(order, password, *more, **options): ...
     ],
 )
 def test_values_and_their_reprs_are_masked_alike_even_if_cut_off(args, kwargs, shown_args, shown_kwargs):
-    hidden = HiddenArguments.of(["password", "*_token"], pay)
+    hidden = ArgumentNames(pay).with_positions(HiddenArguments.of(["password", "*_token"]))
     assert hidden.in_values(args, kwargs) == (shown_args, shown_kwargs)
     shown = repr(shown_args), repr(shown_kwargs)
     assert hidden.in_reprs(repr(args), repr(kwargs)) == hidden.in_reprs(*shown) == shown

@@ -152,13 +152,13 @@ def test_a_later_step_with_an_unclear_key_is_refused_by_its_sender_and_not_halfw
     def notify(result, tenant, channel="mail"):
         tenants.append(tenant)
 
-    def logged(*args, **kwargs):
-        return notify(*args, **kwargs)
+    def with_channel(*args, **kwargs):
+        return notify(*args, **{"channel": "sms", **kwargs})
 
     with Celeriac(uuid(), set_as_current=False) as app, Sandbox(app) as sandbox:
         first = app.task(name="first")(lambda: None).si()
         LATER_STEPS[way](first, app.signature("notify", ["acme"]))  # by a sender that cannot check it
-        task = app.task(name="notify", **options)(wraps(notify)(logged))
+        task = app.task(name="notify", **options)(wraps(notify)(with_channel))
         with pytest.raises(TypeError, match="pass the arguments by keyword"):
             LATER_STEPS[way](first, task.s("globex"))
         sandbox.advance(120)

@@ -83,15 +83,6 @@ def argument_values(arguments: Sequence[KeyArgument], args: Sequence[Any], kwarg
     return values
 
 
-def may_be_shifted(arguments: Sequence[KeyArgument], kwargs: Mapping[str, Any], *, is_first_unclear: bool) -> bool:
-    """Return whether `argument_values` could be wrong about a call to which a decorator may add arguments.
-
-    Nothing can precede the first parameter. It is unclear only if it may be supplied itself.
-    """
-    positions = [key.position for key in arguments if key.position is not None and key.parameter not in kwargs]
-    return any(positions) or (bool(positions) and is_first_unclear)
-
-
 def _field_of(value: Any, argument: KeyArgument) -> Any:
     """Follow a path through models or their plain data. The field of None is None."""
     for field in argument.path:

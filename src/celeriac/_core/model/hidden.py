@@ -2,21 +2,13 @@
 
 from __future__ import annotations
 
-import inspect
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any, TypeVar
 
 from msgspec import Struct
 from msgspec.structs import replace
-
-from celeriac._core.model.introspection import (
-    signature_of,
-    unbound_signature,
-    wrapper_may_keep_self,
-)
 
 MASK = "********"
 ENCRYPTED_TEXT = "<encrypted>"
@@ -34,28 +26,18 @@ class HiddenArguments(Struct, frozen=True):
     """A regular expression for the names of parameters and keys."""
     positions: tuple[int, ...] = ()
     rest_from: int | None = None
-    """The position of ``*args``, if its name is hidden."""
+    """The position from which all are hidden: that of a hidden ``*args``, or 0 if the arguments may be shifted."""
     is_all: bool = False
     """Whether the task is encrypted. Its results and the texts of its exceptions are then hidden too."""
 
     @classmethod
-    def of(cls, names: Iterable[str], function: Callable[..., Any] | None = None) -> HiddenArguments | None:
-        """Return what to hide of a task's function, or None without names. ``*`` in a name stands for any text."""
+    def of(cls, names: Iterable[str]) -> HiddenArguments | None:
+        """Return what to hide of any task, or None without names. ``*`` in a name stands for any text.
+
+        `ArgumentNames.with_positions` adds the positional arguments of one task.
+        """
         pattern = "|".join(".*".join(map(re.escape, name.split("*"))) for name in names)
-        if not pattern:
-            return None
-        positions = []
-        rest_from = None
-        with suppress(TypeError, ValueError):  # built-in or compiled: it has no signature
-            for index, one in enumerate(_all_parameters(function).parameters.values() if function else ()):
-                if _matches(pattern, one.name) and one.kind is one.VAR_POSITIONAL:
-                    rest_from = index
-                elif _matches(pattern, one.name) and one.kind in {one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD}:
-                    positions.append(index)
-        if function is not None and wrapper_may_keep_self(function):  # a secret must not depend on a parameter's name
-            positions += [index - 1 for index in positions if index]
-            rest_from = rest_from and rest_from - 1
-        return cls(pattern, tuple(positions), rest_from)
+        return cls(pattern) if pattern else None
 
     def has_name(self, name: object) -> bool:
         """Return whether a parameter or a key is hidden. Case is ignored."""
@@ -136,7 +118,3 @@ def hides_all(call: object) -> bool:
 @lru_cache(maxsize=4096)
 def _matches(pattern: str, name: str) -> bool:
     return re.fullmatch(pattern, name, re.IGNORECASE | re.DOTALL) is not None
-
-
-def _all_parameters(function: Callable[..., Any]) -> inspect.Signature:
-    return unbound_signature(function) if wrapper_may_keep_self(function) else signature_of(function)

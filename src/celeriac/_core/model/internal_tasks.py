@@ -15,7 +15,9 @@ from celeriac._core.model.message import LANE_CHARS_MAX, Message, Priority
 ACCUMULATE_TASK = "celery.accumulate"
 UNLISTED_TASKS = frozenset({NOTIFY_TASK, UNLOCK_TASK, ACCUMULATE_TASK})
 """The tasks that only pass results on. The user has not called them, so lists and graphs leave them out."""
-INTERNAL_TASKS = frozenset({*UNLISTED_TASKS, "celery.map", "celery.starmap"})
+MAP_TASKS = frozenset({"celery.map", "celery.starmap"})
+"""The tasks that call another task for each of their items. A chunk is a starmap."""
+INTERNAL_TASKS = UNLISTED_TASKS | MAP_TASKS
 """The tasks on which `SERVED_HEADER` has an effect."""
 SERVED_HEADER = "celeriac_serves"
 """Holds a `ServedTask`. Call options could not: a Celery worker that sends the message knows no names of priorities."""

@@ -1,30 +1,60 @@
 """Search words, which select tasks in the same way in the queues, among the failures and in the history.
 
-A search reads only the sender's `argsrepr` and `kwargsrepr`. It never decodes a body, and cannot find a hidden argument.
-It can therefore be unable to tell whether a call matches.
+A search compares its words with the sender's `argsrepr` and `kwargsrepr`, so it cannot find a hidden argument. Those
+texts may not settle the question, and so there are three answers (`Match`). Whoever acts on a search acts only on
+`Match.YES`, and tells the operator how often the answer was `Match.UNKNOWN`.
 """
 
 from __future__ import annotations
 
-import ast
 import re
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from inspect import Parameter
-from typing import Any
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from enum import Enum, auto
+from typing import Any, NoReturn
 
 from celeriac._core.model.errors import InvalidArgument
 from celeriac._core.model.hidden import MASK, HiddenArguments
-from celeriac._core.model.introspection import signature_of
+from celeriac._core.model.internal_tasks import MAP_TASKS
+from celeriac._core.monitoring.shown_calls import ShownCall, field_of, is_plain, items_of, read_map, text_of
+from celeriac._core.rules.argument_names import ArgumentNames
+from celeriac._core.wire.saferepr import saferepr
 
 _WORD = re.compile(r'(?:([^\W\d]\w*(?:\.\w+)*)=)?(?:"([^"]*)"(?!\S)|(\S*))')
-_TOKEN = re.compile(r"""'(?:[^'\\]|\\.)*'?|"(?:[^"\\]|\\.)*"?|[][(){},:]""")
-_STRING = re.compile(r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*\"""")
-_WRAPPED = re.compile(r"(?:UUID|Decimal)\('([^']*)'\)")
+
+
+class Match(Enum):
+    """Whether a task is among those that a filter asks for."""
+
+    YES = auto()
+    NO = auto()
+    UNKNOWN = auto()
+    """The search cannot tell. This is also the answer for a message of which only some calls match."""
+
+    def __bool__(self) -> NoReturn:
+        """Raise TypeError, because ``if match:`` would select every task."""
+        raise TypeError("compare a Match with Match.YES")
+
+    @classmethod
+    def of(cls, is_match: bool) -> Match:
+        """Return the answer to a question that can always be decided."""
+        return cls.YES if is_match else cls.NO
+
+    @classmethod
+    def of_all(cls, answers: Iterable[Match]) -> Match:
+        """Return whether all conditions hold. It stops at the first that does not."""
+        combined = cls.YES
+        for answer in answers:
+            if answer is cls.NO:
+                return cls.NO
+            if answer is cls.UNKNOWN:
+                combined = cls.UNKNOWN
+        return combined
+
 
 LoadTasks = Callable[[], Mapping[str, Any]]
 """Returns the app's tasks by name, such as `AppInternals.load_tasks`."""
-Knows = Callable[[str, str], "bool | None"]
-"""Returns whether the argument with a name has a value, or None if it does not know."""
+Knows = Callable[[str, str], Match]
+"""Returns whether the argument with a name has a value, from another source than the texts of the call."""
 
 
 class Search:
@@ -35,12 +65,12 @@ class Search:
 
     Args:
         text: The words. None and an empty text match everything.
-        load_tasks: Gives the parameter names of positional arguments. It is called only if one is needed.
+        load_tasks: Gives the parameters of tasks. It is called only if one is needed.
         field: The name of the search in an error.
         hidden_of: Returns what to hide of a task, in case its sender has not hidden it.
 
     Raises:
-        InvalidArgument: A word ends with ``=``.
+        InvalidArgument: A word ends with ``=``, or a phrase is empty.
     """
 
     def __init__(
@@ -52,8 +82,8 @@ class Search:
     ) -> None:
         self._hidden_of = hidden_of
         self._load_tasks = load_tasks
-        self._signatures: dict[str, tuple[Sequence[str], Any]] = {}
-        self._takes: dict[tuple[str, str], bool] = {}
+        self._names: dict[str, ArgumentNames | None] = {}
+        self._defaults: dict[str, Mapping[str, str]] = {}
         self._words: list[str] = []
         self.values: list[tuple[str, str]] = []
         """The name and the value in each ``name=value``."""
@@ -62,7 +92,9 @@ class Search:
             if key and plain == "":
                 raise InvalidArgument(field, f'{key}= has no value; write {key}=VALUE, or {key}="" for an empty text')
             if key:
-                self.values.append((key, _value_of(plain) if quoted is None else quoted))
+                self.values.append((key, text_of(plain) if quoted is None else quoted))
+            elif quoted == "":  # an empty variable in a script must not select everything
+                raise InvalidArgument(field, 'the phrase "" is empty; put words between the quotes, or leave it out')
             elif quoted or plain:
                 self._words.append((quoted or plain).lower())
 
@@ -70,81 +102,119 @@ class Search:
         """Return whether there is a word, so that a task may fail to match."""
         return bool(self._words or self.values)
 
-    def matches(self, task: str, args: str, kwargs: str, *texts: str | None) -> bool:
-        """Return whether a call matches. Plain words are also looked for in `texts`, such as its id and its error."""
-        return self.compare(task, args, kwargs, texts) is True
-
     @property
     def has_plain_words(self) -> bool:
         """Whether a word is not of the form ``name=value``."""
         return bool(self._words)
 
+    def whole_word(self, name: str) -> str:
+        """Return a worker's name if it is one of the words. A part of it, such as "web", would match by accident."""
+        return name if name.lower() in self._words else ""
+
+    # Comparing
+
     def compare(
-        self, task: str, args: str, kwargs: str, texts: Sequence[str | None], knows: Knows | None = None
-    ) -> bool | None:
-        """Return what `matches` does, or None if that depends on arguments that are cut off, hidden or encrypted.
+        self, task: str, args: str, kwargs: str, texts: Sequence[str | None] = (), knows: Knows | None = None
+    ) -> Match:
+        """Return whether a call matches.
 
-        `knows` is asked about an argument that the call does not show.
+        Args:
+            task: The name of its task.
+            args: Its `argsrepr`.
+            kwargs: Its `kwargsrepr`.
+            texts: Further texts in which plain words are looked for, such as its id and its error.
+            knows: Is asked about each ``name=value``, except for the items of a map.
         """
-        args, kwargs = self._shown(task, args, kwargs)
-        is_whole = _is_whole(args, kwargs)
-        is_certain = True
-        if self._words:
-            text = "\n".join((task, args, kwargs, *filter(None, texts))).lower()
-            is_certain = all(word in text for word in self._words)
-            if is_whole and not is_certain:
-                return False
-        for name, value in self.values:
-            known = None if knows is None else knows(name, value)
-            has_value = self._has_value(task, args, kwargs, name, value, known)
-            if has_value is False:
-                return False
-            is_certain = is_certain and has_value is True
-        return True if is_certain else None
+        call = self._masked(ShownCall(task, args, kwargs))
+        if task not in MAP_TASKS:
+            return self._compare_call(call, texts, knows)
 
-    def _has_value(self, task: str, args: str, kwargs: str, name: str, value: str, known: bool | None) -> bool | None:
-        if known:  # the text of a key, such as a date, may differ from its `repr`
-            return True
-        both = args + kwargs
-        is_whole = _is_whole(args, kwargs)
-        if is_whole and "\\" not in both and MASK not in both and value not in both:
-            return False  # much faster than parsing
+        # A message is changed as a whole, so its items have to agree.
+        texts = (task, *texts)
+        answers = {self._compare_call(item, texts, knows=None) for item in self._items_of_map(call)}
+        return answers.pop() if len(answers) == 1 else Match.UNKNOWN
+
+    def _items_of_map(self, call: ShownCall) -> list[ShownCall]:
+        """Return the calls in a map. If its text does not show them all, one call without texts stands for them."""
+        shown = read_map(call)
+        if not shown.calls:
+            return [ShownCall(shown.task or "", "", "")]
+        return [self._masked(item) for item in shown.calls]
+
+    def _compare_call(self, call: ShownCall, texts: Sequence[str | None], knows: Knows | None) -> Match:
+        has_words = self._compare_words(call, texts)
+        if has_words is Match.NO:
+            return Match.NO
+        has_values = [self._compare_value(call, name, value, knows) for name, value in self.values]
+        return Match.of_all([has_words, *has_values])
+
+    def _compare_words(self, call: ShownCall, texts: Sequence[str | None]) -> Match:
+        if not self._words:
+            return Match.YES
+
+        text = "\n".join((call.task, call.args, call.kwargs, *filter(None, texts))).lower()
+        if all(word in text for word in self._words):
+            return Match.YES
+        return Match.NO if call.is_whole else Match.UNKNOWN
+
+    def _compare_value(self, call: ShownCall, name: str, value: str, knows: Knows | None) -> Match:
+        """Return whether the argument `name`, which may go on to a field, has a value."""
+        known = Match.UNKNOWN if knows is None else knows(name, value)
+        if known is Match.YES:  # the text of a key, such as a date, may differ from its `repr`
+            return Match.YES
+
         parameter, *path = name.split(".")
-        given = _field_of(self.arguments(task, args, kwargs).get(parameter), path)
-        if given is not None and given != MASK:
-            return given == value
-        if known is not None:
-            return known
-        if given == MASK:
-            return None
-        if is_whole:
-            return None if self._may_be_unnamed(task, args, value, path) else False
-        return None if self._may_take(task, parameter) else False
+        given = self._given(call).get(parameter)
+        if given is not None:
+            answer = _compare_shown(given, path, value)
+            return known if answer is Match.UNKNOWN else answer
+        if known is Match.NO:
+            return Match.NO
+        return self._compare_absent(call, parameter, path, value)
 
-    def _may_take(self, task: str, name: str) -> bool:
-        """Return False if the app knows that a task has no such parameter."""
-        if (task, name) not in self._takes:
-            parameters = parameters_of(self._load_tasks().get(task))
-            takes = parameters is None or any(one.name == name or one.kind is one.VAR_KEYWORD for one in parameters)
-            self._takes[task, name] = takes
-        return self._takes[task, name]
+    def _compare_absent(self, call: ShownCall, parameter: str, path: Sequence[str], value: str) -> Match:
+        """Return whether an argument that a call does not show by name has a value."""
+        names = self._names_of(call.task)
+        if names is None:  # any positional argument may be this one, and so may a default
+            return Match.UNKNOWN
+        if not names.may_take(parameter):
+            return Match.NO
+        if not call.is_whole:
+            return Match.UNKNOWN
+
+        default = self._defaults_of(call.task).get(parameter)
+        if names.are_known and parameter in names.parameters:
+            return Match.UNKNOWN if default is None else _compare_shown(default, path, value)
+
+        unnamed = [] if names.positional else call.positional()
+        candidates = unnamed if default is None else [*unnamed, default]
+        is_ruled_out = all(_compare_shown(candidate, path, value) is Match.NO for candidate in candidates)
+        return Match.NO if is_ruled_out else Match.UNKNOWN
+
+    # Reading arguments
 
     def arguments(self, task: str, args: str, kwargs: str) -> dict[str, str]:
         """Return the arguments of a call by name, as ``key=value`` matches them: strings have no quotes.
 
-        An argument is left out if its `repr` was cut off, or if it is positional and has no name (see `with_names`).
+        An argument is left out if it is cut off or has no name. Of a map, only those are returned that all items share.
         """
-        args, kwargs = self._shown(task, args, kwargs)
-        positional = [_value_of(value) for _, value in _items(args)]
-        named = dict(zip(self._names_of(task, args, kwargs) if positional else (), positional, strict=False))
-        return named | {_value_of(key): _value_of(value) for key, value in _items(kwargs) if key}
+        call = self._masked(ShownCall(task, args, kwargs))
+        calls = self._items_of_map(call) if task in MAP_TASKS else [call]
+        first, *others = map(self._with_defaults, calls)
+        shared = {name: shown for name, shown in first.items() if all(other.get(name) == shown for other in others)}
+        return {name: text_of(shown) for name, shown in shared.items()}
 
     def may_conceal(self, task: str, args: str, kwargs: str, name: str) -> bool:
         """Return whether a call may have an argument that `arguments` has left out."""
-        names, _ = self._signature_of(task)
-        named_count = len(self._names_of(task, args, kwargs))
-        has_unnamed = name in names and len([*_items(args)]) > named_count
-        return has_unnamed or (not _is_whole(args, kwargs) and self._may_take(task, name))
+        call = ShownCall(task, args, kwargs)
+        if task in MAP_TASKS:
+            call = ShownCall(read_map(call).task or "", "", "")
+
+        names = self._names_of(call.task)
+        if names is None:
+            return not call.is_whole or bool(call.positional())
+        has_unnamed = not names.are_known and bool(call.positional())
+        return names.may_take(name) and (has_unnamed or not call.is_whole)
 
     def with_names(self, task: str, args: str, kwargs: str) -> str:
         """Return the arguments of a call as ``order=7, tenant='acme'``, without those that are hidden.
@@ -152,124 +222,80 @@ class Search:
         A positional argument has no name if the app does not know the task, or if a decorator may shift it.
         A text of the sender's own stays as it is.
         """
-        args, kwargs = self._shown(task, args, kwargs)
-        positional = [args]
-        if args.startswith(("(", "[")) and args != "(...)":
-            values = [value for _, value in _items(args, with_cut_off=True)]
-            names = self._names_of(task, args, kwargs) if values else ()
+        call = self._masked(ShownCall(task, args, kwargs))
+        positional = [call.args]
+        if call.args.startswith(("(", "[")) and call.args != "(...)":
+            values = [value for _, value in items_of(call.args, with_cut_off=True)]
+            names = self._positional_names(task) if values else ()
             positional = [f"{name}={value}" for name, value in zip(names, values, strict=False)] + values[len(names) :]
-        keywords = [kwargs]
-        if kwargs.startswith("{"):
-            items = _items(kwargs, with_cut_off=True)
-            keywords = [f"{_value_of(key)}={value}" if key else value for key, value in items]
+
+        keywords = [call.kwargs]
+        if call.kwargs.startswith("{"):
+            items = items_of(call.kwargs, with_cut_off=True)
+            keywords = [f"{text_of(key)}={value}" if key else value for key, value in items]
         return ", ".join(filter(None, positional + keywords))
 
-    def whole_word(self, name: str) -> str:
-        """Return a worker's name if it is one of the words. A part of it, such as "web", would match by accident."""
-        return name if name.lower() in self._words else ""
+    def masked_texts(self, call: ShownCall) -> tuple[str, str]:
+        """Return the two texts of a call without what is hidden."""
+        masked = self._masked(call)
+        return masked.args, masked.kwargs
 
-    def _names_of(self, task: str, args: str, kwargs: str) -> Sequence[str]:
-        """Return the parameters for a call's positional arguments, up to the first that a decorator may shift."""
-        names, internals = self._signature_of(task)
-        if not _is_decorated(internals):
-            return names
-        positional = [value for _, value in _items(args, with_cut_off=True)]
-        keywords = dict.fromkeys(_value_of(key) for key, _ in _items(kwargs, with_cut_off=True))
-        if internals.checks_arguments and not _is_whole(args, kwargs):
-            # The sender refuses a call without the required arguments, so they are in the part that is cut off.
-            keywords.update(dict.fromkeys(internals.check_arguments.missing(positional, keywords)))
-        count = internals.count_unshifted(positional, keywords)
-        return () if count > len(names) else names[:count]  # with too many, a decorator may remove any of them
+    def _given(self, call: ShownCall) -> dict[str, str]:
+        """Return the `repr` of each argument that a call shows, and that has a name."""
+        values = call.positional()
+        names = self._positional_names(call.task) if values else ()
+        return dict(zip(names, values, strict=False)) | call.keywords()
 
-    def _may_be_unnamed(self, task: str, args: str, value: str, path: Sequence[str]) -> bool:
-        """Return whether a positional argument has a value, and may be for a parameter that the call does not show."""
-        names, internals = self._signature_of(task)
-        if names and not _is_decorated(internals):
-            return False
-        given = (_field_of(_value_of(item), path) for _, item in _items(args) if value in item)
-        return any(each in {value, MASK} for each in given)
+    def _with_defaults(self, call: ShownCall) -> dict[str, str]:
+        names = self._names_of(call.task)
+        uses_defaults = names is not None and names.are_known and call.is_whole
+        defaults = self._defaults_of(call.task) if uses_defaults else {}
+        return {**defaults, **self._given(call)}
 
-    def _signature_of(self, task: str) -> tuple[Sequence[str], Any]:
-        """Return the positional parameters of a task and its `TaskInternals`, which an unknown task lacks."""
-        if task not in self._signatures:
+    def _defaults_of(self, task: str) -> Mapping[str, str]:
+        """Return the `repr` of the default of each parameter of a task that has one. They are hidden as arguments are."""
+        if task not in self._defaults:
+            names = self._names_of(task)
+            hidden = self._hidden_of and self._hidden_of(task)
+            defaults = {}
+            for parameter in names.parameters.values() if names else ():
+                default = parameter.default
+                if default is not parameter.empty:
+                    defaults[parameter.name] = default.value if isinstance(default, Enum) else default
+            if hidden:
+                defaults = hidden.in_value(defaults)
+            self._defaults[task] = {name: saferepr(default) for name, default in defaults.items()}
+        return self._defaults[task]
+
+    def _positional_names(self, task: str) -> Sequence[str]:
+        names = self._names_of(task)
+        return () if names is None else names.positional
+
+    def _names_of(self, task: str) -> ArgumentNames | None:
+        """Return the parameters of a task, or None if the app does not have it."""
+        if task not in self._names:
             found = self._load_tasks().get(task)
-            self._signatures[task] = (_positional_names(found), getattr(found, "_celeriac", None))
-        return self._signatures[task]
+            self._names[task] = None if found is None else found._celeriac.argument_names
+        return self._names[task]
 
-    def _shown(self, task: str, args: str, kwargs: str) -> tuple[str, str]:
-        hidden = self._hidden_of and self._hidden_of(task)
-        return hidden.in_reprs(args, kwargs) if hidden else (args, kwargs)
-
-
-def _is_decorated(internals: Any) -> bool:
-    """Return whether a decorator or the class of a task may change its arguments. An unknown task has no `internals`."""
-    return internals is not None and bool(internals.hides_signature or internals.may_change_arguments)
+    def _masked(self, call: ShownCall) -> ShownCall:
+        hidden = self._hidden_of and self._hidden_of(call.task)
+        return ShownCall(call.task, *hidden.in_reprs(call.args, call.kwargs)) if hidden else call
 
 
-def _is_whole(args: str, kwargs: str) -> bool:
-    """Return whether these are the complete `repr`s of a call's arguments."""
-    is_closed = args.endswith((")", "]")) and (not kwargs or kwargs.endswith("}"))
-    return is_closed and args != "(...)" and kwargs != "{...}"
+def _compare_shown(shown: str, path: Sequence[str], value: str) -> Match:
+    """Return whether an argument with this `repr`, or its field at `path`, has a value."""
+    field = field_of(shown, path)
+    if field is None:
+        return Match.NO
 
-
-def parameters_of(task: Any) -> Collection[Parameter] | None:
-    """Return the parameters of a task, or None if they are not known."""
-    try:
-        return None if task is None else signature_of(task.run).parameters.values()
-    except (TypeError, ValueError):  # some built-in functions have no signature
-        return None
-
-
-def _positional_names(task: Any) -> Sequence[str]:
-    return [
-        one.name for one in parameters_of(task) or () if one.kind in {one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD}
-    ]
-
-
-def _items(text: str, *, with_cut_off: bool = False) -> Iterator[tuple[str, str]]:
-    """Yield the key, if any, and the value of each complete item in the `repr` of a tuple, a list or a dict."""
-    depth = 0
-    start = 1
-    key = ""
-    for token in _TOKEN.finditer(text):
-        mark = token[0]
-        if depth == 1 and mark == ":" and text[0] == "{" and not key:
-            key = text[start : token.start()].strip()
-            start = token.end()
-        elif depth == 1 and mark in {",", ")", "]", "}"}:
-            if value := text[start : token.start()].strip():
-                yield key, value
-            key = ""
-            start = token.end()
-        depth += (mark in {"(", "[", "{"}) - (mark in {")", "]", "}"})
-    if with_cut_off and (rest := text[start:].strip()):
-        yield key, rest
-
-
-def _field_of(value: str | None, path: Sequence[str]) -> str | None:
-    """Follow a path through the `repr` of dictionaries. The field of another object is as unknown as a hidden one."""
-    for name in path:
-        if value is None:
-            return None
-        if not value.startswith("{") or value == "{...}":
-            return MASK
-        value = next((_value_of(item) for key, item in _items(value) if _value_of(key) == name), None)
-    return value
+    text = text_of(field)
+    if text == value and text != MASK:
+        return Match.YES
+    return Match.NO if is_plain(field) else Match.UNKNOWN
 
 
 def search_word(name: str, value: str) -> str:
     """Return the word that finds the calls in which an argument has this value."""
-    is_plain = re.fullmatch(r"""[^\s"']+""", value)
-    return f"{name}={value}" if is_plain else f'{name}="{value}"'
-
-
-def _value_of(text: str) -> str:
-    """Return the content of the `repr` of a string, a UUID or a decimal, and any other `repr` unchanged."""
-    if wrapped := _WRAPPED.fullmatch(text):
-        return wrapped[1]
-    if not _STRING.fullmatch(text):
-        return text
-    try:
-        return str(ast.literal_eval(text)) if "\\" in text else text[1:-1]
-    except (SyntaxError, ValueError):
-        return text
+    needs_no_quotes = re.fullmatch(r"""[^\s"']+""", value)
+    return f"{name}={value}" if needs_no_quotes else f'{name}="{value}"'

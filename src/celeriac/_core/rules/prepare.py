@@ -419,26 +419,6 @@ class ArgumentCheck:
             hint = "; options of the call are for apply_async()" if is_option else self._bind_hint(args, kwargs)
             raise TypeError(f"{self._name}{signature}: {exc}{hint}") from None
 
-    def left_out(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[str]:
-        """Return the parameters that could be passed by position, and that a call leaves out or does not exhaust."""
-        unbound_parameters = [*self._signature.parameters.values()][len(args) :]
-        names = (
-            parameter.name for parameter in unbound_parameters if parameter.kind is parameter.POSITIONAL_OR_KEYWORD
-        )
-        variadic = (
-            name for name, parameter in self._signature.parameters.items() if parameter.kind is parameter.VAR_POSITIONAL
-        )
-        return [name for name in (*names, *variadic) if name not in kwargs]
-
-    def missing(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[str]:
-        """Return those of `left_out` that have no default."""
-        parameters = (self._signature.parameters[name] for name in self.left_out(args, kwargs))
-        return [
-            parameter.name
-            for parameter in parameters
-            if parameter.default is parameter.empty and parameter.kind is not parameter.VAR_POSITIONAL
-        ]
-
     def _bind_hint(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
         """Return a hint if the call would fit with the opposite value of the option `bind`, or through a decorator."""
         signature = signature_of(self._function)

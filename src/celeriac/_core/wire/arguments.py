@@ -271,7 +271,12 @@ class TaskModels:
     def _shown(self, name: str, problem: object) -> object:
         """Return a problem, unless its text, which may quote a value, is about something hidden."""
         hidden = self._hidden()
-        if hidden is None or not (hidden.has_name(name) or any(map(hidden.has_name, re.findall(r"\w+", f"{problem}")))):
+        if hidden is None:
+            return problem
+
+        may_be_shifted_secret = hidden.rest_from == 0
+        words = [name, *re.findall(r"\w+", f"{problem}")]
+        if not (may_be_shifted_secret or any(map(hidden.has_name, words))):
             return problem
         return f"{name} does not fit its annotation or would not arrive equal; the details are hidden"
 

@@ -22,11 +22,9 @@ from celeriac._client.named_limits import Limit, LimitedCall
 from celeriac._client.own_message import celery_options
 from celeriac._client.protocols import TaskLike
 from celeriac._core.limits.buckets import POLL_MIN_S, Asker
-from celeriac._core.limits.keys import may_be_shifted
 from celeriac._core.limits.table import shown_key
-from celeriac._core.model.introspection import passes_arguments_on, signature_of, wrapper_parameters
 from celeriac._core.model.policy import TaskLimits
-from celeriac._core.rules.prepare import ArgumentCheck
+from celeriac._core.rules.argument_names import ArgumentNames
 from celeriac._features.durable.drivers import Driver
 from celeriac._features.durable.run import DurableRun
 from celeriac._features.durable.step_turns import decide_step, without_step
@@ -71,14 +69,11 @@ def _require_known_positions(
     limits: TaskLimits, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> None:
     """Raise TypeError if a key or a cost may be among `*args`, or shifted by a decorator as in a task."""
-    check = ArgumentCheck(function, name="")
-    consumed = wrapper_parameters(function)
-    left_out = [*consumed, *check.left_out(args, kwargs)]
+    names = ArgumentNames(function)
+    left_out = [*names.consumed, *names.left_out(args, kwargs)]
     keys = [key for group in (*limits.key_groups, limits.cost_arguments) for key in group]
-    is_first_unclear = bool(consumed or check.missing(args, kwargs))
-    is_shifted = passes_arguments_on(function) and may_be_shifted(keys, kwargs, is_first_unclear=is_first_unclear)
-    unnamed = {key.parameter for key in keys} - {*signature_of(function).parameters, *kwargs}
-    if left_out and (is_shifted or unnamed):
+    unnamed = {key.parameter for key in keys} - {*names.parameters, *kwargs}
+    if names.may_shift_keys(keys, args, kwargs) or (left_out and unnamed):
         raise TypeError(
             f"a decorator may add or remove arguments (see {', '.join(left_out)}), so it is unclear which parameters "
             "the positional ones are for; pass the keys and costs of the limits by keyword"

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from celeriac._core.model.shell import quote
-from celeriac.cli import params as cli_params
 from celeriac.cli.admin import open_operations
 from celeriac.cli.bulk import BulkWords, bulk_options, read_selection, run_bulk, warn_of_unreadable
 from celeriac.cli.command import CliCommand, CliGroup
 from celeriac.cli.failure import EXIT_UNAVAILABLE, CommandError
+from celeriac.cli.filters import match_option, names_option
 from celeriac.cli.hand_back import run_hand_back
 from celeriac.cli.invocation import Invocation, load_app, load_tasks, suggest_command
 from celeriac.cli.output import as_data
@@ -66,7 +66,7 @@ empty    the time until no task is ready, at these rates
 
 
 @click.group(cls=CliGroup, invoke_without_command=True, epilog=_EPILOG, subcommand_metavar="[COMMAND] ...")
-@click.option("-Q", "--queues", "names", type=cli_params.NAMES, metavar="A,B", help="Show only these queues.")
+@names_option("-Q", "--queues", "names", help="Show only these queues.")
 @click.option(
     "--interval",
     "interval_s",
@@ -138,9 +138,7 @@ _LIMIT = click.option(
 _KEY = click.option(
     "--key", metavar="KEY", help="Only this key of fair_by, ordered_by or a limit, such as tenant=acme."
 )
-_MATCH = click.option(
-    "--match", "--search", "search", metavar="WORDS", help="Only those with all these words, or argument=value."
-)
+_MATCH = match_option("--search")
 _AS_JSON = click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
 
 
@@ -349,7 +347,7 @@ def flatten(invocation: Invocation, /, queue: str, **params: Any) -> int:
 
 
 @queues.command("hand-back", cls=CliCommand)
-@click.option("-Q", "--queues", "names", type=cli_params.NAMES, metavar="A,B", help="Only these queues.")
+@names_option("-Q", "--queues", "names", help="Only these queues.")
 @click.option("--dry-run", is_flag=True, help="Only show what would happen. Workers may be running.")
 @click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
 @click.option("--force", is_flag=True, help="Also hand back the tasks that Celery cannot run as they were meant.")
@@ -388,7 +386,9 @@ def dead(invocation: Invocation, /, **params: Any) -> int:
         return 0
     operations = open_operations(app)
     # Fetch one extra to find out whether there are more.
-    dead_letters = operations.dead_letters.list(selection, limit=limit and limit + 1)
+    found = operations.dead_letters.search(selection, limit=limit and limit + 1)
+    warn_of_unreadable(found.unreadable)
+    dead_letters = found.tasks
     shown = dead_letters[:limit]
     if params["wants_json"]:
         click.echo(as_data.dump([as_data.dead_letter_to_dict(dead_letter) for dead_letter in shown]))

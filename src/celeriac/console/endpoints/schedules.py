@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from itertools import islice
 from typing import Any
 
 from celeriac._core.model.errors import CeleriacError
-from celeriac._core.monitoring.search import Search
+from celeriac._core.monitoring.search import Match, Search
 from celeriac._core.rules.options import with_reprs
 from celeriac._core.wire.saferepr import saferepr
 from celeriac.beat import EntryInfo
@@ -27,11 +26,17 @@ def schedules(
     """Return a page of the periodic tasks with their next runs. `after` is the ``next`` of the previous page."""
     infos = cluster.app._celeriac.schedules.list()
     rest = [info for info in infos if after is None or str(info.name) > after]
-    if words := Search(search, cluster.app._celeriac.load_tasks):
-        rest = list(islice((info for info in rest if _matches(cluster, words, info)), limit + 1))
+
+    unreadable = 0
+    if words := Search(search, cluster.app._celeriac.load_tasks, hidden_of=cluster.operations.tasks.hidden_arguments):
+        compared = [(info, _compare(cluster, words, info)) for info in rest]
+        rest = [info for info, match in compared if match is Match.YES]
+        unreadable = sum(match is Match.UNKNOWN for _, match in compared)
+
     return {
         "schedules": [_describe_entry(cluster, info) for info in rest[:limit]],
         "next": str(rest[limit - 1].name) if len(rest) > limit else None,
+        "unreadable": unreadable,
         "warnings": cluster.operations.health.of_schedules(infos),
         "scheduler": cluster.app.conf["beat_scheduler"] and str(cluster.app.conf["beat_scheduler"]),
     }
@@ -55,11 +60,13 @@ def trigger(cluster: Cluster, name: Name) -> dict[str, Any]:
     return {"id": cluster.app._celeriac.schedules.trigger(name).id}
 
 
-def _matches(cluster: Cluster, words: Search, info: EntryInfo) -> bool:
+def _compare(cluster: Cluster, words: Search, info: EntryInfo) -> Match:
     entry = info.entry
     if entry is None:
-        return words.matches("", "()", "{}", str(info.name))
-    return words.matches(entry.task, *_shown_reprs(cluster, entry), str(info.name), describe_schedule(entry.schedule))
+        return words.compare("", "()", "{}", [str(info.name)])
+
+    texts = [str(info.name), describe_schedule(entry.schedule)]
+    return words.compare(entry.task, *_shown_reprs(cluster, entry), texts)
 
 
 def _shown_reprs(cluster: Cluster, entry: PeriodicEntry) -> tuple[str, str]:

@@ -24,7 +24,7 @@ async function steps({ path, body }, cursor, isDryRun, onStep) {
 
 /** The notice about the tasks that a search could not read, or false if there are none. */
 export const unreadableNotice = (tasks) =>
-  tasks > 0 && h("div.notice.warn", `${count(tasks, "task")} may match, but could not be searched: their arguments are too long, hidden or encrypted, or have no names. Behind a decorator, pass arguments by keyword.`);
+  tasks > 0 && h("div.notice.warn", `${count(tasks, "task")} may match, but could not be searched: their arguments are too long, hidden, encrypted or not shown as plain values, the app cannot name them, or they are chunks of which only some items match. Behind a decorator, pass arguments by keyword.`);
 
 const warningLine = ([text, tasks]) => h("p.warning", h("b", `${count(tasks, "task")}: `), text);
 

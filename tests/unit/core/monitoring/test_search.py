@@ -9,7 +9,7 @@ from uuid import UUID
 import pytest
 
 from celeriac import Celeriac
-from celeriac._core.monitoring.search import Search
+from celeriac._core.monitoring.search import Match, Search
 from celeriac._core.rules.durations import since_at
 from celeriac._core.wire.saferepr import saferepr
 from celeriac.exceptions import InvalidArgument
@@ -53,7 +53,60 @@ def app():
 )
 def test_all_words_must_match_and_an_argument_must_have_exactly_the_value(app, text, is_match):
     search = Search(text, app._celeriac.load_tasks)
-    assert search.matches("shop.charge", saferepr(ARGS), saferepr(KWARGS), "KeyError: price") is is_match
+    assert search.compare("shop.charge", saferepr(ARGS), saferepr(KWARGS), ["KeyError: price"]) is Match.of(is_match)
+
+
+@pytest.mark.parametrize(
+    ("task", "args", "kwargs", "answer"),
+    [
+        ("mail", "('hi', <Tenant.ACME: 'acme'>)", "{}", Match.YES),
+        ("mail", "('hi',)", "{'tenant': <Tenant.GLOBEX: 'globex'>}", Match.NO),
+        ("mail", "('hi', Tenant.ACME)", "{}", Match.UNKNOWN),
+        ("mail", "('hi', '***')", "{}", Match.UNKNOWN),
+        ("mail", "('hi', None)", "{}", Match.NO),
+        ("mail", "('hi',)", "{}", Match.YES),
+        ("mail", "('hi...", "{}", Match.UNKNOWN),
+        ("mail", "('hi',)", "{...}", Match.UNKNOWN),
+        ("mail", "Greeting(1)", "{}", Match.UNKNOWN),
+        ("mail", "<encrypted>", "", Match.UNKNOWN),
+        ("shop.charge", "(<hidden>)", "{}", Match.UNKNOWN),
+        ("ping", "<encrypted>", "", Match.NO),
+        ("unknown", "()", "{'tenant': 'acme'}", Match.YES),
+        ("unknown", "()", "{'tenant': 'globex'}", Match.NO),
+        ("unknown", "('hi',)", "{}", Match.UNKNOWN),
+        ("celery.map", "()", "{'task': {'task': 'mail'}, 'it': ['a', 'b']}", Match.YES),
+        ("celery.map", "()", "{'task': {'task': 'mail', 'args': ('globex',)}, 'it': ['acme']}", Match.NO),
+        ("celery.map", "()", "{'task': {'task': 'mail', 'kwargs': {'tenant': 'x'}}, 'it': ['acme']}", Match.NO),
+        ("celery.starmap", "()", "{'task': {'task': 'mail'}, 'it': [('a', 'acme'), ('b', 'x')]}", Match.UNKNOWN),
+        ("celery.starmap", "()", "{'task': {'task': 'mail'}, 'it': [('a', 'acme'), ('b...", Match.UNKNOWN),
+        ("celery.starmap", "()", "{'task': {'task': 'ping'}, 'it': [(), (...", Match.NO),
+        ("celery.starmap", "<encrypted>", "", Match.UNKNOWN),
+    ],
+)
+def test_the_answer_is_no_only_if_the_call_rules_the_value_out(app, task, args, kwargs, answer):
+    app.task(name="mail", shared=False)(lambda text, tenant="acme": None)
+    app.task(name="ping", shared=False)(lambda: None)
+
+    assert Search("tenant=acme", app._celeriac.load_tasks).compare(task, args, kwargs) is answer
+
+
+def test_a_search_confirms_neither_a_hidden_default_nor_a_hidden_item_of_a_map(app):
+    app.conf.task_hidden_arguments = ["token"]
+    app.task(name="log_in", shared=False)(lambda token="abc": None)
+    search = app.operations.queues._connections.search("token=abc")
+
+    assert search.compare("log_in", "()", "{}") is Match.UNKNOWN
+    assert search.compare("celery.map", "()", "{'task': {'task': 'log_in'}, 'it': ['abc']}") is Match.UNKNOWN
+
+
+def test_an_answer_cannot_be_taken_for_a_truth_value():
+    with pytest.raises(TypeError, match="YES"):
+        bool(Match.NO)
+
+
+def test_an_empty_phrase_is_refused():
+    with pytest.raises(InvalidArgument, match="is empty"):
+        Search('""')
 
 
 def test_an_argument_that_was_cut_off_or_has_no_known_name_is_left_out(app):

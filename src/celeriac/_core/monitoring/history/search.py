@@ -31,7 +31,7 @@ from celeriac._core.monitoring.history.layout import (
 )
 from celeriac._core.monitoring.history.runs import Activity, RunFilter, RunPage, TaskRun
 from celeriac._core.monitoring.history.workflows import WorkflowIndex
-from celeriac._core.monitoring.search import LoadTasks, Search
+from celeriac._core.monitoring.search import LoadTasks, Match, Search
 
 SCANNED_RUNS_MAX = 50_000
 SCANNED_SEGMENTS_MAX = 5_000
@@ -106,10 +106,10 @@ class TaskHistory:
 
         def matches(run: TaskRun) -> bool:
             texts = (run.id, run.outcome, run.traceback, words.whole_word(run.worker))
-            is_match = words.compare(run.name, run.args, run.kwargs, texts)
-            if is_match is None:
+            match = words.compare(run.name, run.args, run.kwargs, texts)
+            if match is Match.UNKNOWN:
                 unreadable_at.append(run.ended_at)
-            return is_match is True
+            return match is Match.YES
 
         page = self._page(wanted, matches if words else None, limit)
         return replace(page, unreadable=sum(at >= (page.next_before_at or 0.0) for at in unreadable_at))

@@ -1,3 +1,4 @@
+import { unreadableNotice } from "../bulk.js";
 import { h } from "../dom.js";
 import { dateTime, relative, sentence } from "../format.js";
 import { action, amount, badge, card, empty, searchBox, table, time, url, warnings } from "../widgets.js";
@@ -63,6 +64,7 @@ export default {
     return [
       toolbar,
       warnings(page, found),
+      unreadableNotice(page.data.schedules.unreadable),
       scheduler && h("div.notice.warn", `The scheduler is ${scheduler}. Only the default scheduler uses the entries and runs shown here.`),
       card(null, schedules.length || page.params.after ? table(columns, schedules, (entry) => entry.name) : none),
       h("div.actions", pager),

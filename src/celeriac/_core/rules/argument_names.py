@@ -1,0 +1,151 @@
+"""The names of a task's positional arguments, for all the features that read an argument by its name.
+
+Those are keys, annotations, `task_hidden_arguments` and searches. A message holds only the values, so the names come
+from the function's signature. But code that stands before the function may add or remove arguments, which *shifts* the
+others. One rule decides, once for each task: **the names are known unless a decorator, a `__call__` or a hook may change
+the arguments** (see `celeriac._core.rules.forwarding`).
+
+If they are not known, a search takes no positional value for a parameter, and all of them are masked if one parameter
+is hidden. Keys and annotations cannot be as strict, because they would refuse calls that work. They refuse only a call
+that leaves room for a shift (`ArgumentNames.left_open`).
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
+from inspect import Parameter
+from typing import Any
+
+from msgspec.structs import replace
+
+from celeriac._core.model.hidden import HiddenArguments
+from celeriac._core.model.introspection import (
+    passes_arguments_on,
+    signature_of,
+    unbound_signature,
+    wrapper_may_keep_self,
+    wrapper_parameters,
+)
+from celeriac._core.model.policy import KeyArgument
+from celeriac._core.rules.forwarding import method_forwards, wrapper_forwards
+
+_POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
+
+
+class ArgumentNames:
+    """The parameters of one task, or of the function of a durable step. Nothing is inspected before it is needed.
+
+    Args:
+        function: The function, with its decorators.
+        calls: The `__call__` methods that the task's classes define.
+        has_changing_hook: Whether a hook may change a call that does not fit the function.
+        is_batch: Whether the function takes one item of a batch. Decorators and `calls` then get the whole batch.
+    """
+
+    def __init__(
+        self,
+        function: Callable[..., Any],
+        calls: Sequence[Callable[..., Any]] = (),
+        *,
+        has_changing_hook: bool = False,
+        is_batch: bool = False,
+    ) -> None:
+        self._function = function
+        self._calls = calls
+        self._has_changing_hook = has_changing_hook
+        self._is_batch = is_batch
+
+    @cached_property
+    def are_known(self) -> bool:
+        """Whether each positional argument reaches the parameter at its position, and a default means what it says."""
+        return not (self._has_changing_hook or self._has_changing_wrapper)
+
+    @cached_property
+    def _has_changing_wrapper(self) -> bool:
+        if self._is_batch:
+            return False
+
+        wrappers: list[Callable[..., Any]] = []
+        if passes_arguments_on(self._function):  # or else its signature is its own
+            inspect.unwrap(self._function, stop=wrappers.append)
+        methods = [inspect.unwrap(call, stop=wrappers.append) for call in self._calls]
+        return not (all(map(wrapper_forwards, wrappers)) and all(map(method_forwards, methods)))
+
+    @cached_property
+    def parameters(self) -> Mapping[str, Parameter]:
+        """The parameters of the function, without one that gets the task."""
+        try:
+            return signature_of(self._function).parameters
+        except (TypeError, ValueError):  # built in or compiled
+            return signature_of(lambda *_args, **_kwargs: None).parameters
+
+    @cached_property
+    def positional(self) -> Sequence[str]:
+        """The names of a call's positional arguments, in order. Empty if they are not known."""
+        if not self.are_known:
+            return ()
+        return [name for name, parameter in self.parameters.items() if parameter.kind in _POSITIONAL]
+
+    @cached_property
+    def consumed(self) -> Sequence[str]:
+        """The parameters that only a decorator has, as `tenant` in ``(tenant, *args)``."""
+        return wrapper_parameters(self._function) if passes_arguments_on(self._function) else []
+
+    @cached_property
+    def _declared(self) -> Sequence[str]:
+        """Every name that an argument may have, also that of a first parameter which is only assumed to get the task."""
+        may_keep_task = wrapper_may_keep_self(self._function)
+        parameters = unbound_signature(self._function).parameters if may_keep_task else self.parameters
+        return [*self.consumed, *parameters]
+
+    def may_take(self, name: str) -> bool:
+        """Return whether a call can have an argument with this name."""
+        kinds = {parameter.kind for parameter in self.parameters.values()}
+        is_bare_wrapper = kinds == {Parameter.VAR_POSITIONAL}  # without `wraps`, it shows nothing of its function
+        return is_bare_wrapper or Parameter.VAR_KEYWORD in kinds or name in self._declared
+
+    def with_positions(self, hidden: HiddenArguments) -> HiddenArguments:
+        """Return what to hide of this task's calls, given the names that are hidden in all tasks."""
+        if not any(map(hidden.has_name, self._declared)):
+            return hidden
+        if not self.are_known:
+            return replace(hidden, rest_from=0)
+
+        positions = tuple(index for index, name in enumerate(self.positional) if hidden.has_name(name))
+        variadic = [name for name, parameter in self.parameters.items() if parameter.kind is Parameter.VAR_POSITIONAL]
+        hides_rest = any(map(hidden.has_name, variadic))
+        return replace(hidden, positions=positions, rest_from=len(self.positional) if hides_rest else None)
+
+    # What a call that is about to be sent leaves open
+
+    def left_open(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[str]:
+        """Return the parameters because of which the positional arguments of a call may be shifted."""
+        if not args or self.are_known:
+            return []
+        if self._has_changing_wrapper:
+            return [*self.consumed, *self.left_out(args, kwargs)]
+        return self.missing(args, kwargs)
+
+    def may_shift_keys(self, keys: Sequence[KeyArgument], args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+        """Return whether one of these keys may be elsewhere in a call than at the position of its parameter."""
+        positions = [key.position for key in keys if key.position is not None and key.parameter not in kwargs]
+        if not positions or not self.left_open(args, kwargs):
+            return False
+
+        # Nothing can precede the first parameter. It is unclear only if it may be supplied itself.
+        is_first_unclear = bool(self.consumed or self.missing(args, kwargs))
+        return any(positions) or is_first_unclear
+
+    def left_out(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[str]:
+        """Return the parameters that could be passed by position, and that a call leaves out or does not exhaust."""
+        parameters = [*self.parameters.values()]
+        unbound = [one.name for one in parameters[len(args) :] if one.kind is Parameter.POSITIONAL_OR_KEYWORD]
+        variadic = [one.name for one in parameters if one.kind is Parameter.VAR_POSITIONAL]
+        return [name for name in (*unbound, *variadic) if name not in kwargs]
+
+    def missing(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[str]:
+        """Return those of `left_out` that have no default."""
+        parameters = (self.parameters[name] for name in self.left_out(args, kwargs))
+        return [one.name for one in parameters if one.default is one.empty and one.kind is not one.VAR_POSITIONAL]
