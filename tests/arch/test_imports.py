@@ -205,6 +205,7 @@ PURE = (
     "_core.limits",
     "_core.monitoring.recent_runs",
     "_core.monitoring.search",
+    "_core.monitoring.shown_calls",
     "_core.monitoring.stats",
     "_core.rules",
     "_features.durable.step_turns",

@@ -10,16 +10,16 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import Enum, auto
-from typing import Any, NoReturn
+from typing import Any, NoReturn, cast
 
 from celeriac._core.model.errors import InvalidArgument
 from celeriac._core.model.hidden import MASK, HiddenArguments
 from celeriac._core.model.internal_tasks import MAP_TASKS
 from celeriac._core.monitoring.shown_calls import ShownCall, field_of, is_plain, items_of, read_map, text_of
 from celeriac._core.rules.argument_names import ArgumentNames
-from celeriac._core.wire.saferepr import saferepr
 
 _WORD = re.compile(r'(?:([^\W\d]\w*(?:\.\w+)*)=)?(?:"([^"]*)"(?!\S)|(\S*))')
+_SIMPLE_TYPES = frozenset({str, int, float, bool, type(None)})
 
 
 class Match(Enum):
@@ -256,15 +256,11 @@ class Search:
         """Return the `repr` of the default of each parameter of a task that has one. They are hidden as arguments are."""
         if task not in self._defaults:
             names = self._names_of(task)
-            hidden = self._hidden_of and self._hidden_of(task)
-            defaults = {}
-            for parameter in names.parameters.values() if names else ():
-                default = parameter.default
-                if default is not parameter.empty:
-                    defaults[parameter.name] = default.value if isinstance(default, Enum) else default
-            if hidden:
-                defaults = hidden.in_value(defaults)
-            self._defaults[task] = {name: saferepr(default) for name, default in defaults.items()}
+            parameters = () if names is None else names.parameters.values()
+            pairs = [
+                f"{one.name!r}: {_default_repr(one.default)}" for one in parameters if one.default is not one.empty
+            ]
+            self._defaults[task] = self._masked(ShownCall(task, "()", f"{{{', '.join(pairs)}}}")).keywords()
         return self._defaults[task]
 
     def _positional_names(self, task: str) -> Sequence[str]:
@@ -293,6 +289,13 @@ def _compare_shown(shown: str, path: Sequence[str], value: str) -> Match:
     if text == value and text != MASK:
         return Match.YES
     return Match.NO if is_plain(field) else Match.UNKNOWN
+
+
+def _default_repr(default: object) -> str:
+    """Return the `repr` of a simple default. That of any other object is not asked for, because it is user code."""
+    if issubclass(type(default), Enum):
+        return _default_repr(cast("Enum", default).value)
+    return repr(default) if type(default) in _SIMPLE_TYPES else "..."
 
 
 def search_word(name: str, value: str) -> str:

@@ -10,6 +10,7 @@ validated. The other subjects are:
 - `route.py` selects the queue or the exchange of a call.
 - `retry.py` chooses the delay of a retry, and decides whether another attempt is allowed.
 - `unfit.py` tells a call that does not fit its task's signature from a TypeError in the task's own code.
+- `argument_names.py` decides whether the positional arguments of a task can be named by its parameters.
 - `censor.py` masks the secrets in settings and task attributes that are shown.
 - `workflow/` builds workflows, and decides which steps follow an outcome.
 - `schedule/` computes when periodic tasks are due.

@@ -3,7 +3,7 @@
 Those are keys, annotations, `task_hidden_arguments` and searches. A message holds only the values, so the names come
 from the function's signature. But code that stands before the function may add or remove arguments, which *shifts* the
 others. One rule decides, once for each task: **the names are known unless a decorator, a `__call__` or a hook may change
-the arguments** (see `celeriac._core.rules.forwarding`).
+the arguments** (see `celeriac._core.model.forwarding`).
 
 If they are not known, a search takes no positional value for a parameter, and all of them are masked if one parameter
 is hidden. Keys and annotations cannot be as strict, because they would refuse calls that work. They refuse only a call
@@ -20,6 +20,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from celeriac._core.model.forwarding import method_forwards, wrapper_forwards
 from celeriac._core.model.hidden import HiddenArguments
 from celeriac._core.model.introspection import (
     passes_arguments_on,
@@ -29,7 +30,6 @@ from celeriac._core.model.introspection import (
     wrapper_parameters,
 )
 from celeriac._core.model.policy import KeyArgument
-from celeriac._core.rules.forwarding import method_forwards, wrapper_forwards
 
 _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 

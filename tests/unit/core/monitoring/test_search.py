@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import datetime, timedelta, timezone
 from decimal import Decimal
+from enum import Enum
 from uuid import UUID
 
 import pytest
@@ -97,6 +98,17 @@ def test_a_search_confirms_neither_a_hidden_default_nor_a_hidden_item_of_a_map(a
 
     assert search.compare("log_in", "()", "{}") is Match.UNKNOWN
     assert search.compare("celery.map", "()", "{'task': {'task': 'log_in'}, 'it': ['abc']}") is Match.UNKNOWN
+
+
+@pytest.mark.parametrize(
+    ("default", "answer"),
+    [(Enum("Tenant", {"ACME": "acme"}).ACME, Match.YES), (None, Match.NO), (object(), Match.UNKNOWN)],
+    ids=["enum", "None", "object"],
+)
+def test_a_default_is_compared_if_it_is_simple(app, default, answer):
+    app.task(name="mail", shared=False)(lambda tenant=default: None)
+
+    assert Search("tenant=acme", app._celeriac.load_tasks).compare("mail", "()", "{}") is answer
 
 
 def test_an_answer_cannot_be_taken_for_a_truth_value():
