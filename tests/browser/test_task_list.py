@@ -72,6 +72,12 @@ def test_a_tenant_is_followed_through_all_tabs_and_its_tasks_are_cancelled(page,
         expect(tab.locator("b")).to_have_text("0")
 
 
+def test_a_search_that_the_address_repeats_applies_whole(page):
+    page.goto("#/tasks?tab=waiting&search=tenant%3Dacme&search=invoice")
+
+    expect(page.get_by_placeholder("Search words")).to_have_value("tenant=acme invoice")
+
+
 def test_the_question_about_all_matching_tasks_names_the_filter(page):
     dialog = page.get_by_role("dialog")
     for label, verb, queue, task in (
