@@ -21,6 +21,7 @@ _NAMES = {
     "ms": "ms", "millisecond": "ms", "s": "s", "sec": "s", "second": "s", "m": "m", "min": "m", "minute": "m",
     "h": "h", "hr": "h", "hour": "h", "d": "d", "day": "d", "w": "w", "week": "w",
 }  # fmt: skip
+_SPOKEN_UNITS_S = {"day": 86400, "hour": 3600, "minute": 60, "second": 1}
 _PART = re.compile(r"\s*(\d+(?:\.\d+)?)\s*([a-z]+)\s*(?:,|and\b)?", re.IGNORECASE)
 
 
@@ -57,6 +58,24 @@ def _parse_duration(duration: str) -> float:
     if not text:
         raise ValueError("an empty string is not a valid duration; use a form like '3 days', '1h 30m' or '90 seconds'")
     return seconds
+
+
+def duration_in_words(duration_s: float) -> str:
+    """Return a finite duration in its two largest units, such as ``1 hour 30 minutes`` or ``0.25 seconds``."""
+    if duration_s < _SPOKEN_UNITS_S["minute"]:
+        return _amount(round(duration_s, 2), "second")
+
+    parts: list[str] = []
+    rest_s = round(duration_s)
+    for unit, unit_s in _SPOKEN_UNITS_S.items():
+        count, rest_s = divmod(rest_s, unit_s)
+        if count or parts:
+            parts.append(_amount(count, unit) if count else "")
+    return " ".join(parts[:2]).rstrip()
+
+
+def _amount(count: float, unit: str) -> str:
+    return f"1 {unit}" if count == 1 else f"{count:g} {unit}s"
 
 
 def since_at(since: Since, now: float, field: str = "since") -> float:

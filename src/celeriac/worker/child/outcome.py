@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import logging
 import os
+from datetime import datetime
 from functools import partial
 
 from msgspec import Struct
@@ -77,6 +78,7 @@ from celeriac._core.model.result_handle import ResultHandle, tuple_if_handle
 from celeriac._core.model.run import JobResult, Outcome, OutcomeSummary
 from celeriac._core.model.task_exit import TerminateExit, reported_error
 from celeriac._core.model.unfit import UnfitCall
+from celeriac._core.rules.durations import duration_in_words, seconds_of
 from celeriac._core.rules.unfit import as_unfit
 from celeriac._core.runtime.off_loop import call_with_queries
 from celeriac._core.system.fork import after_fork
@@ -514,7 +516,7 @@ class OutcomeBuilder(Struct, eq=False):
         if outcome.state in (states.SUSPENDED, states.REVOKED):
             return OutcomeSummary(str(outcome.raised), log=log, durable_steps=steps)
         error = outcome.raised if outcome.error is None else outcome.error
-        text = None if error is None else writable(saferepr(shown_error(self.fields, error)))
+        text = None if error is None else writable(self._error_text(error))
         traceback = shown_outcome(self.fields, outcome).traceback
         traceback = None if traceback is None else writable(traceback[-_TRACEBACK_CHARS_MAX:])
         record = None
@@ -536,6 +538,17 @@ class OutcomeBuilder(Struct, eq=False):
             log=log,
             durable_steps=steps,
         )
+
+    def _error_text(self, error: BaseException) -> str:
+        """Return an error as text. A `Retry` is the error of a run only if no exception has caused it."""
+        if not isinstance(error, Retry):
+            return saferepr(shown_error(self.fields, error))
+
+        text = _retry_text(error.when)
+        reason = error.message or error.exc
+        if reason and not hides_all(self.fields):
+            return f"{text}: {saferepr(reason)}"
+        return text
 
     def _is_intended(self, outcome: Outcome) -> bool:
         """Return whether a run has raised one of its task's `throws`, or retries without an exception, as to poll."""
@@ -632,6 +645,17 @@ def reason_of(error: BaseException | None) -> str:
     if isinstance(error, Reject):
         return writable(str(error.reason)[:_REASON_CHARS_MAX])
     return "" if error is None else format_exception(error)[:_REASON_CHARS_MAX]
+
+
+def _retry_text(when: object) -> str:
+    """Describe a retry by its delay or its time. A task that raises `Retry` itself may have given anything, or nothing."""
+    if isinstance(when, datetime):
+        return f"retry at {when.isoformat(timespec='seconds')}"
+    try:
+        delay_s = seconds_of(when)
+    except (ValueError, OverflowError):
+        return "retry"
+    return f"retry in {duration_in_words(delay_s)}" if delay_s else "retry at once"
 
 
 def _split_of(stats_by: tuple[KeyArgument, ...], fields: RequestFields) -> str | None:
