@@ -30,7 +30,8 @@ const byId = (id) => document.getElementById(id);
 let page = null;
 let isLive = true;
 let info = null;
-let depths = [];
+/** The latest counts of the queues, which outlast a change of page. Null until the first have arrived. */
+let depths = null;
 
 function address() {
   const [, name, query] = location.hash.match(/^#?\/?([^?]*)\??(.*)$/);
@@ -51,7 +52,7 @@ function open() {
   opened.isNew = page?.view !== view;
   page = opened;
   scrollTo(0, 0);
-  if (page.isNew) draw();
+  draw();
   load(page, true);
 }
 
@@ -77,7 +78,8 @@ function load(loading, isUrgent) {
 function draw() {
   const { view, data, errors } = page;
   depths = data.queues?.queues ?? depths;
-  page.depths = depths;
+  page.depths = depths ?? [];
+  page.hasDepths = depths !== null;
   document.title = `${view.title(page)} · ${info.app} · Celeriac`;
   update(byId("sidebar"), sidebar());
   update(byId("topbar"), topbar());
@@ -86,9 +88,14 @@ function draw() {
   byId("outage").hidden = !outage;
   update(byId("outage"), outage && `${sentence(outage.message)} What you see may be out of date.`);
 
-  // A page is drawn once its first source has answered. After a change of filter, the old content stays until then.
+  // A page is drawn once its first source has answered. After a change of tab or filter, the old content stays until
+  // then, and is marked as out of date.
   const [first] = Object.keys(view.sources(page));
-  if (first && !data[first] && !errors[first] && !page.isNew) return;
+  const isOutOfDate = Boolean(first) && !data[first] && !errors[first] && !page.isNew;
+  byId("page").setAttribute("aria-busy", String(isOutOfDate));
+  byId("loading").hidden = !isOutOfDate;
+  if (isOutOfDate) return;
+
   let content = h("div.loading", "Loading…");
   if (!first || data[first] || (errors[first] && view.showsErrors)) content = view.render(page);
   else if (errors[first]) content = card(null, empty("This page is not available", sentence(errors[first].message)));
@@ -97,7 +104,7 @@ function draw() {
 }
 
 function sidebar() {
-  const counts = { queues: sum(depths.map((each) => each.ready)), tasks: sum(depths.map((each) => each.failed + each.dead)) };
+  const counts = { queues: sum(page.depths.map((each) => each.ready)), tasks: sum(page.depths.map((each) => each.failed + each.dead)) };
   return [
     h("a.brand", { href: url("overview") }, h("img", { src: "static/icon.svg", alt: "" }), "Celeriac"),
     h(
@@ -108,7 +115,7 @@ function sidebar() {
           { href: url(name), "aria-current": page.view.section === name && "page" },
           icon(name),
           label,
-          counts[name] > 0 && h("span.count", name === "tasks" ? { class: "alarm", title: "Failed tasks" } : { title: "Ready tasks" }, compact(counts[name])),
+          counts[name] > 0 && h("span.count", name === "tasks" ? { class: "alarm", title: "Failed tasks" } : { title: "Tasks that wait for a worker" }, compact(counts[name])),
         ),
       ),
     ),
