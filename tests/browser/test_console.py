@@ -122,7 +122,7 @@ def test_a_queue_is_paused_resumed_and_purged_after_a_question(page, shop):
     press(page, "Resume")
     expect(page.locator(".heading")).to_contain_text("No worker")
     press(page, "Purge")
-    press(page.get_by_role("dialog"), "Cancel")
+    press(page.get_by_role("dialog"), "Back")
     assert shop._celeriac.producer.broker().admin.depth(["mail"])[0].ready == 1
     press(page, "Purge")
     press(page.get_by_role("dialog"), "Purge")

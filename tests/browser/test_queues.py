@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 
 import pytest
@@ -65,11 +66,43 @@ def test_the_tenant_that_floods_a_queue_is_found_and_moved_aside(shop, page):
     page.get_by_label("Select", exact=True).check()
     page.get_by_role("button", name="Cancel 1 selected").click()
     confirm(page, "Cancel")
-    expect(page.locator("tbody tr")).to_contain_text(["Revoked"])
+    expect(page.locator("tbody tr")).to_contain_text(["Cancelled"])
     page.get_by_role("button", name="Delete all").click()
     confirm(page, "Delete")
     expect(page.get_by_text("Deleted 1 task.")).to_be_visible()
     assert [(each.ready, each.delayed) for each in shop.operations.queues.list()] == [(4, 0), (1300, 0)]
+
+
+@pytest.mark.parametrize(("tab", "options"), [("waiting", {}), ("delayed", {"countdown": 3600})])
+def test_a_task_in_a_queue_offers_cancel_first(shop, page, tab, options):
+    send(shop, ["acme"], task_id="order-1", **options)
+    page.goto(f"#/tasks?tab={tab}")
+    first = page.locator(".card header button").first
+    expect(first).to_have_text("Cancel selected")
+    expect(first).to_be_disabled()
+    look(page, f"cancel-{tab}")
+
+    page.get_by_label("Select", exact=True).check()
+    expect(first).to_have_text("Cancel 1 selected")
+    first.click()
+    expect(page.get_by_role("dialog").get_by_role("button")).to_have_text(["Back", "Cancel 1 task"])
+    confirm(page, "Cancel")
+    expect(page.locator("tbody .badge")).to_have_text("Cancelled")
+    assert shop.AsyncResult("order-1").state == "REVOKED"
+
+
+def test_questions_and_forms_are_closed_with_back(shop, page):
+    send(shop, ["acme"])
+    page.goto("#/queues")
+    for label in ("Purge", "Pause a task"):
+        page.locator("tr, header", has_text=re.compile("exports|Paused tasks")).get_by_role(
+            "button", name=label
+        ).click()
+        buttons = page.get_by_role("dialog").get_by_role("button")
+        expect(buttons).to_have_text(["Back", label])
+        buttons.first.click()
+        expect(page.get_by_role("dialog")).to_have_count(0)
+    assert shop.operations.queues.get("exports").ready == 1
 
 
 def test_a_move_that_was_cut_off_is_listed_and_can_be_finished(shop, page, site):

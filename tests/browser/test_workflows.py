@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -65,10 +66,30 @@ def test_a_failed_workflow_is_found_retried_and_leaves_the_list(page, shop, tmp_
     check_widths(page, "group")
 
 
+def test_the_graph_shows_whole_names_in_columns_that_fit_them(page, shop):
+    names = ["documents.tasks.thumbnail", "customer_accounts.billing.tasks.send_monthly_WWW_statement", "add"]
+    first, second, third = (shop.signature(name, queue="nowhere") for name in names)
+    result = chain(first, chord([second, third], third), first).delay()
+    page.goto(f"#/task?id={result.id}")
+    expect(page.locator(".node")).to_have_count(5)
+
+    for width in (390, 1360):
+        page.set_viewport_size({"width": width, "height": 900})
+        assert page.evaluate("document.documentElement.scrollWidth") <= width
+        cut_off = "all => all.filter(each => each.scrollWidth > each.clientWidth).map(each => each.textContent)"
+        assert page.locator(".node .clip").evaluate_all(cut_off) == []
+
+    boxes = [node.bounding_box() for node in page.locator(".node").all()]
+    columns = sorted({(box["x"], box["width"]) for box in boxes})
+    assert all(x + width < next_x for (x, width), (next_x, _) in pairwise(columns))
+    widths = [width for _, width in columns]
+    assert widths[2] < widths[0] == widths[3] < widths[1]
+
+
 def test_a_revoked_delayed_task_is_marked_in_its_queue_and_keeps_its_name(page, shop):
     shop.revoke(shop.send_task("add", (1, 2), countdown=3600).id)
     page.goto("#/tasks?tab=delayed")
-    page.locator("tbody tr", has_text="Revoked").get_by_role("link", name="add").click()
+    page.locator("tbody tr", has_text="Cancelled").get_by_role("link", name="add").click()
     expect(page.locator(".heading h2")).to_have_text("add")
 
 

@@ -22,7 +22,7 @@ from celeriac.operations.hand_back import HandBack, HandBackPreview, KeptTask, O
 _IDS_SHOWN_MAX = 3
 _ON_RABBITMQ = (
     "On RabbitMQ, delayed and claimed tasks return to their queues without it. "
-    "Start Celery's workers first, so that they learn the revoked ids, and then stop Celeriac's."
+    "Start Celery's workers first, so that they learn the cancelled ids, and then stop Celeriac's."
 )
 _ELSEWHERE = (
     "Keep a Celeriac worker until `celeriac queues` shows no tasks, "
@@ -88,7 +88,7 @@ def _show(preview: HandBackPreview) -> None:
     for queue, count in preview.counts.items():
         click.echo(f"To hand back in {queue}: {counted(count, 'task')}", err=True)
     if preview.obsolete:
-        click.echo(f"To delete, as revoked or superseded: {counted(preview.obsolete, 'task')}", err=True)
+        click.echo(f"To delete, as cancelled or superseded: {counted(preview.obsolete, 'task')}", err=True)
     if preview.kept:
         click.echo(f"To leave, as unsuitable for Celery: {counted(len(preview.kept), 'task')}", err=True)
     if preview.long_delays:

@@ -8,6 +8,7 @@ import logging
 import math
 import re
 import time
+from collections.abc import Mapping
 from contextlib import suppress
 from datetime import datetime, timedelta, timezone
 from typing import TYPE_CHECKING, Any
@@ -23,9 +24,11 @@ from celeriac.cli.command import DID_YOU_MEAN_CUTOFF
 
 if TYPE_CHECKING:
     _ParamType = click.ParamType[Any]
+    _Choice = click.Choice[str]
 else:
-    # ParamType is generic only in newer releases of click.
+    # These are generic only in newer releases of click.
     _ParamType = click.ParamType
+    _Choice = click.Choice
 
 _POSIX_TIME = re.compile(r"\d{10}(\.\d+)?")
 _SHOWN_MAX = 60
@@ -55,6 +58,22 @@ class OrAuto(OrEmpty):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         """Return ``"auto"``, the converted value, or None for an empty one."""
         return "auto" if is_auto(value) else super().convert(value, param, ctx)
+
+
+class StateChoice(_Choice):
+    """A state, given by the word that commands show for it, or by the value that Python and JSON have for it."""
+
+    def __init__(self, values_by_word: Mapping[str, str]) -> None:
+        super().__init__(list(values_by_word), case_sensitive=False)
+        self._values_by_word = values_by_word
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
+        """Return the value of the state."""
+        for known in self._values_by_word.values():
+            if known.lower() == str(value).lower():
+                return known
+
+        return self._values_by_word[super().convert(value, param, ctx)]
 
 
 class JsonType(_ParamType):

@@ -58,7 +58,7 @@ _SAME_JOB = (
     "not selected, but retried too, because a durable task and the tasks that have failed its call resume together"
 )
 _EXPIRED = "not retried, because the sender's `expires` has passed and a worker would discard the task"
-_REVOKED = "not retried, because it was revoked and a worker would discard it; send the task again instead"
+_REVOKED = "not retried, because it was cancelled and a worker would discard it; send the task again instead"
 _SUPERSEDED = "not retried, because a later call has superseded it (debounce), whose work a retry could undo"
 _MAY_BE_SUPERSEDED = "debounced and over a day old, so it is not known whether a retry undoes the work of a later call"
 

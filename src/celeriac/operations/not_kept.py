@@ -23,7 +23,7 @@ from celeriac.result.diagnosis import Reason
 
 _SEARCHED_MAX = 3
 """With more ids than this, only their results are read. Each search asks the workers and reads the queues."""
-_ENDED = {SUCCESS: "it has succeeded", REVOKED: "it was revoked", "IGNORED": "it has ended without a failure"}
+_ENDED = {SUCCESS: "it has succeeded", REVOKED: "it was cancelled", "IGNORED": "it has ended without a failure"}
 
 
 def why_not_kept(connections: Connections, tasks: TaskOperations, ids: Sequence[str]) -> dict[str, str]:

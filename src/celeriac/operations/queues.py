@@ -28,11 +28,11 @@ from celeriac._core.model.ids import one_or_many
 from celeriac._core.model.message import CountLimits, Depth, MessageState, PeekedMessage, WaitingState
 from celeriac._core.model.ports import Lanes
 from celeriac._core.model.ports.backlog import ScanStep
-from celeriac._core.model.states import REVOKED
+from celeriac._core.model.states import REVOKED, SUSPENDED
 from celeriac._core.monitoring.counts import QueueCounts, ReadyAge
 from celeriac._core.monitoring.queue_age import sent_at
 from celeriac._core.runtime.batches import batched
-from celeriac._features.durable.journals.messages import without_spent_timers
+from celeriac._features.durable.journals.messages import is_timer, without_spent_timers
 from celeriac._features.equal_calls.unique import record_purge
 from celeriac._settings.adapters import make_entities
 from celeriac.operations.bulk import STEP_SIZE, BulkAction
@@ -42,6 +42,7 @@ from celeriac.operations.hand_back import HandBack
 from celeriac.operations.lanes import key_of_lane, select_lanes, tasks_outside
 from celeriac.operations.messages import TaskMessage, describe_message, head_of, listing_limit
 from celeriac.operations.queue_counts import RateMeter, Rates, SampleCache
+from celeriac.operations.state_words import MESSAGE_STATES
 from celeriac.operations.tasks import TaskOperations
 from celeriac.operations.waiting import DELETING_QUEUE, Delete, Flatten, Matcher, Move, Purge, RunNow, WaitingFilter
 from celeriac.result.diagnosis import REPLY_TIMEOUT_S, ask_workers
@@ -80,6 +81,15 @@ class WaitingTask(Struct, frozen=True):
     """POSIX seconds. Not known for a task from Celery, nor on some brokers for a retry or a later step of a workflow."""
     is_revoked: bool = False
     """Whether its stored state is REVOKED. The message stays until it is due, and is then discarded by a worker."""
+    is_suspended: bool = False
+    """Whether the message is the timer of a durable task that waits. Its `state` is then ``delayed``."""
+
+
+def state_of_waiting(task: WaitingTask) -> str:
+    """Return the state that listings show for a task in a queue."""
+    if task.is_revoked:
+        return REVOKED
+    return SUSPENDED if task.is_suspended else MESSAGE_STATES[task.state]
 
 
 class WaitingPage(Struct, frozen=True):
@@ -740,4 +750,5 @@ def _describe(connections: Connections, view: PeekedMessage) -> WaitingTask:
         attempt=view.attempt,
         crashes=view.crashes,
         sent_at=sent_at(view, head_of(view.message)),
+        is_suspended=is_timer(view),
     )

@@ -22,7 +22,7 @@ from celeriac.operations.letters import find_letters
 from celeriac.operations.tasks import TaskOperations
 
 _NAMED_MAX = 30
-_ENDED = {SUCCESS: "it has succeeded", REVOKED: "it was revoked"}
+_ENDED = {SUCCESS: "it has succeeded", REVOKED: "it was cancelled"}
 
 
 class _Plan(Struct, frozen=True):

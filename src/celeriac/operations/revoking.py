@@ -17,7 +17,7 @@ from celeriac.operations.tasks import TaskOperations
 RevocableTab = Literal["running", "suspended"]
 """The tasks that match in a queue are deleted from it instead, which stores no revocation for each."""
 
-_NOT_TERMINATED = "it was revoked, but no worker has confirmed that it terminated it"
+_NOT_TERMINATED = "it was cancelled, but no worker has confirmed that it terminated it"
 
 
 class RevokeIds(BulkAction):

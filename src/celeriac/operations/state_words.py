@@ -18,6 +18,9 @@ TIMED_OUT = "TIMED_OUT"
 UNFINISHED = "UNFINISHED"
 """The state of a durable call that its task has left without an outcome."""
 
+MESSAGE_STATES: Mapping[str, str] = {"ready": QUEUED, "delayed": SCHEDULED, "claimed": RESERVED}
+"""The state of a task, by that of its message in the broker."""
+
 STATE_WORDS: Mapping[str, str] = {
     QUEUED: "waiting",
     SCHEDULED: "delayed",

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from celeriac._core.model.errors import InvalidArgument
 from celeriac._core.model.hidden import MASK
-from celeriac._core.model.message import Message, MessageState, WaitingState
+from celeriac._core.model.message import Message, WaitingState
 from celeriac._core.model.progress import Progress
 from celeriac._core.model.states import FAILURE, REVOKED, SUCCESS, SUSPENDED
 from celeriac._core.monitoring.counts import QueueCounts
@@ -37,7 +37,7 @@ from celeriac.operations.letters import (
     describe_letter,
 )
 from celeriac.operations.messages import TaskMessage, describe_message, listing_limit
-from celeriac.operations.queues import QueueOperations, WaitingTask, describe_waiting
+from celeriac.operations.queues import QueueOperations, WaitingTask, describe_waiting, state_of_waiting
 from celeriac.operations.waiting import DELETING_QUEUE, DelayedFilter, Matcher, WaitingFilter
 from celeriac.operations.workers import ActiveTask, WorkerOperations
 
@@ -49,7 +49,6 @@ EXAMINED_MAX = 5000
 COUNTED_MAX = 1000
 """A count that has to read the tasks ends at this number."""
 
-_MESSAGE_STATES: dict[MessageState, str] = {"ready": "QUEUED", "delayed": "SCHEDULED", "claimed": "RESERVED"}
 _TABS_OF_FIELDS: dict[str, tuple[Tab, ...]] = {
     "since": ("succeeded", "failed", "runs"),
     "until": ("succeeded", "failed", "runs"),
@@ -430,8 +429,7 @@ def _listed(call: TaskMessage, state: str) -> ListedTask:
 
 def listed_waiting(task: WaitingTask) -> ListedTask:
     """Return the row of a task in a queue."""
-    state = REVOKED if task.is_revoked else _MESSAGE_STATES[task.state]
-    return replace(_listed(task.message, state), at=task.sent_at, due_at=task.due_at)
+    return replace(_listed(task.message, state_of_waiting(task)), at=task.sent_at, due_at=task.due_at)
 
 
 def listed_running(task: ActiveTask) -> ListedTask:

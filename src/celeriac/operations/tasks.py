@@ -93,6 +93,13 @@ _STATES = {
     "earlier_step": PENDING,
 }
 """The state of a task whose message was found, by the kind of reason. The others are QUEUED."""
+_ENDS = {
+    SUCCESS: "it has succeeded",
+    FAILURE: "it has failed",
+    REVOKED: "it was cancelled",
+    "IGNORED": "it has ended as ignored",
+}
+"""What is said of a task that has finished, by its state."""
 
 
 class ResultText(Struct, frozen=True, omit_defaults=True):
@@ -221,9 +228,9 @@ class TaskOperations:
         if state == REVOKED and (later := successor_of(self._connections.app, task_id, has_run=True)):
             return Reason("finished", f"it was superseded by the later call {later} (debounce)")
         if state == REVOKED and self._has_expired(task_id):
-            return Reason("finished", "it expired before it could start, and has finished with the state REVOKED")
+            return Reason("finished", "it expired before it could start")
         if state is not None:
-            return Reason("finished", f"it has finished with the state {state}")
+            return Reason("finished", _ENDS[state])
         if reason.text:
             return reason
         text = (

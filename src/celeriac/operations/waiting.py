@@ -41,8 +41,8 @@ _SOUGHT_MAX = 20
 _PASSES_MAX = 4
 """A worker that delays a task may put it into a part of the queue that was already visited, so an action looks again."""
 _REMEMBERED_MAX = 20_000
-_IN_WORKFLOW = "the rest of the workflow is revoked too, and its error callbacks do not run."
-_BEGUN = "a durable task that has begun ends REVOKED without its clean-up. To let it clean up, revoke it instead."
+_IN_WORKFLOW = "the rest of the workflow is cancelled too, and its error callbacks do not run."
+_BEGUN = "a durable task that has begun ends without its clean-up. To let it clean up, cancel it instead."
 _CALLED = "the durable task that has called it gets TaskRevokedError."
 _UNORDERED = "a Celery worker will not keep its order."
 _LEFT_OVER = "left by a deletion that was interrupted, and completed by this one."

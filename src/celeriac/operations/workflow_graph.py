@@ -10,12 +10,14 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from celeriac._core.model.internal_tasks import ACCUMULATE_TASK, UNLISTED_TASKS
-from celeriac._core.model.message import CountLimits, DeadLetter, Head, Message
-from celeriac._core.model.states import FAILURE, IGNORED, PENDING, PROPAGATE_STATES, SUCCESS
+from celeriac._core.model.message import CountLimits, DeadLetter, Head, Message, PeekedMessage
+from celeriac._core.model.states import FAILURE, IGNORED, PENDING, PROPAGATE_STATES, SUCCESS, SUSPENDED
 from celeriac._core.monitoring.history import TaskRun, WorkflowStep
 from celeriac._core.monitoring.history.workflows import STEPS_MAX, is_failure
+from celeriac._features.durable.journals.messages import is_timer, without_spent_timers
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import head_of
+from celeriac.operations.state_words import MESSAGE_STATES
 from celeriac.operations.workers import WorkerOperations
 from celeriac.result.diagnosis import steps_after
 
@@ -29,20 +31,6 @@ _TASKS_MAX = 5000
 _SHOWN_MAX = 200
 _SIBLINGS_MAX = 6
 """If more tasks have the same name and place, the rest is shown as one node."""
-_MESSAGE_STATES = {"ready": "QUEUED", "delayed": "SCHEDULED", "claimed": "RESERVED"}
-_STATE_WORDS = {state: word for word, state in _MESSAGE_STATES.items()} | {
-    "SUCCESS": "succeeded", "FAILURE": "failed", "RETRY": "retried", "DEAD": "dead letter",
-}  # fmt: skip
-
-
-def count_states(states: Mapping[str, int]) -> str:
-    """Return numbers of tasks by state as text, such as ``2 succeeded, 1 ready``."""
-    return ", ".join(f"{count:,} {state_word(state)}" for state, count in sorted(states.items()))
-
-
-def state_word(state: str) -> str:
-    """Return the word for the state of a node."""
-    return _STATE_WORDS.get(state, state.lower())
 
 
 class WorkflowNode(Struct, frozen=True):
@@ -309,8 +297,8 @@ class _Collector:
         for depth in admin.depth_up_to((), CountLimits.each(1)):
             if (depth.ready or depth.delayed or depth.claimed) and self._connections.broker().facts.admin_sees_all:
                 for state in ("delayed", "ready", "claimed"):
-                    for view in admin.peek(depth.queue, _MESSAGES_MAX, state):
-                        yield _FoundMessage(head_of(view.message), view.message, _MESSAGE_STATES[state])
+                    views = admin.peek(depth.queue, _MESSAGES_MAX, state)
+                    yield from map(_found_queued, without_spent_timers(self._connections.app, views))
             if depth.dead or depth.parked:
                 yield from map(_found_letter, admin.dead(depth.queue, _MESSAGES_MAX))
 
@@ -351,6 +339,11 @@ class _Collector:
             if step.name != ACCUMULATE_TASK:
                 later.name = later.name or step.name
             later.after.update(step.after)
+
+
+def _found_queued(view: PeekedMessage) -> _FoundMessage:
+    state = SUSPENDED if is_timer(view) else MESSAGE_STATES[view.state]
+    return _FoundMessage(head_of(view.message), view.message, state)
 
 
 def _found_letter(letter: DeadLetter) -> _FoundMessage:

@@ -28,8 +28,9 @@ from celeriac._core.wire.saferepr import saferepr
 from celeriac.operations.connections import Connections
 from celeriac.operations.failed_steps import FailedMessage, find_failed_messages
 from celeriac.operations.messages import head_of, request_of
+from celeriac.operations.state_words import count_states
 from celeriac.operations.workers import WorkerOperations
-from celeriac.operations.workflow_graph import FailedStep, WorkflowGraph, build_graph, count_states
+from celeriac.operations.workflow_graph import FailedStep, WorkflowGraph, build_graph
 from celeriac.result.diagnosis import Reason, data_formats, steps_after
 
 _UNRECORDED = "this task or an earlier one has failed, but no worker has recorded that"
@@ -352,7 +353,7 @@ def record_retries(connections: Connections, messages: Iterable[Message], at: fl
 
 
 def _explain_by_step(reason: Reason, step: FailedStep, name: str | None, *, is_group: bool) -> Explanation:
-    outcome = "was revoked" if step.state == REVOKED else "has failed"
+    outcome = "was cancelled" if step.state == REVOKED else "has failed"
     cause = f"the step {step.name}[{step.id}] of its workflow {outcome}: {step.error}"
     if reason.kind == "finished":
         return Explanation(Reason("finished", f"{reason.text}, because {cause}", failed_id=step.id), name)

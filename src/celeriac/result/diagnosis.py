@@ -92,7 +92,7 @@ class Reason(Struct, frozen=True):
 
     kind: Kind
     text: str
-    """A clause such as "it is not due until 2030-01-01T09:00:00+00:00". Empty if nothing is known."""
+    """A clause such as "it is delayed until 2030-01-01T09:00:00+00:00". Empty if nothing is known."""
     message: Message | None = None
     """The task's message or, for ``earlier_step``, that of the step it waits for. None if it was not found."""
     failed_id: str | None = None
@@ -343,7 +343,7 @@ class Explainer:
         if len(self._ids) == 1 and (wait := self._features.describe_wait(self._app, min(self._ids))):
             return Reason("suspended", f"it {wait}")
         if eta_at is not None and eta_at > time.time():
-            return Reason("not_due", f"it is not due until {_format_timestamp(eta_at)}")
+            return Reason("not_due", f"it is delayed until {_format_timestamp(eta_at)}")
         # A running task has no message that could be found on RabbitMQ, or with `acks_late=False`.
         if self._is_thorough:
             node, _ = self._node_running(self._ids)
@@ -467,7 +467,8 @@ class Explainer:
         message = peeked_message.message
         if peeked_message.state == "claimed":
             return self._describe_claimed(depth.queue, message)
-        if peeked_message.state == "delayed" and COPY_BYTES in message.properties:
+        is_timer = peeked_message.state == "delayed" and COPY_BYTES in message.properties
+        if is_timer:
             wait = self._features.describe_timer(self._app, message)
             if wait is not None:
                 return Reason("suspended", wait)
@@ -483,7 +484,8 @@ class Explainer:
         if lane is not None and message.ordered and lane.first is not None and lane.first.message.id != message.id:
             return self._describe_behind(depth, lane.first, lane.is_parked)
         if peeked_message.state == "delayed" and peeked_message.due_at is not None:
-            return self._describe_delayed(peeked_message, _format_timestamp(peeked_message.due_at))
+            word = "suspended" if is_timer else "delayed"
+            return self._describe_delayed(peeked_message, word, _format_timestamp(peeked_message.due_at))
         return self._describe_ready(depth, message, lane)
 
     def _describe_letter(self, letter: DeadLetter) -> Reason:
@@ -512,10 +514,10 @@ class Explainer:
             return lanes.lane(queue, message.lane)
         return None
 
-    def _describe_delayed(self, peeked_message: PeekedMessage, due: str) -> Reason:
+    def _describe_delayed(self, peeked_message: PeekedMessage, word: str, due: str) -> Reason:
         message = peeked_message.message
         if peeked_message.crashes:
-            return Reason("not_due", f"is not due until {due}, because the process of its last run died")
+            return Reason("not_due", f"is {word} until {due}, because the process of its last run died")
         has_limit = bool(self._limit_of(message)) and WAITING_BYTES not in message.properties
         if peeked_message.attempt and STAMP_PROPERTY.encode() in message.properties and not has_limit:
             return Reason("not_due", f"waits to share the run of an equal call; a worker looks at it again at {due}")
@@ -524,7 +526,7 @@ class Explainer:
             limit = self._limit_of(message) or "a rate limit or concurrency limit"
             return Reason("limited", f"is held back by {limit}; a worker looks at it again at {due}")
         note = _retry_note(message) or self._debounce_note(message)
-        return Reason("not_due", f"is not due until {due}{note}")
+        return Reason("not_due", f"is {word} until {due}{note}")
 
     def _debounce_note(self, message: Message) -> str:
         task = self._app.tasks.get(message.task)
@@ -581,12 +583,12 @@ class Explainer:
         if node:
             return Reason("running", f"is running on {node}")
         if unconsumed(self._app, self._broker, [queue]):
-            return Reason("no_worker", f"was taken by a worker, but no worker consumes queue {queue!r} now")
+            return Reason("no_worker", f"was claimed by a worker, but no worker consumes queue {queue!r} now")
         if not is_known:
-            return Reason("reserved", "is running, or reserved by a worker")
+            return Reason("reserved", "is running, or claimed by a worker")
         if limit := self._limit_of(message):
-            return Reason("limited", f"is held back by {limit}; a worker has reserved it")
-        return Reason("reserved", "is reserved by a worker, and starts when a slot is free")
+            return Reason("limited", f"is held back by {limit}; a worker has claimed it")
+        return Reason("reserved", "is claimed by a worker, and starts when a slot is free")
 
     def _limit_of(self, message: Message) -> str:
         """Name the limits that hold up a message, of those that this app declares for its task, or return ""."""

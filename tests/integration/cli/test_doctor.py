@@ -251,7 +251,7 @@ def test_queue_arguments_that_work_differently_are_reported_on_rabbitmq(tmp_path
         "note: RabbitMQ's message counts leave out delayed tasks, the backlog of a limit, and tasks that run for long",
         "note: RabbitMQ's policies cannot be read over AMQP",
         "note: the exchange shop may copy a task to several queues",
-        "note: a revoked task with a countdown shows as REVOKED only when it is due",
+        "note: a cancelled task with a countdown shows as REVOKED only when it is due",
         "note: the queue books has x-single-active-consumer",
     }
     assert {": ".join(line.split(": ")[:2]) for line in found} == (expected if broker.startswith("amqp") else set())

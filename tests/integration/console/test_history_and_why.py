@@ -58,7 +58,7 @@ def test_each_way_in_which_a_run_ends_is_recorded(shop):
     assert [run.id for run in shop.history.search(state="FAILURE", text="NO STOCK").runs] == [failed.id]
 
     assert "is a dead letter of queue 'celery'" in reason_of(shop, died.id, "dead_letter").text
-    assert reason_of(shop, quiet.id, "finished").text.endswith("SUCCESS")
+    assert reason_of(shop, quiet.id, "finished").text == "it has succeeded"
 
 
 def test_arguments_that_the_sender_hides_stay_hidden(shop):
@@ -72,12 +72,12 @@ def check_reasons(app: Celeriac, gate: str) -> None:
     app._celeriac.producer.broker().admin.pause("held", True)
     hourly = [app.send_task("hourly") for _ in range(2)]
     expected = {
-        "not_due": (app.send_task("add", (1, 2), countdown=3600), "it is not due until 2"),
+        "not_due": (app.send_task("add", (1, 2), countdown=3600), "it is delayed until 2"),
         "paused": (app.send_task("add", (1, 2), queue="held"), "queue 'held' is paused"),
         "no_worker": (app.send_task("add", (1, 2), queue="nobody"), "no worker consumes queue 'nobody'"),
         "unknown_task": (app.send_task("misspelt"), "has no task named 'misspelt'"),
         "limited": (hourly[1], "is held back by its rate limit (one start in 3600 s)"),
-        "finished": (hourly[0], "finished with the state SUCCESS"),
+        "finished": (hourly[0], "it has succeeded"),
         "not_found": (app.AsyncResult("never-sent"), "its message was not found"),
     }
     for kind, (result, text) in expected.items():

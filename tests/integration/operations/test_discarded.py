@@ -115,14 +115,14 @@ def test_top_shows_a_task_that_never_ran(aftermath, capsys, arguments):
     printed = capsys.readouterr()
     rows = [line.split() for line in printed.out.splitlines()[:2]]
     assert [(row[0], row[-1]) for row in rows] == [("task", "discarded"), ("plain", "12")]
-    assert "Calls of plain ended without running: 11 expired, 1 revoked." in printed.err
+    assert "Calls of plain ended without running: 11 expired, 1 cancelled." in printed.err
 
 
 def test_why_tells_an_expiry_from_a_revocation(aftermath):
     why = aftermath.app.operations.tasks.why
     for task in ("plain", "linked", "coroutine", "durable"):
         assert why(f"late-{task}").text.startswith("it expired")
-        assert why(f"revoked-{task}").text == "it has finished with the state REVOKED"
+        assert why(f"revoked-{task}").text == "it was cancelled"
     assert why("ignored-0").text.startswith("it expired")
 
 

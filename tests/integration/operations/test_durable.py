@@ -212,7 +212,7 @@ def test_each_unfinished_task_is_listed_once_with_its_wait(app, drain, capsys):
 
     assert main(["durable", "--awaits", "manager"], app=app) == 0
     _, row = capsys.readouterr().out.splitlines()
-    assert row.split()[:5] == ["first", "expense", "waiting", "event", "manager"]
+    assert row.split()[:5] == ["first", "expense", "suspended", "event", "manager"]
     assert main(["durable", "--task", "expense", "--json"], app=app) == 0
     printed = json.loads(capsys.readouterr().out)
     assert [each["state"] for each in printed["tasks"]] == ["waiting", "waiting", "ready"]

@@ -110,7 +110,7 @@ def test_a_cancellation_is_no_failure_but_an_expiry_is(shop):
     assert listed(shop) == {unfinished.id: "open", **failed}
     graph = shop.operations.workflows.graph(steps.id)
     assert (graph.failed, "REVOKED" in graph.states) == ([], True)
-    assert "was revoked" in shop.operations.tasks.why(body.id).text
+    assert "of its workflow was cancelled" in shop.operations.tasks.why(body.id).text
 
 
 def test_a_cancellation_that_no_worker_has_recorded_is_no_failure_either(shop):

@@ -77,7 +77,7 @@ def test_why_names_the_lane_of_a_fair_or_limited_task(app):
     ("verdict", "kind", "text"),
     [
         (None, "in_order", "is running, or reserved"),
-        (Release(3600, crashed=True), "in_order", "is not due until"),
+        (Release(3600, crashed=True), "in_order", "is delayed until"),
         (Bury("unknown task", parked=True), "unknown_task", "is parked"),
     ],
 )

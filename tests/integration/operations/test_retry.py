@@ -236,7 +236,7 @@ def test_the_preview_warns_of_error_callbacks_and_a_task_past_its_expiry_stays_k
 def test_a_task_that_was_revoked_after_its_failure_is_not_retried_and_stays_kept(app, capsys):
     seed_failures(app, range(2))
     app.control.revoke("order-0")
-    assert "was revoked" in command(app, capsys, "retry", "order-0", code=1)["skipped"]["order-0"]
+    assert "was cancelled" in command(app, capsys, "retry", "order-0", code=1)["skipped"]["order-0"]
     answer = command(app, capsys, "retry", "--all", "--yes")
     assert (answer["selected"], answer["count"], answer["warnings"]) == (1, 1, {letter_actions._REVOKED: 1})
     assert (ready_ids(app), app.operations.failures.find("order-0").failed) == (["order-1"], True)

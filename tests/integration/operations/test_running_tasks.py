@@ -261,7 +261,7 @@ def test_the_command_line_and_the_console_show_and_terminate_a_running_task(requ
         runs_of(site.app, task_id)
         (attempt,) = json.loads(site.command(capsys, "task", task_id, "--json")[1])["attempts"]
         assert (attempt["state"], attempt["pid"], attempt["log"][-1]["text"]) == ("REVOKED", pid, "a printed")
-        for unknown, text in ((task_id, "finished with the state REVOKED"), ("nothing", "no worker says")):
+        for unknown, text in ((task_id, "it was cancelled"), ("nothing", "no worker says")):
             code, _, err = site.command(capsys, "inspect", "stack", unknown, *wait)
             assert (code, text in err) == (1, True)
             assert console.get("/api/task/stack", params={"id": unknown}).status_code == 404

@@ -142,7 +142,7 @@ def test_an_open_workflow_is_listed_from_its_first_step_and_why_knows_when_waiti
     assert shop.operations.tasks.why(body.parent[0].id).kind == "no_worker"
     becomes(
         lambda: shop.operations.tasks.why(members.id).text,
-        "it is a group, whose workflow has these tasks: 1 ready, 1 succeeded",
+        "it is a group, whose workflow has these tasks: 1 waiting, 1 succeeded",
     )
 
     stock.write_text("1")
@@ -194,7 +194,7 @@ def test_the_commands_and_the_console_show_the_same_workflows_and_runs(tmp_path,
         page = json.loads(run(*failures, "-n", "2")[0])
         rest = json.loads(run(*failures, "--before", str(page["next_before_at"]))[0])
         assert sorted(each["id"] for each in page["runs"] + rest["runs"]) == sorted(end.parent.id for end in ends)
-        assert run("history", "--task", "add")[0].count("SUCCESS  add(1, 1)") == 3
+        assert run("history", "--task", "add")[0].count("succeeded  add(1, 1)") == 3
         assert run("history", "--queue", "other")[0] == "No runs match.\n"
         assert "Traceback" in run("history", step)[0]
         assert "--since" in run("history", "--since", "soon", code=2)[1]

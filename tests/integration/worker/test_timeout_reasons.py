@@ -76,7 +76,7 @@ def test_each_reason_is_named(settings, tmp_path, monkeypatch):
         assert no_worker in str(timeout_of(unconsumed))
 
         eta = datetime.now(timezone.utc).replace(microsecond=0) + timedelta(hours=1)
-        assert f"it is not due until {eta.isoformat()}" in str(timeout_of(app.send_task("block", eta=eta)))
+        assert f"it is delayed until {eta.isoformat()}" in str(timeout_of(app.send_task("block", eta=eta)))
 
         broker.admin.pause("held", True)
         assert "queue 'held' is paused" in str(timeout_of(app.send_task("block", queue="held")))
@@ -139,7 +139,7 @@ def test_a_task_behind_more_messages_than_are_read_gets_the_reason_of_its_queue(
 def test_a_task_whose_worker_is_gone_is_not_called_running(app):
     result = app.send_task("any")
     assert app._celeriac.producer.broker().take(["celery"], 1, 0)
-    assert "it was taken by a worker, but no worker consumes queue 'celery' now" in str(timeout_of(result))
+    assert "it was claimed by a worker, but no worker consumes queue 'celery' now" in str(timeout_of(result))
 
 
 def test_no_worker_is_not_claimed_where_workers_cannot_be_asked(app):
@@ -151,7 +151,7 @@ def test_a_claimed_task_is_not_called_running_where_workers_cannot_be_asked(app)
     app.conf.worker_enable_remote_control = False
     result = app.send_task("any")
     assert app._celeriac.producer.broker().take(["celery"], 1, 0)
-    assert str(timeout_of(result)).endswith("it is running, or reserved by a worker")
+    assert str(timeout_of(result)).endswith("it is running, or claimed by a worker")
 
 
 def test_the_command_line_gives_the_reason(app, capsys):

@@ -190,7 +190,7 @@ MISTAKES = {
     "timeout before a countdown": Mistake(
         "echo.apply_async(countdown=60).get(HERE)",
         wrong="timeout=5",
-        message="is not due until .* give a longer timeout",
+        message="is delayed until .* give a longer timeout",
         right="timeout=100",
     ),
     "timeout under a limit": Mistake(
@@ -202,7 +202,7 @@ MISTAKES = {
     "timeout behind a retry": Mistake(
         WAITING.format("ordered_by='key', autoretry_for=[Exception]", "assert sandbox.ran"),
         wrong="",
-        message=r"the first of them, \S+ is not due until \S+ \(retry 1\); call sandbox.advance\(\)",
+        message=r"the first of them, \S+ is delayed until \S+ \(retry 1\); call sandbox.advance\(\)",
         right="sandbox.advance(180)",
     ),
     "timeout before an event": Mistake(

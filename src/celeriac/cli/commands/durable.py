@@ -10,6 +10,7 @@ from typing import Any
 import click
 import msgspec
 
+from celeriac._core.model.states import REVOKED, SUSPENDED
 from celeriac.cli.bulk import warn_of_unreadable
 from celeriac.cli.command import CliCommand
 from celeriac.cli.failure import EXIT_CONFIG, CommandError
@@ -18,13 +19,21 @@ from celeriac.cli.invocation import Invocation, load_app
 from celeriac.cli.output import as_data
 from celeriac.cli.output.text import one_line
 from celeriac.operations import DurableTask
+from celeriac.operations.state_words import QUEUED, RUNNING, state_word
 
+_STATES = {"waiting": SUSPENDED, "ready": QUEUED, "running": RUNNING}
+"""The state for each value of `DurableTask.state`."""
 _EPILOG = """
 \b
 Examples:
   celeriac -A proj durable
   celeriac -A proj durable --task proj.fulfil --awaits approved
   celeriac -A proj durable -n 0 --json
+
+\b
+suspended  sleeps, or waits for an event, a call, a limit or a retry
+waiting    could continue now, and waits for a worker
+running    is run by a worker
 
 `celeriac task ID` shows the steps of a task, and `celeriac notify` sends it an event.
 """
@@ -83,10 +92,11 @@ def _show_tasks(invocation: Invocation, tasks: Sequence[DurableTask]) -> None:
     )
     for each in tasks:
         wait = each.wait
+        state = state_word(_STATES[each.state])
         rows.add_row(
             Text(one_line(each.id), no_wrap=True),
             Text(one_line(each.task)),
-            f"{each.state}, revoked" if each.is_revoked else each.state,
+            f"{state}, {state_word(REVOKED)}" if each.is_revoked else state,
             Text("-" if wait is None else one_line(wait.text)),
             "-" if wait is None else f"{format_duration(max(0, now - wait.since_at))} ago",
             "-" if wait is None or wait.until_at is None else f"in {format_duration(max(0, wait.until_at - now))}",

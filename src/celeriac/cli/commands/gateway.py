@@ -45,7 +45,7 @@ The gateway describes its endpoints at /openapi.json.
 @server_options(8008)
 @click.pass_obj
 def gateway(invocation: Invocation, /, **params: Any) -> int:
-    """Serve an HTTP and JSON interface for calling tasks, reading results and revoking tasks."""
+    """Serve an HTTP and JSON interface for calling tasks, reading results and cancelling tasks."""
     access = read_access(params)
     expose = [name for names in params["expose"] for name in names]
     if not expose and not access.read_only:

@@ -20,12 +20,14 @@ from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app, suggest_command
 from celeriac.cli.output import as_data
 from celeriac.cli.output.text import one_line
+from celeriac.operations.state_words import state_word
 
 _STATES = ("SUCCESS", "FAILURE", "RETRY", "REVOKED", "IGNORED", "INTERRUPTED", "SUSPENDED")
+_STATE_CHOICE = cli_params.StateChoice({state_word(state): state for state in _STATES})
 _EPILOG = """
 \b
 Examples:
-  celeriac -A proj history --state failure --since 1h
+  celeriac -A proj history --state failed --since 1h
   celeriac -A proj history --task proj.charge --match 'KeyError tenant=acme'
   celeriac -A proj history ID                  the runs of one task, with tracebacks
 
@@ -37,7 +39,7 @@ Exit code: 0, or 1 if ID has no run.
 @click.command(cls=CliCommand, epilog=_EPILOG)
 @click.argument("task_id", metavar="[ID]", required=False)
 @click.option("--task", "name", metavar="NAME", help="List only this task.")
-@click.option("--state", type=click.Choice(_STATES, case_sensitive=False), help="List only runs that ended so.")
+@click.option("--state", type=_STATE_CHOICE, help="List only runs that ended so.")
 @click.option("--queue", metavar="QUEUE", help="List only runs from this queue.")
 @click.option("--worker", metavar="NODE", help="List only runs on this worker.")
 @click.option("--release", metavar="LABEL", help="List only runs of this release (worker_release).")
@@ -87,7 +89,9 @@ def _show(invocation: Invocation, runs: Sequence[TaskRun], *, is_full: bool) -> 
     for run in runs:
         ended = datetime.fromtimestamp(run.ended_at).astimezone().strftime("%Y-%m-%d %H:%M:%S")
         call = one_line(run.name + run.args + ("" if run.kwargs in {"", "{}"} else f" {run.kwargs}"), chars_max)
-        click.echo(f"{ended}  {click.style(run.id, bold=True)}  {run.state}  {call}", color=invocation.color)
+        click.echo(
+            f"{ended}  {click.style(run.id, bold=True)}  {state_word(run.state)}  {call}", color=invocation.color
+        )
         runtime = [] if run.runtime_s is None else [f"{run.runtime_s:.3f} s"]
         facts = [run.queue, run.worker, run.release and f"release {run.release}", *runtime]
         lines = [f"{run.outcome or '-'}"[:chars_max] + f"  ({', '.join(filter(None, facts))})"]

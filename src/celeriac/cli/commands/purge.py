@@ -25,8 +25,8 @@ from celeriac.operations.durable_messages import may_have_waiting_tasks
 
 _LISTED_MAX = 20
 _NO_CLEAN_UP = (
-    "A durable task that waits in these queues does not clean up, even if it has been revoked. "
-    "To let it, revoke it and wait until a worker has ended it."
+    "A durable task that is suspended in these queues does not clean up, even if it has been cancelled. "
+    "To let it, cancel it (`control revoke`) and wait until a worker has ended it."
 )
 _EPILOG = """
 \b
@@ -86,7 +86,7 @@ def purge(invocation: Invocation, /, **params: Any) -> int:
         raise CommandError(
             f"The delay queues, which all queues share, hold {counted(unreached, 'task')} that a purge cannot reach. "
             "Those that wait for a limit, a countdown or a retry will still run.",
-            "Keep the workers stopped and purge again when the tasks are due, or revoke them.",
+            "Keep the workers stopped and purge again when the tasks are due, or cancel them.",
         )
     return 0
 

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
 _SHOWN = 20
 """Default number of messages or dead letters listed: about one screen."""
+_STATE_CHOICE = cli_params.StateChoice({"waiting": "ready", "delayed": "delayed"})
 
 _EPILOG = """
 \b
@@ -48,12 +49,13 @@ Examples:
   celeriac -A proj queues hand-back --dry-run  preview going back to Celery
 
 \b
+A waiting task is either ready or blocked.
 ready    could start now, and waits for a worker
 blocked  waits for a limit, for its turn or for the end of a pause
-delayed  waits for its ETA or its retry
+delayed  waits for its ETA or its retry, or is a suspended durable task
 running  is run by a worker, or claimed for its next free slot
 failed   raised an exception and is kept; see `celeriac failures`
-dead     given up; `dead` shows the reason, `celeriac retry` runs it again
+dead     a dead letter; `dead` shows the reason, `celeriac retry` runs it again
 parked   unknown task or unfit arguments; waits for a worker with other code
 paused   workers do not consume from the queue
 
@@ -208,7 +210,7 @@ def _show_paused_keys(operations: Operations, queue: str) -> None:
 def _waiting_options(command: Any) -> Any:
     """Add the argument QUEUE and the options of a `WaitingFilter`."""
     for option in (
-        click.option("--state", type=click.Choice(["ready", "delayed"]), help="Only tasks in this state."),
+        click.option("--state", type=_STATE_CHOICE, help="Only tasks in this state."),
         _MATCH,
         click.option("--task", metavar="NAME", help="Only this task."),
         click.argument("queue"),
@@ -245,7 +247,7 @@ _WHOLE = click.option("--whole", is_flag=True, help="Read the whole queue, even 
 @_AS_JSON
 @click.pass_obj
 def search(invocation: Invocation, /, queue: str, limit: int, **params: Any) -> int:
-    """List the ready and delayed tasks in QUEUE that match, page by page."""
+    """List the waiting and delayed tasks in QUEUE that match, page by page."""
     page = _open_queue(invocation, queue).queues.search(
         queue, _waiting_filter(params), limit=limit or None, cursor=params["cursor"], whole=params["whole"]
     )
@@ -278,7 +280,7 @@ def search(invocation: Invocation, /, queue: str, limit: int, **params: Any) -> 
 @_AS_JSON
 @click.pass_obj
 def count(invocation: Invocation, /, queue: str, by: str | None, limit: int, **params: Any) -> int:
-    """Count the ready and delayed tasks in QUEUE by task, or by an argument."""
+    """Count the waiting and delayed tasks in QUEUE by task, or by an argument."""
     found = _open_queue(invocation, queue).queues.count(queue, _waiting_filter(params), by=by, whole=params["whole"])
     warn_of_unreadable(found.unreadable)
     shown = [*found.counts.items()][: limit or None]
@@ -321,7 +323,7 @@ def _waiting_selection(params: dict[str, Any]) -> list[str] | WaitingFilter:
 @_waiting_action
 @click.pass_obj
 def move(invocation: Invocation, /, queue: str, to: str, **params: Any) -> int:
-    """Move ready and delayed tasks from QUEUE to another queue."""
+    """Move waiting and delayed tasks from QUEUE to another queue."""
     action = _open_queue(invocation, queue).queues.moving(queue, _waiting_selection(params), to=to)
     return run_bulk(action, BulkWords("Move", "Moved", "task"), params, must_confirm=not params["ids"])
 
@@ -330,7 +332,7 @@ def move(invocation: Invocation, /, queue: str, to: str, **params: Any) -> int:
 @_waiting_action
 @click.pass_obj
 def delete(invocation: Invocation, /, queue: str, **params: Any) -> int:
-    """Delete ready and delayed tasks of QUEUE. They and the rest of their workflows become REVOKED."""
+    """Delete waiting and delayed tasks of QUEUE. They and the rest of their workflows end as cancelled."""
     action = _open_queue(invocation, queue).queues.deleting(queue, _waiting_selection(params))
     return run_bulk(action, BulkWords("Delete", "Deleted", "task"), params, must_confirm=not params["ids"])
 
@@ -366,7 +368,7 @@ def hand_back(invocation: Invocation, /, **params: Any) -> int:
 @_waiting_action
 @click.pass_obj
 def run_now(invocation: Invocation, /, queue: str, **params: Any) -> int:
-    """Make delayed tasks of QUEUE ready now."""
+    """Run delayed tasks of QUEUE now, or as soon as a worker is free."""
     action = _open_queue(invocation, queue).queues.running_now(queue, _waiting_selection(params))
     return run_bulk(action, BulkWords("Run", "Made ready", "delayed task"), params, must_confirm=not params["ids"])
 

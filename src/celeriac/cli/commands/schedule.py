@@ -34,7 +34,7 @@ Examples:
   celeriac -A proj schedule add poll proj.poll --every 30s --overlap skip
   celeriac -A proj schedule next report      show the coming runs
   celeriac -A proj schedule pause poll
-  celeriac -A proj schedule trigger report   send it now
+  celeriac -A proj schedule trigger report   run it now
 
 Running schedulers follow these changes within a second.
 """
@@ -188,7 +188,7 @@ def resume(invocation: Invocation, /, name: str) -> None:
 @click.argument("name")
 @click.pass_obj
 def trigger(invocation: Invocation, /, name: str) -> None:
-    """Send a periodic task now and print its id."""
+    """Run a periodic task now, and print the id of the call."""
     with _schedules(invocation) as schedules:
         click.echo(schedules.trigger(name).id)
 

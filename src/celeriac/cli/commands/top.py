@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 _PERIODS = ("5m", "1h", "24h", "7d")
 _ORDERS = ("time", "runs", "failures", "retries", "discarded", "wait-p50", "wait-p95", "p50", "p95", "cpu", "memory")
 _NUMBER_COLUMNS = ("runs", "failed", "retried", "wait p50", "wait p95", "run p50", "run p95", "time", "cpu", "memory")
+_REASON_WORDS = {"revoked": "cancelled"}
 _NO_RUNS_HINT = (
     "Workers record statistics every five seconds, by default on SQLite, Redis and SQL databases (worker_task_stats)."
 )
@@ -96,7 +97,8 @@ def _show_task(invocation: Invocation, found: TaskStats, period: Period, wants_j
 def _print_discarded(tasks: Sequence[RunStats]) -> None:
     for task in tasks:
         if task.discarded:
-            reasons = ", ".join(f"{count:,} {reason}" for reason, count in sorted(task.discarded_by_reason.items()))
+            counts = sorted(task.discarded_by_reason.items())
+            reasons = ", ".join(f"{count:,} {_REASON_WORDS.get(reason, reason)}" for reason, count in counts)
             click.echo(one_line(f"Calls of {task.name} ended without running: {reasons}."), err=True)
 
 

@@ -20,7 +20,7 @@ from celeriac.cli.invocation import Invocation, load_app, suggest_command
 from celeriac.cli.output import as_data
 from celeriac.cli.output.text import counted, one_line
 from celeriac.operations import FailedStep, WorkflowGraph, WorkflowPage
-from celeriac.operations.workflow_graph import count_states, state_word
+from celeriac.operations.state_words import count_states, state_word
 
 _EPILOG = """
 \b

@@ -16,6 +16,8 @@ from celeriac.cli.invocation import Invocation
 from celeriac.cli.output.fitting import FittedTable, UncroppedConsole
 from celeriac.cli.output.text import counted, one_line, without_controls
 from celeriac.operations import DeadTask, FailureGroup, QueueCounts, QueueKey, QueueStats, TaskMessage, WaitingTask
+from celeriac.operations.queues import state_of_waiting
+from celeriac.operations.state_words import SCHEDULED, state_word
 
 _MINUTE_S = 60
 _HOUR_S = 3600
@@ -160,11 +162,10 @@ def _call(message: TaskMessage) -> str:
 
 
 def _state(one: WaitingTask, now: float) -> str:
-    if one.is_revoked:
-        return f"{one.state}, revoked"
-    if one.state == "delayed" and one.due_at is not None:
+    state = state_of_waiting(one)
+    if state == SCHEDULED and one.due_at is not None:
         return f"due in {format_duration(one.due_at - now)}" if one.due_at > now else "due"
-    return one.state
+    return state_word(state)
 
 
 def show_dead_letters(display: Display, dead_letters: Iterable[DeadTask]) -> None:

@@ -32,17 +32,17 @@ export const moveButton = (page, body, which) =>
 export const deleteQueuedButton = (page, body, which) =>
   button(page, `Delete${which}`, {
     path: "queues/delete", body, verb: "Delete", done: "Deleted",
-    consequence: "They are deleted from their queues and will not run. Their state becomes Revoked.",
+    consequence: "They are deleted from their queues, without any clean-up. Their state becomes Cancelled.",
   });
 
-export const revokeButton = (page, body, which) =>
+export const cancelButton = (page, body, which) =>
   button(page, `Cancel${which}`, {
     path: "tasks/revoke", body, verb: "Cancel", done: "Cancelled",
-    consequence: "They are revoked. A task that has not started will not run, and a durable task that has begun runs its clean-up. Any other run is not interrupted.",
+    consequence: "A task that has not started will not run, and a durable task that has begun runs its clean-up. Any other run is not interrupted.",
   });
 
 export const terminateButton = (page, body, which) =>
   button(page, `Terminate${which}`, {
     path: "tasks/revoke", body: { ...body, terminate: true }, verb: "Terminate", done: "Terminated",
-    consequence: "They are stopped in the middle of their work, and revoked. They cannot be retried.",
+    consequence: "They are stopped in the middle of their work, and their state becomes Cancelled. They cannot be retried.",
   });

@@ -68,7 +68,7 @@ async function run(options) {
     if (!dialog.open) return;
     const warnings = Object.entries(preview.warnings).map(warningLine);
     if (!preview.count) {
-      show(`There is nothing to ${verb.toLowerCase()}`, [warnings, skippedLines(preview)], "Close");
+      show(`There is nothing to ${verb.toLowerCase()}`, [warnings, skippedLines(preview)], "Back");
       return await closed;
     }
     const what = count(preview.count, noun);

@@ -4,7 +4,7 @@
 // `actions` returns its buttons for the checked `rows`, or for all that `match` if `rows` is null.
 // `fields` names the filters that it has besides the task, the queue and the search.
 
-import { deleteButton, deleteQueuedButton, moveButton, retryButton, revokeButton, runNowButton, terminateButton } from "./actions.js";
+import { cancelButton, deleteButton, deleteQueuedButton, moveButton, retryButton, runNowButton, terminateButton } from "./actions.js";
 import { h } from "./dom.js";
 import { duration } from "./format.js";
 import { amount, progressBar, stateStyle, time } from "./widgets.js";
@@ -33,12 +33,18 @@ function idsByQueue(rows) {
   return Object.fromEntries(queues.map((queue) => [queue, rows.filter((task) => task.queue === queue).map((task) => task.id)]));
 }
 
+/** In a queue, only checked tasks can be cancelled, because each cancellation is stored. The button is there before any is checked. */
+function cancelQueuedButton(page, rows, which) {
+  if (rows) return cancelButton(page, bodyOf(rows), which);
+  return page.info.actions.includes("tasks/revoke") && h("button", { disabled: true, title: "Check the tasks that you want to cancel" }, "Cancel selected");
+}
+
 const queuedActions = (state) => (page, rows, { queue, task, search }, which) => {
-  const cancel = rows && revokeButton(page, bodyOf(rows), which);
-  // A broker that cannot change its messages can still revoke them.
+  const cancel = cancelQueuedButton(page, rows, which);
+  // A broker that cannot change its messages can still cancel them.
   if (!page.data.list.can_change) return [cancel];
   const body = rows ? { ids: idsByQueue(rows) } : { queue, match: { state, task, search } };
-  return [state === "delayed" && runNowButton(page, body, which), moveButton(page, body, which), cancel, deleteQueuedButton(page, body, which)];
+  return [cancel, state === "delayed" && runNowButton(page, body, which), moveButton(page, body, which), deleteQueuedButton(page, body, which)];
 };
 
 const actionsOf = (buttons, more) => (page, rows, match, which) => buttons.map((button) => button(page, bodyOf(rows, { ...match, ...more }), which));
@@ -60,13 +66,13 @@ export const TABS = {
     label: "Running",
     about: "A task is listed here while a worker runs it, or has claimed it for its next free slot.",
     columns: [{ title: "Progress", cell: (task) => [task.progress && progressBar(task.progress), onWorker(task)] }, timeColumn("Started")],
-    actions: actionsOf([revokeButton, terminateButton], { tab: "running" }),
+    actions: actionsOf([cancelButton, terminateButton], { tab: "running" }),
   },
   suspended: {
     label: "Suspended",
     about: "A durable task is listed here while it sleeps, or waits for an event, a call, a limit or a retry.",
     columns: [detailColumn("Waits for"), timeColumn("Since"), timeColumn("Until", "due_at")],
-    actions: actionsOf([revokeButton], { tab: "suspended" }),
+    actions: actionsOf([cancelButton], { tab: "suspended" }),
   },
   succeeded: {
     label: "Succeeded",
@@ -89,7 +95,7 @@ export const TABS = {
   },
   runs: {
     label: "All runs",
-    about: "Every run that ends is listed here, also if it was retried, interrupted or revoked.",
+    about: "Every run that ends is listed here, also if it was retried, interrupted or cancelled.",
     columns: RUN_COLUMNS,
     fields: ["since", "until", "worker", "release", "outcome"],
   },

@@ -4,6 +4,7 @@ import { post, queryString } from "./api.js";
 import { h } from "./dom.js";
 import { dateTime, number, relative, sentence, sum } from "./format.js";
 
+/** The words are those of operations/state_words.py. */
 const STATES = {
   SUCCESS: ["Succeeded", "good"],
   FAILURE: ["Failed", "bad"],
@@ -84,6 +85,9 @@ export function card(title, content, aside) {
 
 export const empty = (title, ...text) => h("div.empty", h("strong", title), text.length > 0 && h("p", text));
 
+/** What stands in for the answer to a request that is under way, or has ended with `error`. */
+export const awaited = (error) => h("p.note", error ? sentence(error.message) : "Loading…");
+
 export const historyHint = () => [
   "Workers record the task history by default only on SQLite. Elsewhere, start them with ", h("code", "--task-history"), " or set ", h("code", "worker_task_history = True"), ".",
 ];
@@ -147,7 +151,7 @@ function confirmed(label, [question, consequence]) {
       h("p", consequence),
       h(
         "div.actions",
-        h("button", { onclick: () => dialog.close() }, "Cancel"),
+        h("button", { onclick: () => dialog.close() }, "Back"),
         h("button.danger.filled", { onclick: () => dialog.close("yes") }, label),
       ),
     );
@@ -195,7 +199,7 @@ export function formAction(page, label, { title, fields, path, body, done }) {
         event.submitter.disabled = false;
       }
     };
-    const buttons = h("div.actions", h("button", { type: "button", onclick: () => dialog.close() }, "Cancel"), h("button", label));
+    const buttons = h("div.actions", h("button", { type: "button", onclick: () => dialog.close() }, "Back"), h("button", label));
     const dialog = h("dialog", h("form.stack", { onsubmit }, h("h2", title), fields().map(([text, field]) => h("label.stack", text, field)), problem, buttons));
     dialog.addEventListener("close", () => dialog.remove());
     document.body.append(dialog);

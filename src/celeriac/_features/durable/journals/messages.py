@@ -31,6 +31,11 @@ def is_continuation(message: Message) -> bool:
     return COPY_BYTES in message.properties
 
 
+def is_timer(view: PeekedMessage) -> bool:
+    """Return whether a message is a continuation that is not due yet. Unless it is spent, its task is suspended."""
+    return view.state == "delayed" and is_continuation(view.message)
+
+
 def is_durable(message: Message) -> bool:
     """Return whether a message is marked as that of a durable task."""
     return is_continuation(message) or _SENT_BYTES in message.properties

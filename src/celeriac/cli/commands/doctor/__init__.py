@@ -35,7 +35,7 @@ _EPILOG = """
 \b
 Examples:
   celeriac -A proj doctor                  the current directory, the app and its servers
-  celeriac -A proj doctor --replay         before a deploy; also waiting durable tasks
+  celeriac -A proj doctor --replay         before a deploy; also suspended durable tasks
   celeriac -A proj doctor --no-servers src
   celeriac doctor                          only the files; the project is not imported
 
@@ -75,7 +75,7 @@ _GUIDE = 'see "Installing it" in docs/reference/celery/compatibility-package.md'
     help="Stored calls to read of each queue and state, and journals to replay.",
 )
 @click.option("--peek", is_flag=True, help="On RabbitMQ, read the waiting calls too. That redelivers or reorders them.")
-@click.option("--replay", is_flag=True, help="Replay waiting durable tasks. Only their code outside steps runs.")
+@click.option("--replay", is_flag=True, help="Replay suspended durable tasks. Only their code outside steps runs.")
 @click.option("--strict", is_flag=True, help="Exit with 1 also if there are warnings.")
 @click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
 @click.pass_obj

@@ -223,7 +223,7 @@ def _check_broker(app: Celeriac, tasks: Mapping[str, Any], source: Source, timeo
         if not operations.servers.broker_facts().admin_sees_all:
             text = (
                 "this broker cannot list delayed tasks, so scheduled() returns none; to send a task only once, use "
-                "unique_for, and to revoke it later, store its id"
+                "unique_for, and to cancel it later, store its id"
             )
             yield from (Finding("warning", "server", text, place) for place in source.delayed_listings)
         for queue, place in list(queues.items()):

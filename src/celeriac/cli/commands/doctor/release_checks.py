@@ -28,7 +28,7 @@ def check_release(app: Celeriac, source: Source, *, sample: int, peek: bool, rep
             if replay:
                 yield from _check_journals(app, sample)
             elif any(task._celeriac.is_durable for task in app.tasks.values()):
-                yield Finding("note", "release", "the steps of waiting durable tasks were not checked; add --replay")
+                yield Finding("note", "release", "the steps of suspended durable tasks were not checked; add --replay")
         except (CeleriacError, NotImplementedError) as error:
             yield Finding("warning", "release", f"stored work was not checked in full: {error}")
 

@@ -53,7 +53,7 @@ _DIFFERENCES = (
     _Difference("x-single-active-consumer", "note", "a task that is delayed or interrupted may lose its place in it"),
 )
 _REVOKED_LATE = (
-    "a revoked task with a countdown shows as REVOKED only when it is due: RabbitMQ cannot list delayed tasks, so "
+    "a cancelled task with a countdown shows as REVOKED only when it is due: RabbitMQ cannot list delayed tasks, so "
     "set state_backend to a Redis or SQL database URL to see it at once"
 )
 _POLICIES = (

@@ -1,7 +1,7 @@
 import { chart, legend } from "../charts.js";
 import { h } from "../dom.js";
 import { count, duration, number, sentence, sum } from "../format.js";
-import { amount, badge, card, empty, go, historyHint, periodTabs, table, url, warnings } from "../widgets.js";
+import { amount, awaited, badge, card, empty, go, historyHint, periodTabs, table, url, warnings } from "../widgets.js";
 import { outliers } from "./performance.js";
 
 const STEPS = { 5: "5 seconds", 60: "minute", 3600: "hour" };
@@ -13,28 +13,28 @@ const SUCCEEDED = { label: "Succeeded", tone: "good", value: runsIn("SUCCESS") }
 const RETRIED = { label: "Retried", tone: "warn", value: runsIn("RETRY", "INTERRUPTED") };
 const FAILED = { label: "Failed", tone: "bad", value: runsIn("FAILURE") };
 const OTHER = { label: "Other", tone: "muted", value: runsIn("REVOKED", "IGNORED", "SUSPENDED") };
-const WAITING = { label: "Ready or blocked", tone: "wait", value: (point) => point.waiting };
+const WAITING = { label: "Waiting", tone: "wait", value: (point) => point.waiting };
 
 function stat(label, href, value, note, tone) {
   const shown = value === undefined ? "–" : number(value);
   return h("a.card.stat", { href }, h("span.key", { class: tone }, label), h("b", shown), h("span.faint.clip", note || "\u00a0"));
 }
 
-function stats({ data: { activity, workers }, depths }) {
+function stats({ data: { activity, workers }, depths, hasDepths }) {
   const runs = (series) => activity && sum(activity.points.map(series.value));
   const all = activity && sum(activity.points.map((point) => total(point.runs)));
   // The rate counts from the first run, so that it is right soon after a start.
   const first = activity?.points.find((point) => total(point.runs));
   const rate = first && all / Math.max(activity.step_s, activity.now - first.at);
-  const of = (field) => sum(depths.map((depth) => depth[field]));
+  const of = (...fields) => (hasDepths ? sum(depths.flatMap((depth) => fields.map((field) => depth[field]))) : undefined);
   return h(
     "div.stats",
     stat("Succeeded", url("tasks", { tab: "succeeded" }), runs(SUCCEEDED), first && (rate < 1 ? `${count(rate * 60, "run")} a minute` : `${count(rate, "run")} a second`), "good"),
     stat("Failed", url("tasks", { tab: "failed" }), runs(FAILED), all && `${number((runs(FAILED) / all) * 100)}% of all runs`, "bad"),
     stat("Running", url("tasks", { tab: "running" }), of("running"), workers && count(workers.workers.length, "worker"), "busy"),
-    stat("Ready", url("tasks", { tab: "waiting" }), of("ready"), of("blocked") ? `and ${number(of("blocked"))} blocked` : "waiting for a worker", "wait"),
+    stat("Waiting", url("tasks", { tab: "waiting" }), of("ready", "blocked"), of("blocked") ? `${number(of("blocked"))} of them blocked` : "for a worker", "wait"),
     stat("Delayed", url("tasks", { tab: "delayed" }), of("delayed"), "or suspended", "muted"),
-    stat("Dead letters", url("tasks", { tab: of("parked") && !of("dead") ? "parked" : "failed" }), of("dead") + of("parked"), `${number(of("parked"))} parked`, "warn"),
+    stat("Dead letters", url("tasks", { tab: of("parked") && !of("dead") ? "parked" : "failed" }), of("dead", "parked"), hasDepths && `${number(of("parked"))} parked`, "warn"),
   );
 }
 
@@ -66,7 +66,9 @@ function taskTotals(tasks) {
   return card("Busiest tasks", tasks.length ? table(columns, tasks.slice(0, TASKS_SHOWN)) : empty("No runs in this period"), h("a", { href: url("performance") }, "Slowest tasks"));
 }
 
-function queueTotals(depths) {
+function queueTotals({ depths, hasDepths, errors }) {
+  if (!hasDepths) return card("Queues", awaited(errors.queues));
+
   const columns = [
     {
       title: "Queue",
@@ -76,7 +78,7 @@ function queueTotals(depths) {
       { title, class: "number", width: 80, cell: (depth) => amount(depth[field]) }
     )),
   ];
-  return card("Queues", table(columns, [...depths].sort((a, b) => b.ready - a.ready).slice(0, TASKS_SHOWN)));
+  return card("Queues", table(columns, [...depths].sort((a, b) => b.ready - a.ready).slice(0, TASKS_SHOWN)), h("span.faint", "Waiting tasks are ready or blocked"));
 }
 
 export default {
@@ -95,7 +97,7 @@ export default {
       activity?.has_history === false && h("div.notice.busy", h("b", "No runs have been recorded. "), historyHint()),
       stats(page),
       activity && charts(activity, page.info),
-      h("div.columns", taskTotals(activity?.tasks ?? []), queueTotals(page.depths)),
+      h("div.columns", activity && taskTotals(activity.tasks), queueTotals(page)),
     ];
   },
 };

@@ -44,7 +44,7 @@ export const outliers = (found = [], period) =>
 /** Why calls of these tasks have ended without running. */
 const discarded = (tasks) =>
   tasks.filter((task) => task.discarded).map(({ name, discarded_by_reason: counts }) => {
-    const reasons = Object.entries(counts).sort().map(([reason, calls]) => `${number(calls)} ${reason}`);
+    const reasons = Object.entries(counts).sort().map(([reason, calls]) => `${number(calls)} ${reason === "revoked" ? "cancelled" : reason}`);
     return h("p.note", "Calls of ", h("b", name), ` ended without running: ${reasons.join(", ")}.`);
   });
 
@@ -76,7 +76,7 @@ function charts({ total, points, step_s: step }) {
     { kind: "area", format: duration },
   );
   const per = `per ${STEPS[step]}`;
-  const runs = [{ label: "Completed", tone: "good", value: ({ stats }) => stats.runs - stats.failures - stats.retries }, { label: "Retried", tone: "warn", value: of("retries") }, { label: "Failed", tone: "bad", value: of("failures") }];
+  const runs = [{ label: "No error", tone: "good", value: ({ stats }) => stats.runs - stats.failures - stats.retries }, { label: "Retried", tone: "warn", value: of("retries") }, { label: "Failed", tone: "bad", value: of("failures") }];
   const kept = { label: "Kept", tone: "wait", value: ({ stats }) => stats.memory_growth_bytes && Math.max(0, stats.memory_growth_bytes / 2 ** 20) };
   return h(
     "div.columns",

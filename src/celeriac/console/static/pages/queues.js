@@ -1,7 +1,7 @@
 import { chart } from "../charts.js";
 import { h } from "../dom.js";
 import { count, number, searchWord, sentence, span } from "../format.js";
-import { action, amount, badge, card, empty, formAction, meter, stateStyle, table, tabs, taskCell, time, url } from "../widgets.js";
+import { action, amount, awaited, badge, card, empty, formAction, meter, stateStyle, table, tabs, taskCell, time, url } from "../widgets.js";
 
 /** The counts of a queue, each with the tab that lists its tasks. */
 const COUNTS = { ready: ["Ready", "waiting"], blocked: ["Blocked", "waiting"], delayed: ["Delayed", "delayed"], running: ["Running", "running"] };
@@ -17,7 +17,7 @@ function status(page, depth) {
 }
 
 function actions(page, { queue, paused, ready, blocked, delayed }) {
-  const waiting = ready + blocked + delayed;
+  const queued = ready + blocked + delayed;
   const [label, path, done] = paused ? ["Resume", "queues/resume", "resumed"] : ["Pause", "queues/pause", "paused"];
   return h(
     "div.actions",
@@ -25,8 +25,8 @@ function actions(page, { queue, paused, ready, blocked, delayed }) {
     action(page, "Purge", {
       path: "queues/purge",
       body: { queue },
-      disabled: !waiting,
-      confirm: [`Purge queue ${queue}?`, `Its waiting messages, now ${number(waiting)}, are deleted for good. Claimed tasks stay.`],
+      disabled: !queued,
+      confirm: [`Purge queue ${queue}?`, `Its waiting, delayed and suspended tasks, now ${number(queued)}, are deleted for good. Claimed tasks stay.`],
       done: (answer) => `Deleted ${count(answer.count, "message")}.`,
     }),
   );
@@ -59,7 +59,9 @@ function figure(page, queue, show) {
 }
 
 function pausedTasks(page) {
-  const tasks = page.data.paused?.tasks ?? [];
+  if (!page.data.paused) return card("Paused tasks", awaited(page.errors.paused));
+
+  const { tasks } = page.data.paused;
   const resume = (task) => action(page, "Resume", { path: "queues/resume-task", body: { task }, done: () => `${task} was resumed.` });
   const columns = [{ title: "Task", cell: (task) => h("span.name.clip", task) }, { title: "", width: 100, cell: resume }];
   const pause = formAction(page, "Pause a task", {
@@ -82,13 +84,13 @@ export const queues = {
       { title: "Queue", cell: (depth) => [h("a.name.clip", { href: url("queue", { queue: depth.queue }), title: depth.queue }, depth.queue), status(page, depth)] },
       ...Object.entries(COUNTS).map(counted),
       page.info.keeps_failures && { title: "Failed", class: "number", width: 70, cell: ({ queue, failed }) => h("a", { href: url("tasks", { tab: "failed", queue }) }, amount(failed)) },
-      { title: "Dead", class: "number", width: 60, cell: ({ queue, dead, parked }) => h("a", { href: url("tasks", { tab: parked && !dead ? "parked" : "failed", queue }) }, amount(dead + parked)) },
+      { title: "Dead letters", class: "number", width: 60, cell: ({ queue, dead, parked }) => h("a", { href: url("tasks", { tab: parked && !dead ? "parked" : "failed", queue }) }, amount(dead + parked)) },
       ...Object.entries(FIGURES).map(([title, show]) => ({ title, class: "number", width: 80, cell: ({ queue }) => figure(page, queue, show) })),
       !page.info.read_only && { title: "", width: 152, cell: (depth) => actions(page, depth) },
     ];
     return [
       card(null, h("div.dense", table(columns, page.depths, (depth) => depth.queue))),
-      h("p.faint", "Ready tasks wait only for a worker. Blocked ones wait for a limit, their turn or the end of a pause, and delayed ones for their ETA or a retry. Running tasks include those that a worker has claimed for its next free slot."),
+      h("p.faint", "There are two kinds of waiting: ready tasks wait only for a worker, and blocked ones for a limit, their turn or the end of a pause. Delayed tasks wait for their ETA or a retry, and their number includes the suspended ones. Running tasks include those that a worker has claimed for its next free slot."),
       pausedTasks(page),
     ];
   },
@@ -97,11 +99,11 @@ export const queues = {
 function depthChart(page) {
   const { activity } = page.data;
   const period = page.params.period ?? "5m";
-  const series = [{ label: "Ready or blocked", tone: "wait", value: (point) => point.waiting }];
+  const series = [{ label: "Waiting", tone: "wait", value: (point) => point.waiting }];
   const content = activity
-    ? chart({ title: "Ready and blocked tasks", points: activity.points, step: activity.step_s, series, kind: "area" })
-    : h("p.note", page.errors.activity ? sentence(page.errors.activity.message) : "Loading…");
-  return card("Ready and blocked tasks", content, tabs(Object.entries(PERIODS).map(([key, label]) => [label, page.url({ period: key }), key === period])));
+    ? chart({ title: "Waiting tasks", points: activity.points, step: activity.step_s, series, kind: "area" })
+    : awaited(page.errors.activity);
+  return card("Waiting tasks", content, tabs(Object.entries(PERIODS).map(([key, label]) => [label, page.url({ period: key }), key === period])));
 }
 
 function breakdown(page) {
