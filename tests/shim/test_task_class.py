@@ -136,6 +136,19 @@ def test_a_mock_of_an_attribute_of_the_class_of_requests_applies(run):
     """)
 
 
+def test_an_optional_header_named_due_at_is_none_if_it_was_not_sent(run):
+    run("""
+        from celery import Celery
+
+        @Celery(broker="memory://").task(bind=True)
+        def report(self):
+            return self.request.get("due_at")
+
+        assert report() is None
+        assert report.apply().get() is None
+    """)
+
+
 def test_a_task_whose_request_is_a_mock_retries_by_its_count(run):
     run("""
         import itertools, logging

@@ -344,7 +344,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
 
     # Results
 
-    def AsyncResult(self, task_id: str, **kwargs: Any) -> Result[R]:  # noqa: N802 - Celery's public name
+    def AsyncResult(self, task_id: str | UUID, **kwargs: Any) -> Result[R]:  # noqa: N802 - Celery's public name
         """Return the `AsyncResult` for a call of this task with the given id.
 
         If a subclass overrides this method, `delay` and `apply_async` return what it returns.

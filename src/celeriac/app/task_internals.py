@@ -29,6 +29,7 @@ import inspect
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from datetime import datetime, timezone
 from functools import partial
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -590,6 +591,11 @@ class TaskInternals:
                 raise
             raise retry_error from exc
         return self._awaited(value) if type(value) is CoroutineType else value
+
+    def now(self) -> datetime:
+        """Return the current time in the app's time zone. In a sandbox, it is the simulated time."""
+        app = self.task.app
+        return datetime.fromtimestamp(app._celeriac.times.wall(), timezone.utc).astimezone(app.timezone)
 
     def call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Run the body as a plain function."""

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
+from uuid import UUID
 
 from celeriac._core.model.states import READY_STATES
 from celeriac.app.task import Task
@@ -97,7 +98,7 @@ class AbortableTask(Task[P, R], Generic[P, R]):
         if facts is not None and not facts.addressed and not self.request.is_eager:
             self.app._celeriac.result_consumer.backend().forget([_request_for(self.app, task_id).id])
 
-    def AsyncResult(self, task_id: str, **kwargs: Any) -> AbortableAsyncResult[R]:  # noqa: N802 - Celery's public name
+    def AsyncResult(self, task_id: str | UUID, **kwargs: Any) -> AbortableAsyncResult[R]:  # noqa: N802 - Celery's public name
         """Return the `AbortableAsyncResult` for `task_id`."""
         return AbortableAsyncResult(task_id, app=self.app, task_name=self.name, **kwargs)
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from datetime import date
 from typing import Any
+from uuid import uuid4
 
 from typing_extensions import assert_type
 
@@ -48,6 +50,17 @@ assert_type(signature.type, Task[Any, Any])
 assert_type(result.app.backend.get_state(result.id), str)
 AsyncResult("id", backend=app.backend)
 GroupResult.restore("id", backend=result.backend, app=signature.app)
+assert_type(add.AsyncResult(uuid4()), AsyncResult[int])
+app.AsyncResult(uuid4())
+AsyncResult(uuid4())
+
+
+@app.task(bind=True)
+def reads_its_request(self: Task[Any, Any]) -> str:
+    assert_type(self.request.due_at.date(), date)
+    if self.request.id is None:
+        self.retry(args=[*self.request.args, 1], kwargs=self.request.kwargs | {"failures": 1})
+    return self.request.id
 
 
 def received(request: Request) -> None:
@@ -62,3 +75,4 @@ signature.app.send_task(5)  # E: [arg-type]
 group_result.backend.get_stat("id")  # E: [attr-defined]
 AsyncResult("id", backend="redis://")  # E: [arg-type]
 Scheduler("app")  # E: [arg-type]
+add.delay(add.request.id)  # E: [arg-type]

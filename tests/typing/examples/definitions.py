@@ -117,5 +117,6 @@ def wrong_retries(self: Task[Any, Any], x: int) -> int:
     self.retry(max_retries="3")  # E: [arg-type]
     self.retry(args=5)  # E: [arg-type]
     self.update_state(state=5)  # E: [arg-type]
-    self.request.id.upper()  # E: [union-attr]
+    self.request.parent_id.upper()  # E: [union-attr]
+    self.request.due_at.upper()  # E: [attr-defined]
     raise self.retry  # E: [misc]

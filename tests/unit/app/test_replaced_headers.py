@@ -46,13 +46,14 @@ def test_a_periodic_run_keeps_its_due_time_and_is_not_overlapped(app):
 
 @pytest.mark.parametrize("is_eager", [False, True])
 def test_a_triggered_run_has_a_due_time(app, is_eager):
-    @app.task(name="job", bind=True, schedule=60)
+    @app.task(name="job", bind=True)
     def job(task):
-        return task.request.due_at is not None
+        return task.request.due_at.strftime("%z")
 
     with Sandbox(app):
+        app.schedules.add("job", job, "0 2 * * *", timezone="Asia/Tokyo")
         app.conf.task_always_eager = is_eager
-        assert app.schedules.trigger("job").get() is True
+        assert app.schedules.trigger("job").get() == "+0900"
 
 
 def test_a_durable_call_gets_values_and_errors(app):

@@ -123,24 +123,65 @@ def test_a_run_keeps_its_due_time_if_an_override_applies_it_with_other_headers(a
     assert offsets_s(seen) == [0, 60]
 
 
-def test_other_calls_have_no_due_time(app):
+def test_other_calls_do_not_inherit_the_due_time_of_a_run(app):
+    app.conf.timezone = "America/New_York"
     seen = []
 
     @app.task(bind=True)
     def other(task):
         seen.append(task.request.due_at)
 
-    @app.task(name="job", bind=True, schedule=60)
+    @app.task(name="job", bind=True)
     def job(task):
+        seen.append(task.request.due_at)
+        sandbox.advance(20)
         other()
         other.apply()
         other.apply_async(headers=task.request.headers)
         return task.replace(other.s())
 
     with Sandbox(app) as sandbox:
-        sandbox.advance(61)
-        other.apply_async(headers={"due_at": "its own header"}).get()
-    assert seen == [None, None, None, None, "its own header"]
+        app.schedules.add("entry", job, DAY_S)
+        app.schedules.trigger("entry").get()
+        sandbox.drain()
+    assert offsets_s(seen) == [0, 20, 20, 20, 20]
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_call_that_no_schedule_has_sent_is_due_when_it_runs(app, kind):
+    app.conf.timezone = "Asia/Tokyo"
+    seen = retrying_once(app, kind)
+    with Sandbox(app) as sandbox:
+        sandbox.advance("30 days")
+        sent_at = sandbox.clock.wall()
+        app.tasks["job"].delay()
+        sandbox.advance(300)
+    assert [round(due_at.timestamp() - sent_at) for due_at in seen] == [0, 250]
+    assert {due_at.utcoffset() for due_at in seen} == {timedelta(hours=9)}
+
+
+def test_each_plain_call_has_one_due_time_of_its_own(app):
+    @app.task(bind=True)
+    def slow(task):
+        before = task.request.due_at
+        sandbox.advance(10)
+        return [before, task.request.due_at]
+
+    with Sandbox(app) as sandbox:
+        assert slow.request.due_at.tzinfo is not None
+        sandbox.advance(100)
+        started_at = sandbox.clock.wall()
+        seen = slow() + slow()
+    assert [round(due_at.timestamp() - started_at) for due_at in seen] == [0, 0, 10, 10]
+
+
+def test_a_header_named_due_at_stays_readable_as_an_attribute(app):
+    @app.task(bind=True)
+    def read(task):
+        return task.request.due_at
+
+    with Sandbox(app):
+        assert read.apply_async(headers={"due_at": "its own header"}).get() == "its own header"
 
 
 @pytest.mark.slow
@@ -173,7 +214,7 @@ def test_the_due_time_of_a_signed_message_cannot_be_changed_removed_or_added(app
         )
         sandbox.drain()
         assert ["changed in transit" in letter.reason for letter in sandbox.dead()] == [True, True]
-    assert seen == [None]
+        assert [round(sandbox.clock.wall() - due_at.timestamp()) for due_at in seen] == [0]
 
 
 @pytest.mark.parametrize(("kind", "options"), [*((kind, {}) for kind in KINDS), ("plain", {"task_id": "fixed"})])

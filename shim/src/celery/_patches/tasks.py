@@ -280,6 +280,9 @@ _default_on_replace = Task.on_replace
 for _name in WITHOUT_MESSAGE.keys() - vars(Context).keys():
     setattr(Context, _name, _RequestDefault(_name))
 
+# A program for Celery may use an optional header `due_at`, and expects None without it.
+Context._unscheduled_due_time = lambda _: None  # type: ignore[assignment, return-value]  # noqa: SLF001 - our own class
+
 for _option, _setting in FROM_SETTINGS.items():
     setattr(Task, _option, _Setting(_setting))
 

@@ -19,8 +19,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar, Token
-from datetime import datetime
-from typing import Any, Protocol
+from datetime import datetime, timezone
+from typing import Any, Protocol, TypeAlias
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -39,6 +39,13 @@ from celeriac._core.model.run import Outcome, Runnable
 from celeriac._core.model.shield import Guard
 from celeriac._core.model.streams import OutputControl
 from celeriac._core.model.ticks import due_time_of
+
+MaybeNone: TypeAlias = Any
+"""Stands for None in a union, where a value is None only in a special case that the programmer knows about.
+
+With ``str | MaybeNone``, a type checker treats the value as a string, and accepts a test for None without demanding one.
+The standard library's stubs do the same for ``Match.group``.
+"""
 
 
 class RunEnvironment(Struct, frozen=True):
@@ -74,19 +81,21 @@ class Context:
     the remaining steps of a chain from being sent.
     """
 
-    id: str | None
+    id: str | MaybeNone
+    """The id of the call. It is None if the task is called as a plain function."""
     task: str | None
-    args: Sequence[Any] | None
-    kwargs: Mapping[str, Any] | None
+    args: Sequence[Any] | MaybeNone
+    """The positional arguments. They are None only while the task is not running, and so is `kwargs`."""
+    kwargs: dict[str, Any] | MaybeNone
     origin: str | None
     retries: int
     """How often this task was retried before this run."""
     attempt: int
     """How often this message was started, this run included: 1 for a first run, more after a worker or process was lost.
     A start that may have happened is counted. Each retry is a new message and begins at 1 again."""
-    due_at: datetime | None
-    """When this run of a periodic task was due, in its entry's time zone. It is the same in each retry, and None for
-    other calls."""
+    due_at: datetime
+    """When this run of a periodic task was due, in its entry's time zone. It is the same in each retry.
+    Any other call is due now: each of its runs gets the time at which it first asks, in the app's time zone."""
     is_eager: bool
     eta: str | None
     """The ETA as an ISO 8601 string. `expires` has the same format."""
@@ -176,6 +185,8 @@ class Context:
             else:
                 make = _FROM_MESSAGE.get(name)
                 value = make(source) if make is not None else getattr(source.fields, name)
+            if value is None and name == "due_at":
+                return self._unscheduled_due_time()
             if value is not None or name not in LINKS:  # `cleared_links` must tell reading from assigning
                 own[name] = value
             return value
@@ -184,6 +195,17 @@ class Context:
             if headers and name in headers:
                 return headers[name]
         raise AttributeError(f"the request of a task has no attribute and no header {name!r}")
+
+    def _unscheduled_due_time(self) -> datetime:
+        """Return the `due_at` of a call that no schedule has sent."""
+        run = get_current_run()
+        now = datetime.now(timezone.utc) if run is None else run.task._celeriac.now()
+
+        # The request of a task that is not running lasts, and must not pass an old time on to later calls.
+        is_of_one_run = "_source" in self.__dict__ or (run is not None and run.context is self)
+        if is_of_one_run:
+            self.due_at = now
+        return now
 
     def __repr__(self) -> str:
         return f"<Context: task={self.task!r} id={self.id!r} retries={self.retries}>"
@@ -230,7 +252,7 @@ WITHOUT_MESSAGE: Mapping[str, Any] = {
     "children": None,
     "fields": None,
 }
-"""The value of every attribute when there was no message."""
+"""The value of every attribute when there was no message. `Context` puts the current time in place of this `due_at`."""
 
 
 class UndecodedRequest(Protocol):

@@ -13,6 +13,7 @@ and `ResultPolicy` has the settings for the encoding.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import datetime
 from types import TracebackType
 from typing import Any, Literal, Protocol, TypeVar
 
@@ -242,6 +243,10 @@ class RunnableInternals(ChordCounter, Protocol):
 
     def models(self) -> ErrbackLoader | None:
         """Return the codecs of the task's annotations, or None if there are none."""
+        ...
+
+    def now(self) -> datetime:
+        """Return the current time in the app's time zone. In a sandbox, it is the simulated time."""
         ...
 
     def takes_errors(self, errback: Leaf) -> bool:
