@@ -12,24 +12,27 @@ from celeriac.cli import commands
 from celeriac.cli.extensions import installed_commands, load_command
 
 _GROUPS = {
-    "Run workers": ("worker", "beat", "multi"),
+    "Run workers": ("worker", "beat"),
     "Send tasks": ("call", "result", "notify", "schedule", "gateway"),
-    "Watch": ("console", "status", "top", "history", "inspect", "events"),
+    "Watch": ("console", "status", "top", "history", "inspect"),
     "Find and fix problems": ("failures", "retry", "task", "why", "workflows", "durable", "control"),
-    "Manage queues and stores": ("queues", "limits", "purge", "migrate", "list", "schema", "serve"),
-    "Develop and check": ("doctor", "report", "shell", "upgrade", "logtool", "graph"),
+    "Manage queues and stores": ("queues", "limits", "purge", "migrate", "schema", "serve"),
+    "Develop and check": ("doctor", "report", "shell"),
 }
+
+CELERY_ONLY = ("multi", "events", "list", "upgrade", "logtool", "graph")
+"""The commands that exist only because Celery has them. They come last in ``--help``, even after those of other packages."""
 
 _MODULES = {found.name.replace("_", "-"): found.name for found in pkgutil.iter_modules(commands.__path__)}
 """The name of each built-in command's module, and of the click command in it."""
 
 HELP_GROUPS = {
     **{title: tuple(name for name in names if name in _MODULES) for title, names in _GROUPS.items()},
-    "Other commands": tuple(sorted(set(_MODULES).difference(*_GROUPS.values()))),
+    "Other commands": tuple(sorted(set(_MODULES).difference(CELERY_ONLY, *_GROUPS.values()))),
 }
-"""The built-in commands by their heading in ``--help``. A new one is listed even if `_GROUPS` does not name it."""
+"""The other built-in commands by their heading in ``--help``. A new one is listed even if `_GROUPS` does not name it."""
 
-COMMANDS = tuple(name for names in HELP_GROUPS.values() for name in names)
+COMMANDS = tuple(name for names in (*HELP_GROUPS.values(), CELERY_ONLY) for name in names)
 """The names of the built-in commands, in the order of ``--help``."""
 
 CONFORMANCE_COMMANDS = ("chaos",)

@@ -20,7 +20,15 @@ from celeriac._core.model.extras import pip_command
 from celeriac._core.runtime.restart import remember_launch
 from celeriac._core.system.terminal import is_output_closed
 from celeriac.cli.command import DeferredRun, GlobalOptionHint, check_command
-from celeriac.cli.command_table import COMMANDS, CONFORMANCE_COMMANDS, HELP_GROUPS, UNSUPPORTED, CommandTable, module_of
+from celeriac.cli.command_table import (
+    CELERY_ONLY,
+    COMMANDS,
+    CONFORMANCE_COMMANDS,
+    HELP_GROUPS,
+    UNSUPPORTED,
+    CommandTable,
+    module_of,
+)
 from celeriac.cli.extensions import StandaloneCommand, extension_context
 from celeriac.cli.failure import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, CommandError, to_command_error
 from celeriac.cli.invocation import Invocation
@@ -88,14 +96,22 @@ class _LazyGroup(GlobalOptionHint, click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the list of commands without importing them."""
-        width = max(map(len, COMMANDS))
         for title, names in HELP_GROUPS.items():
-            if rows := [(name.ljust(width), _summary(name)) for name in names if _commands.is_built_in(name)]:
-                with formatter.section(title):
-                    formatter.write_dl(rows)
+            _write_group(formatter, title, names)
+
         if extensions := [name for name in _commands if not _commands.is_built_in(name)]:
             with formatter.section("Commands of other packages"):
                 formatter.write_dl([(name, f"See {ctx.command_path} {name} --help.") for name in extensions])
+
+        _write_group(formatter, "For compatibility with Celery", CELERY_ONLY)
+
+
+def _write_group(formatter: click.HelpFormatter, title: str, names: Sequence[str]) -> None:
+    """Write built-in commands under a heading, except those that a program has replaced or removed."""
+    width = max(map(len, COMMANDS))
+    if rows := [(name.ljust(width), _summary(name)) for name in names if _commands.is_built_in(name)]:
+        with formatter.section(title):
+            formatter.write_dl(rows)
 
 
 def _summary(name: str) -> str:

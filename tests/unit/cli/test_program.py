@@ -53,9 +53,20 @@ def test_help_lists_each_command_once_in_a_group(capsys: pytest.CaptureFixture[s
     assert main(["--help"]) == 0
     text = capsys.readouterr().out
     listed = text[text.index("Run workers:") : text.index("Examples:")]
-    assert re.findall(r"^  (\S+) ", listed, re.MULTILINE)[: len(COMMANDS)] == list(COMMANDS)
+    built_in = re.sub(r"Commands of other packages:\n(  .*\n)+", "", listed)
+    assert re.findall(r"^  (\S+) ", built_in, re.MULTILINE) == list(COMMANDS)
     assert len(set(COMMANDS)) == len(COMMANDS)
     assert re.search(r"Find and fix problems:\n  failures .*\n  retry ", listed)
+
+
+def test_help_lists_the_commands_that_exist_only_for_celery_last(capsys: pytest.CaptureFixture[str]):
+    assert main(["--help"]) == 0
+    commands, _, _ = capsys.readouterr().out.partition("  Examples:")
+    *_, last_heading = re.findall(r"^\S.*:$", commands, re.MULTILINE)
+    assert last_heading == "For compatibility with Celery:"
+
+    names = re.findall(r"^  (\S+) ", commands.partition(last_heading)[2], re.MULTILINE)
+    assert names == ["multi", "events", "list", "upgrade", "logtool", "graph"]
 
 
 @pytest.mark.slow
