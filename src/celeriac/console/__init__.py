@@ -5,8 +5,11 @@ pages that call them. The pages are plain JavaScript modules, which need no buil
 the server, and `static/main.js` for the pages.
 """
 
-from celeriac.console.access import Authorize, Role
-from celeriac.console.application import console_app
+from celeriac._core.model.extras import importing_extra
 from celeriac.web.security import Access
+
+with importing_extra("web", needed_by="the console"):
+    from celeriac.console.access import Authorize, Role
+    from celeriac.console.application import console_app
 
 __all__ = ["Access", "Authorize", "Role", "console_app"]

@@ -9,16 +9,17 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
-from starlette.concurrency import run_in_threadpool
-from starlette.requests import Request
-from starlette.responses import Response
-from starlette.routing import Route, Router
-
 from celeriac._core.model.errors import ImproperlyConfigured
-from celeriac._core.model.extras import install_command
+from celeriac._core.model.extras import importing_extra, install_command
 from celeriac.app.base import Celeriac
 from celeriac.web.security import RequestError
 from celeriac.web.status import RESPONSE_HEADERS, check_id, status_response
+
+with importing_extra("web", needed_by="celeriac.web.asgi"):
+    from starlette.concurrency import run_in_threadpool
+    from starlette.requests import Request
+    from starlette.responses import Response
+    from starlette.routing import Route, Router
 
 _Authorize = Callable[[Request, str], bool | Awaitable[bool]]
 _View = Callable[[Request, str], Response]

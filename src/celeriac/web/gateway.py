@@ -10,15 +10,8 @@ from functools import partial
 from math import inf
 from typing import Any
 
-from starlette.applications import Starlette
-from starlette.concurrency import run_in_threadpool
-from starlette.exceptions import HTTPException
-from starlette.middleware import Middleware
-from starlette.requests import Request
-from starlette.responses import Response
-from starlette.routing import Route
-
 from celeriac._core.model.errors import AccessDenied, BrokerRejected, EncodeError, ImproperlyConfigured
+from celeriac._core.model.extras import importing_extra
 from celeriac._core.model.states import PENDING
 from celeriac._core.system.interpreter import HAS_JSON_SCHEMAS
 from celeriac.app.base import Celeriac
@@ -34,6 +27,15 @@ from celeriac.web.openapi import WAIT_MAX_S, CallBody, RevokeBody, openapi_docum
 from celeriac.web.parameters import read_body
 from celeriac.web.security import Access, AccessMiddleware, RequestError
 from celeriac.web.status import check_id, read_status, server_errors, status_to_dict
+
+with importing_extra("web", needed_by="the gateway"):
+    from starlette.applications import Starlette
+    from starlette.concurrency import run_in_threadpool
+    from starlette.exceptions import HTTPException
+    from starlette.middleware import Middleware
+    from starlette.requests import Request
+    from starlette.responses import Response
+    from starlette.routing import Route
 
 _BUILT_IN = ("celery.", "celeriac.")
 """Patterns never match these tasks, because some of them call any other task."""

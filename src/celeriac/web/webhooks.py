@@ -18,10 +18,9 @@ from contextvars import ContextVar, copy_context
 from functools import cache
 from typing import Any, cast
 
-import httpx
-
 from celeriac import __version__
 from celeriac._core.model.errors import CeleriacError, ImproperlyConfigured, SecurityError
+from celeriac._core.model.extras import importing_extra
 from celeriac._core.runtime.background import run_within
 from celeriac._core.wire.saferepr import saferepr
 from celeriac._settings.defaults import SETTINGS
@@ -30,6 +29,9 @@ from celeriac.app.base import Celeriac
 from celeriac.app.decorators import shared_task
 from celeriac.app.task import Task
 from celeriac.result import AsyncResult
+
+with importing_extra("web", needed_by="a webhook task"):
+    import httpx
 
 __all__ = [
     "URL",

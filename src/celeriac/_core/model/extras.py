@@ -2,7 +2,24 @@
 
 from __future__ import annotations
 
+from collections.abc import Generator
+from contextlib import contextmanager
+
 from celeriac._core.model.shell import quote
+
+
+@contextmanager
+def importing_extra(extra: str, *, needed_by: str) -> Generator[None]:
+    """Enclose the imports of a public module that needs an extra, so that a missing package names the install command.
+
+    The error stays a `ModuleNotFoundError`, which is what a program catches around an optional import.
+    """
+    try:
+        yield
+    except ModuleNotFoundError as error:
+        package, _, _ = (error.name or "").partition(".")
+        text = f"{needed_by} needs the package {package}; run: {install_command(extra)}"
+        raise ModuleNotFoundError(text, name=error.name) from None
 
 
 def install_command(extra: str) -> str:

@@ -81,6 +81,24 @@ def test_the_next_step_for_a_missing_package_is_to_install_it(package, arguments
     assert process.returncode == exit_code
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("module", "package"),
+    [
+        ("celeriac.console.django", "starlette"),
+        ("celeriac.console", "starlette"),
+        ("celeriac.web.asgi", "starlette"),
+        ("celeriac.web.gateway", "starlette"),
+        ("celeriac.web.webhooks", "httpx"),
+    ],
+)
+def test_importing_a_module_without_its_extra_names_the_install_command(module, package, tmp_path):
+    command = [sys.executable, "-c", f"import sys; sys.modules[{package!r}] = None; import {module}"]
+    last = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False).stderr.splitlines()[-1]
+    assert last.startswith("ModuleNotFoundError: ")
+    assert last.endswith(f" needs the package {package}; run: {install_command('web')}")
+
+
 def test_an_error_that_only_quotes_an_install_command_is_not_a_missing_package():
     error = ImproperlyConfigured("unknown queue a; run: python -m pip install b")
     assert to_command_error(error).hint.startswith("Correct the setting")
