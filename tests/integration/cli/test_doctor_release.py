@@ -152,6 +152,31 @@ def test_doctor_replays_journals_without_a_step_or_a_write(site):
     assert rows() == before != []
 
 
+def test_doctor_and_failures_show_a_mismatch_with_its_whole_remedy_on_lines_of_its_own(site):
+    worker = site.start_worker("-c", "1")
+    result = site.send("subscribe", "ann")
+    eventually(lambda: site.app.operations.durable.list(awaits="week").tasks)
+    assert worker.stop() == 0
+    write(site.folder, jobs=CODE.replace("charge", "pay"))
+    foreseen = site.cli("doctor", "--replay").stdout
+
+    site.start_worker("-c", "1")
+    result.revoke()  # this wakes the task
+    eventually(lambda: site.app.operations.failures.list().tasks)
+    for output in (foreseen, site.cli("failures").stdout):
+        lines = [line.strip() for line in output.splitlines()]
+        assert any(line.startswith("deploy the code that") and line.endswith("retry the task.") for line in lines)
+        assert "If the code has not changed, it depends on a value that has to come from a step" in lines
+
+
+def test_failures_marks_an_error_text_that_the_worker_has_shortened(site):
+    write(site.folder, jobs=f"{CODE}\n    @app.task\n    def fail(size):\n        raise ValueError('x' * size)\n")
+    site.start_worker("-c", "1")
+    site.send("fail", 601)
+    eventually(lambda: site.app.operations.failures.list().tasks)
+    assert f"ValueError: {'x' * 600}...\n" in site.cli("failures").stdout
+
+
 @pytest.mark.parametrize(
     ("site", "option"),
     [("rabbit", "ordered_by='user'"), ("rabbit", "durable=True"), ("sqlite", "atomic=True"), ("sqlite", "Request=int")],

@@ -27,6 +27,7 @@ from celeriac._core.wire.serialization.serializers import accepted_serializer
 
 _TEXT_CHARS_MAX = 1000
 _SUMMARY_CHARS_MAX = 200
+_SUMMARY_TEXT_CHARS_MAX = 600  # room for a message that explains a problem and its remedy
 _OWN_PACKAGES = ("celeriac", "celery")
 _STANDARD_LIBRARY = os.__file__.removesuffix("os.py")
 
@@ -63,10 +64,13 @@ def summarize_error(error: BaseException, task_module: str = "", errbacks_ran: b
         text = str(error.reason if isinstance(error, errors.Reject) else error)
     except Exception:  # noqa: BLE001 - `__str__` is user code
         text = format_exception(error)
-    name, text, line = (
-        writable(each[:_SUMMARY_CHARS_MAX]) for each in (type(error).__name__, text, _raising_line(error, task_module))
-    )
-    return ErrorSummary(name, text, line, errbacks_ran)
+
+    if len(text) > _SUMMARY_TEXT_CHARS_MAX:
+        text = f"{text[:_SUMMARY_TEXT_CHARS_MAX]}..."
+
+    name = type(error).__name__[:_SUMMARY_CHARS_MAX]
+    line = _raising_line(error, task_module)[:_SUMMARY_CHARS_MAX]
+    return ErrorSummary(writable(name), writable(text), writable(line), errbacks_ran)
 
 
 def shown_outcome(call: object, outcome: Outcome) -> Outcome:

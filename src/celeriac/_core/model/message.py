@@ -209,7 +209,7 @@ class ErrorSummary(Struct, frozen=True, gc=False, array_like=True):
     exception: str
     """The name of the exception's class, such as ``KeyError``. Empty if there was no exception."""
     text: str
-    """The beginning of the exception's message."""
+    """The exception's message, or its beginning and ``...``."""
     line: str = ""
     """Where it was raised, as ``file:line``: the innermost frame of the application's code. Empty if unknown."""
     errbacks_ran: bool = False

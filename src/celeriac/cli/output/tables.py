@@ -14,12 +14,13 @@ from rich.text import Text
 from celeriac._core.model.requirements import Resource
 from celeriac.cli.invocation import Invocation
 from celeriac.cli.output.fitting import FittedTable, UncroppedConsole
-from celeriac.cli.output.text import counted, one_line, without_controls
+from celeriac.cli.output.text import counted, in_clauses, one_line, without_controls
 from celeriac.operations import DeadTask, FailureGroup, QueueCounts, QueueKey, QueueStats, TaskMessage, WaitingTask
 
 _MINUTE_S = 60
 _HOUR_S = 3600
 _DAY_S = 86400
+_ERROR_CHARS_MAX = 1000  # more than a worker keeps of an error
 _ARGUMENTS_MAX = 80
 """Maximum length of displayed arguments; ``--json`` shows them in full."""
 _NAME_MAX = 60
@@ -195,7 +196,8 @@ def show_failure_groups(display: Display, groups: Iterable[FailureGroup]) -> Non
         text = Text.assemble((f"{group.count:>7,}  {'various errors, such as ' * group.is_mixed}{group.task}", "bold"))
         text.append(f"  group {group.id}{'' if group.failed else ', dead letters'}", style="dim")
         place = error.worker and f" on {one_line(error.worker)}"
-        raised = one_line(": ".join(filter(None, (error.exception, error.text))))
+        raised = ": ".join(filter(None, (error.exception, error.text)))
+        raised = in_clauses(one_line(raised, _ERROR_CHARS_MAX), indent=" " * 11)
         for line, style in (
             (raised, "red"),
             (error.line and f"at {error.line}", ""),

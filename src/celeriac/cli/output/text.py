@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 
 _CONTROLS = re.compile(r"(?!\t|\r?\n)[\x00-\x1f\x7f-\x9f]")
+_CLAUSE_END = re.compile(r"(?<=[.;]) ")
+_LINE_CHARS_MAX = 200
 
 
 def counted(count: int, noun: str, plural: str = "") -> str:
@@ -21,3 +23,13 @@ def one_line(text: str, chars_max: int = 300) -> str:
 def without_controls(text: str) -> str:
     """Return task data in full, with its lines and tabs, but without the other characters that control a terminal."""
     return _CONTROLS.sub(" ", text)
+
+
+def in_clauses(text: str, indent: str) -> str:
+    """Return a long text with each further sentence or clause on an indented line, and a short text as it is.
+
+    Our messages give a problem, a semicolon and a remedy. Unlike wrapping at a width, this keeps a command on one line.
+    """
+    if len(text) <= _LINE_CHARS_MAX:
+        return text
+    return _CLAUSE_END.sub(f"\n{indent}", text)

@@ -26,7 +26,7 @@ from celeriac.cli.failure import EXIT_FAILED
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation
 from celeriac.cli.output.as_data import dump
-from celeriac.cli.output.text import counted
+from celeriac.cli.output.text import counted, in_clauses
 
 if TYPE_CHECKING:
     from celeriac.cli.commands.doctor.app_checks import Loaded
@@ -99,7 +99,8 @@ def doctor(invocation: Invocation, /, paths: Sequence[Path], strict: bool, wants
         for one in map(_as_data, found):
             if not (invocation.quiet and one["level"] == "note"):
                 where = f"{one['file']}:{one['line']}" if one["file"] else one["check"]
-                click.echo(f"{where}: {click.style(one['level'], bold=True)}: {one['message']}")
+                message = in_clauses(one["message"], indent="    ")
+                click.echo(f"{where}: {click.style(one['level'], bold=True)}: {message}")
         click.echo(", ".join(counted(count, level) for level, count in counts.items()))
     return 0 if is_ok else EXIT_FAILED
 
