@@ -551,7 +551,8 @@ class AsyncResult(ResultBase, Generic[R_co]):
 
         The event is kept until a wait takes it, even if the task has not started. The result of a workflow passes it to
         the workflow's only durable task. In a transaction that tasks are sent in, the event commits and rolls back with
-        them. If it is committed before the deadline of a wait, that wait does not time out.
+        them. If it is committed before the deadline of a wait, that wait does not time out. If it comes after the
+        deadline, the wait times out, and the event is kept for the next wait of that name.
 
         Args:
             name: The name that the task waits for.
@@ -561,7 +562,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
             transaction: A session or connection, as in `apply_async`.
 
         Returns:
-            False if the key is repeated or the task is over.
+            False if the key is repeated or the task is over. True means that the event is kept, not that it was in time.
 
         Raises:
             ValueError: The name is invalid, the task has too many unread events, or it is not durable and is not the end

@@ -253,6 +253,10 @@ def test_a_terminated_or_expired_task_is_logged_as_revoked(jobs: ModuleType, sta
 
     late = jobs.add.apply_async((1, 1), countdown=0.2, expires=0.1)
     eventually(lambda: f"[{late.id}] revoked: expired" in worker.output())
+
+    jobs.app.control.revoke("unwanted", reply=True, limit=1, timeout=SOON_S)
+    jobs.add.apply_async((1, 1), task_id="unwanted")
+    eventually(lambda: "[unwanted] revoked: on request" in worker.output())
     assert "TimeLimitExceeded" not in worker.output()
 
 

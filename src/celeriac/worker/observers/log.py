@@ -30,5 +30,9 @@ class TaskLogger(NodeObserver):
 
     def on_ended(self, head: Head, delivery: Delivery | None, final: FinalState) -> None:
         """Log a revocation. The node logs the failures that it decides as errors."""
-        if final.state == REVOKED:
-            task_revoked(head, ", ".join(final.args))
+        if final.state != REVOKED:
+            return
+
+        reason = ", ".join(final.args)
+        # The error of a plain revocation has Celery's text, which would only repeat the word before it.
+        task_revoked(head, "on request" if reason == "revoked" else reason)
