@@ -83,3 +83,38 @@ def test_no_line_of_code_is_cut_off_on_a_laptop(browser, documentation):
         for path in ROOT.glob("docs/learn/*.md"):
             assert page.goto(f"{documentation}/learn/{path.stem}.html").ok
             assert page.locator("pre > code").evaluate_all(count_cut_off) == 0, path.name
+
+
+@pytest.mark.parametrize("width", [1360, PHONE["width"]])
+def test_the_first_example_is_not_wrapped_and_has_its_picture_below_it(browser, documentation, width):
+    with browser.new_page(viewport={"width": width, "height": 900}) as page:
+        page.goto(f"{documentation}/index.html")
+        code = page.locator("article pre > code").first
+        column = page.locator("article > p").first.bounding_box()
+        example = code.bounding_box()
+        picture = page.locator("article img").first.bounding_box()
+        assert page.evaluate("document.documentElement.scrollWidth") <= width
+
+        code.evaluate("(code) => { code.style.whiteSpace = 'pre'; }")
+        assert code.bounding_box()["height"] == example["height"]
+
+    assert example["width"] >= column["width"]
+    assert picture["width"] == pytest.approx(column["width"], abs=2)
+    assert picture["y"] > example["y"] + example["height"]
+
+
+@pytest.mark.parametrize("scheme", ["light", "dark"])
+def test_the_site_has_the_colours_of_the_console(browser, documentation, scheme):
+    def colour(selector, name):
+        return page.locator(selector).first.evaluate("(element, name) => getComputedStyle(element)[name]", name)
+
+    with browser.new_page(color_scheme=scheme, viewport=PHONE) as page:
+        page.set_content('<div id="sidebar"></div><p><a href="#">link</a></p>')
+        page.add_style_tag(path=ROOT / "src" / "celeriac" / "console" / "static" / "console.css")
+        console = [colour("#sidebar", "backgroundColor"), colour("p", "color"), colour("a", "color")]
+
+        page.goto(f"{documentation}/index.html")
+        page.add_style_tag(content="* { transition: none !important; }")
+        site = [colour(".md-header", "backgroundColor"), colour("article p", "color"), colour("article p a", "color")]
+        assert site == console
+        assert page.locator(".md-header .md-logo img").is_visible()
