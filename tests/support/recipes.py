@@ -3,58 +3,51 @@
 from __future__ import annotations
 
 import importlib
+import json
 import re
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
+from textwrap import dedent
 from typing import Any
+from urllib.parse import urlsplit
 
 import psycopg
 import pytest
 
 from support.paths import ROOT
+from support.processes import Process, run_python, start_python
 from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import Site, Worker
 
-_FILE = re.compile(r"^```\w+\n((?:#|<!--) (\w+\.\w+)(?: -->)?\n.*?)^```$", re.MULTILINE | re.DOTALL)
+_FILE = re.compile(r"^```\w+\n((?:#|<!--) ([\w/]+\.\w+)(?: -->| \(add .*?\))?\n.*?)^```$", re.MULTILINE | re.DOTALL)
 _DATABASE = "postgresql+psycopg://localhost/shop"
+_DJANGO_DATABASE = '"NAME": "shop"'
 _LEASE_S = 2 * SCALE
 
 
 def files_of(page: str) -> dict[str, str]:
-    """Return the text of each file that a recipe shows. The first is its program."""
+    """Return the text of each file that a recipe shows. Unless it is a Django project, the first is its program."""
     text = (ROOT / "docs" / "recipes" / f"{page}.md").read_text(encoding="utf-8")
     return {name: content for content, name in _FILE.findall(text)}
 
 
-class Recipe(ExitStack):
-    """A folder with the files of a recipe, and a database with its tables.
+def with_database(text: str, database_url: str) -> str:
+    """Return the text of a page or a file, with its Django settings changed to another PostgreSQL database."""
+    url = urlsplit(database_url)
+    settings = {"NAME": url.path[1:], "USER": url.username, "HOST": url.hostname, "PORT": url.port}
+    return text.replace(_DJANGO_DATABASE, json.dumps(settings).strip("{}"))
 
-    Attributes:
-        program: The program, imported into the test process.
-        site: Has its workers.
-    """
 
-    def __init__(self, page: str, folder: Path, database_url: str, addresses: Mapping[str, str] | None = None) -> None:
+class _Deployment(ExitStack):
+    """The database and the workers of a recipe."""
+
+    site: Site
+
+    def __init__(self, database_url: str) -> None:
         super().__init__()
-        addresses = {_DATABASE: database_url.replace("://", "+psycopg://"), **(addresses or {})}
-        files = files_of(page)
-        for name in files:
-            for shown, real in addresses.items():
-                files[name] = files[name].replace(shown, real)
-            (folder / name).write_text(files[name], encoding="utf-8")
-        module = Path(next(iter(files))).stem
-
-        patch = self.enter_context(pytest.MonkeyPatch.context())
-        patch.chdir(folder)
-        patch.syspath_prepend(folder)
-        self.program = importlib.import_module(module)
-        self.callback(sys.modules.pop, module)
-        self.callback(self.program.engine.dispose)
         self._connection = self.enter_context(psycopg.connect(database_url, autocommit=True))
-        self._connection.execute(self.program.SCHEMA)
-        self.site = self.enter_context(closing(Site(folder, module, client=self.program.app)))
 
     def start_worker(self, *options: str, is_awaited: bool = True) -> Worker:
         """Start a worker whose tasks return soon after a kill."""
@@ -97,6 +90,95 @@ class Recipe(ExitStack):
     def wait_until_blocked(self, count: int = 1) -> None:
         """Wait until `blocking` holds up this many sessions."""
         eventually(lambda: len(self.blocked_sessions()) == count, WAIT_S)
+
+
+class Recipe(_Deployment):
+    """A folder with the files of a recipe, and a database with its tables.
+
+    Attributes:
+        program: The program, imported into the test process.
+        site: Has its workers.
+    """
+
+    def __init__(self, page: str, folder: Path, database_url: str) -> None:
+        super().__init__(database_url)
+        files = files_of(page)
+        real_url = database_url.replace("://", "+psycopg://")
+        for name, text in files.items():
+            (folder / name).write_text(text.replace(_DATABASE, real_url), encoding="utf-8")
+        module = Path(next(iter(files))).stem
+
+        patch = self.enter_context(pytest.MonkeyPatch.context())
+        patch.chdir(folder)
+        patch.syspath_prepend(folder)
+        self.program = importlib.import_module(module)
+        self.callback(sys.modules.pop, module)
+        self.callback(self.program.engine.dispose)
+        self._connection.execute(self.program.SCHEMA)
+        self.site = self.enter_context(closing(Site(folder, module, client=self.program.app)))
+
+
+class DjangoRecipe(_Deployment):
+    """The project `mysite` of a recipe, with its migrated database.
+
+    A process can have only one Django project, so the site's code runs in processes of its own.
+
+    Args:
+        page: The name of the recipe.
+        folder: An empty folder.
+        database_url: An empty database.
+        addresses: The real address of each other server that the page shows.
+        imports: What precedes each piece of code that `run` and `start` get.
+    """
+
+    def __init__(self, page: str, folder: Path, database_url: str, addresses: Mapping[str, str], imports: str) -> None:
+        super().__init__(database_url)
+        self._imports = imports
+        self.site = self.enter_context(closing(Site(folder, "mysite")))
+
+        (app_label,) = write_django_project(page, folder)
+        for name in files_of(page):
+            text = with_database((folder / name).read_text(encoding="utf-8"), database_url)
+            for shown, real in addresses.items():
+                text = text.replace(shown, real)
+            (folder / name).write_text(text, encoding="utf-8")
+
+        _run(["manage.py", "makemigrations", app_label], folder)
+        _run(["manage.py", "migrate"], folder)
+
+    def run(self, code: str) -> str:
+        """Run code in the site, and return what it prints."""
+        return _run(self._shell(code), self.site.folder).strip()
+
+    def start(self, code: str) -> Process:
+        """Start code in the site."""
+        process = start_python(self._shell(code), cwd=self.site.folder, log=self.site.folder / "site.log")
+        self.site.processes.append(process)
+        return process
+
+    def _shell(self, code: str) -> list[str]:
+        return ["manage.py", "shell", "-v", "0", "-c", self._imports + dedent(code)]
+
+
+def write_django_project(page: str, folder: Path) -> set[str]:
+    """Create the project `mysite` with the files of a recipe, and return the labels of its apps."""
+    _run(["-m", "django", "startproject", "mysite", "."], folder)
+    files = files_of(page)
+    app_labels = {Path(name).parent.name for name in files} - {"", "mysite"}
+    for label in app_labels:
+        _run(["-m", "django", "startapp", label], folder)
+
+    for name, text in files.items():
+        is_addition = " (add " in text.partition("\n")[0]
+        with (folder / name).open("a" if is_addition else "w", encoding="utf-8") as file:
+            file.write(text)
+    return app_labels
+
+
+def _run(arguments: list[str], folder: Path) -> str:
+    done = run_python(arguments, cwd=folder)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
 
 
 def contacts_file(*names: str) -> bytes:

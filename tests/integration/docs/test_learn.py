@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from support.paths import ROOT
+from support.recipes import with_database
 
 from . import reader
 
@@ -27,6 +28,8 @@ def test_a_page_works_as_written(path: Path, tmp_path: Path, request: pytest.Fix
     page = path.read_text(encoding="utf-8")
     if database := _DATABASE.search(page):
         page = page.replace(database[0], request.getfixturevalue("postgres_url").replace("postgresql", database[1], 1))
+    if "django.db.backends.postgresql" in page:
+        page = with_database(page, request.getfixturevalue("postgres_url"))
     if _REDIS in page:
         page = page.replace(_REDIS, request.getfixturevalue("redis_url"))
     if _AGENT in page:

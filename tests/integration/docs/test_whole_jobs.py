@@ -13,7 +13,6 @@ import time
 from collections import defaultdict
 from datetime import datetime, timedelta, timezone
 from typing import Any, NamedTuple
-from unittest import mock
 from zoneinfo import ZoneInfo
 
 import httpx
@@ -22,19 +21,25 @@ from starlette.applications import Starlette
 from starlette.responses import Response
 from starlette.routing import Route
 
-from celeriac._core.model.clock import SystemClock
 from celeriac.operations import FailureFilter
 from celeriac.testing import Sandbox
 from support.console import serving
-from support.recipes import Recipe, contacts_file, files_of
+from support.recipes import DjangoRecipe, Recipe, contacts_file, files_of
 from support.waiting import WAIT_S, eventually
 
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize("page", ["outgoing-webhooks", "import-a-file", "billing-by-period"])
-def test_a_program_has_at_most_120_lines(page):
-    program, *_ = files_of(page).values()
+@pytest.mark.parametrize(
+    ("page", "names"),
+    [
+        ("outgoing-webhooks", ["webhooks.py"]),
+        ("import-a-file", ["importer.py"]),
+        ("billing-by-period", ["billing/models.py", "billing/tasks.py", "billing/customers.py"]),
+    ],
+)
+def test_a_program_has_at_most_120_lines(page, names):
+    program = "".join(files_of(page)[name] for name in names)
     assert len(program.splitlines()) <= 120
 
 
@@ -305,10 +310,33 @@ def test_the_undo_after_an_invalid_row_waits_for_the_other_chunks(importer):
 
 # Billing by period
 
+_BILLING_IMPORTS = """
+import time
+from datetime import datetime, timedelta, timezone
+from unittest import mock
+from zoneinfo import ZoneInfo
+
+from django.db import transaction
+
+from billing.customers import change_timezone, pause, resume, sign_up
+from billing.models import Charge
+from celeriac._core.model.clock import SystemClock
+from celeriac.testing import Sandbox
+from mysite import app
+
+def days_ago(days):
+    return mock.patch.object(SystemClock, "wall", return_value=time.time() - days * 86400)
+
+def charge(name, made_at, cents=1):
+    Charge.objects.create(customer_id=name, made_at=made_at, cents=cents)
+"""
+_INVOICES = "SELECT customer_id, day, cents FROM billing_invoice ORDER BY customer_id, day"
+
 
 @pytest.fixture
 def billing(tmp_path, postgres_url, receiver):
-    with Recipe("billing-by-period", tmp_path, postgres_url, {"http://127.0.0.1:9": receiver.url}) as recipe:
+    addresses = {"http://127.0.0.1:9": receiver.url}
+    with DjangoRecipe("billing-by-period", tmp_path, postgres_url, addresses, _BILLING_IMPORTS) as recipe:
         yield recipe
 
 
@@ -319,27 +347,38 @@ def zone_at_hour(hour):
     return next(zone for zone in zones if now.astimezone(zone).hour == hour)
 
 
+def trigger(billing, name):
+    return billing.run(f"print(app.schedules.trigger('bill-{name}').get(timeout={WAIT_S}))")
+
+
+def schedule_names(billing):
+    return billing.run("print(*sorted(each.name for each in app.schedules.list()))").split()
+
+
 def test_missed_nights_are_billed_once_with_two_schedulers_and_kills(billing, receiver):
-    program = billing.program
-    zones = {"east": zone_at_hour(18), "west": zone_at_hour(8), "paused": zone_at_hour(12)}
-    expected = []
-    for tenant, zone in zones.items():
-        with mock.patch.object(SystemClock, "wall", return_value=time.time() - 3 * 86400):
-            program.subscribe(tenant, zone.key)
-        for days_ago in (3, 2, 1, 0):
-            day = datetime.now(zone) - timedelta(days=days_ago)
-            program.add_charge(tenant, day.replace(hour=0, minute=0), 10**days_ago)
-            program.add_charge(tenant, day.replace(hour=23, minute=59), 10**days_ago)
-            if days_ago and tenant != "paused":
-                expected.append((tenant, day.date(), 2 * 10**days_ago))
-    program.pause("paused")
-    for tenant, zone in zones.items():
-        program.subscribe(tenant, zone.key)  # this neither forgets the missed nights nor ends the pause
+    zones = {"east": zone_at_hour(18).key, "west": zone_at_hour(8).key, "paused": zone_at_hour(12).key}
+    billing.run(f"""
+        for name, zone in {zones}.items():
+            with days_ago(3):
+                sign_up(name, zone)
+            for days in (3, 2, 1, 0):
+                day = datetime.now(ZoneInfo(zone)) - timedelta(days=days)
+                charge(name, day.replace(hour=0, minute=0), 10**days)
+                charge(name, day.replace(hour=23, minute=59), 10**days)
+        pause("paused")
+        for name, zone in {zones}.items():
+            change_timezone(name, zone)  # this neither forgets the missed nights nor ends the pause
+    """)
+    expected = [
+        (name, datetime.now(ZoneInfo(zones[name])).date() - timedelta(days=days), 2 * 10**days)
+        for name in ("east", "west")
+        for days in (3, 2, 1)
+    ]
 
     receiver.silent.add("invoices")
     with (
-        billing.blocking("UPDATE ON invoice", "NEW.tenant = 'east' AND NEW.cents = 200"),
-        billing.blocking("UPDATE ON invoice", "NEW.tenant = 'west'", at_commit=True),
+        billing.blocking("UPDATE ON billing_invoice", "NEW.customer_id = 'east' AND NEW.cents = 200"),
+        billing.blocking("UPDATE ON billing_invoice", "NEW.customer_id = 'west'", at_commit=True),
     ):
         for name in ("one", "two"):
             billing.start_worker("-B", "-c", "2", "-n", name, is_awaited=False)
@@ -347,15 +386,61 @@ def test_missed_nights_are_billed_once_with_two_schedulers_and_kills(billing, re
         receiver.wait_for("invoices", 1)
         billing.site.kill_workers()
     receiver.silent.clear()
-    program.resume("paused")
+    billing.run("resume('paused')")
     billing.start_worker("-B", "-c", "2")
 
-    assert program.app.schedules.trigger("bill-east").get(timeout=WAIT_S) is None
+    assert trigger(billing, "east") == "None"
     requests = receiver.wait_for("invoices", 7)
-    assert billing.rows("SELECT * FROM invoice ORDER BY tenant, day") == expected
+    assert billing.rows(_INVOICES) == expected
     collected = sorted((request.headers["Idempotency-Key"], request.body["cents"]) for request in requests)
-    assert collected == [(f"{tenant}/{day}", cents) for tenant, day, cents in [expected[0], *expected]]
-    assert program.app.schedules.trigger("bill-paused").get(timeout=WAIT_S) == 2220
+    assert collected == [(f"{name}/{day}", cents) for name, day, cents in [expected[0], *expected]]
+    assert trigger(billing, "paused") == "2220"
+
+
+def test_a_signup_that_is_rolled_back_leaves_no_schedule_and_is_never_billed(billing, receiver):
+    zone = zone_at_hour(12)
+    billing.run(f"""
+        import pytest
+
+        def sign_up_and_charge(name, zone={zone.key!r}):
+            sign_up(name, zone)
+            charge(name, datetime.now(timezone.utc) - timedelta(days=1))
+
+        with days_ago(1):
+            with pytest.raises(KeyError), transaction.atomic():
+                sign_up_and_charge("failed-view")
+                raise KeyError
+            with transaction.atomic():
+                sign_up_and_charge("kept")
+                with pytest.raises(KeyError), transaction.atomic():
+                    sign_up_and_charge("failed-savepoint")
+                    raise KeyError
+            with pytest.raises(Exception, match="Mars/Olympus"):
+                sign_up_and_charge("unknown-zone", "Mars/Olympus")
+    """)
+    assert schedule_names(billing) == ["bill-kept"]
+    assert billing.rows("SELECT name FROM billing_customer") == [("kept",)]
+    assert billing.rows("SELECT task FROM celeriac_message") == [("billing.tasks.schedule_billing",)]
+
+    billing.start_worker("-B", "-c", "2")
+    receiver.wait_for("invoices", 1)
+    eventually(lambda: not billing.count("celeriac_message WHERE task LIKE 'billing.%'"), WAIT_S)
+    assert billing.rows(_INVOICES) == [("kept", datetime.now(zone).date() - timedelta(days=1), 1)]
+    assert [request.body["customer"] for request in receiver.requests["invoices"]] == ["kept"]
+    assert schedule_names(billing) == ["bill-kept"]
+
+
+def test_a_customer_gets_a_schedule_although_the_site_dies_at_the_commit(billing):
+    with billing.blocking("INSERT ON billing_customer", at_commit=True):
+        site = billing.start("sign_up('acme', 'Asia/Tokyo')")
+        billing.wait_until_blocked()
+        site.kill()
+        site.wait(WAIT_S)
+    eventually(lambda: billing.count("billing_customer"), WAIT_S)
+    assert schedule_names(billing) == []
+
+    billing.start_worker("-c", "1")
+    eventually(lambda: schedule_names(billing) == ["bill-acme"], WAIT_S)
 
 
 @pytest.mark.parametrize(
@@ -363,29 +448,32 @@ def test_missed_nights_are_billed_once_with_two_schedulers_and_kills(billing, re
     [("Asia/Tokyo", "America/New_York", [15, 37, 24]), ("America/New_York", "Asia/Tokyo", [4, 35, 24, 24])],
 )
 def test_a_new_time_zone_neither_repeats_nor_loses_a_charge(billing, before, after, totals):
-    program = billing.program
-    start = datetime(2050, 6, 1, tzinfo=timezone.utc)
-    for hour in range(100):
-        program.add_charge("acme", start + timedelta(hours=hour), 1)
-    with Sandbox(program.app) as sandbox:
-        sandbox.advance(start.timestamp() - sandbox.clock.wall())
-        program.subscribe("acme", before)
-        sandbox.advance("1 day")
-        program.subscribe("acme", after)
-        sandbox.advance("3 days")
-    assert [cents for (cents,) in billing.rows("SELECT cents FROM invoice ORDER BY day")] == totals
+    billing.run(f"""
+        start = datetime(2050, 6, 1, tzinfo=timezone.utc)
+        with Sandbox(app) as sandbox:
+            sandbox.advance(start.timestamp() - sandbox.clock.wall())
+            sign_up("acme", {before!r})
+            for hour in range(100):
+                charge("acme", start + timedelta(hours=hour))
+            sandbox.advance("1 day")
+            change_timezone("acme", {after!r})
+            sandbox.advance("3 days")
+    """)
+    assert [cents for _, _, cents in billing.rows(_INVOICES)] == totals
 
 
 def test_monthly_invoices_take_their_months_and_outlast_an_error_of_the_provider(billing, receiver):
-    program = billing.program
     receiver.answers["invoices"] = [Response(None, 500)]
-    start = datetime(2050, 6, 1, 12, tzinfo=timezone.utc)
-    for day in range(70):
-        program.add_charge("acme", start + timedelta(days=day), 1)
-    with Sandbox(program.app) as sandbox:
-        sandbox.advance(start.timestamp() - sandbox.clock.wall())
-        program.subscribe("acme", "Europe/Berlin")
-        program.app.schedules.edit("bill-acme", schedule="30 2 1 * *")
-        sandbox.advance("70 days")
+    tasks = billing.site.folder / "billing" / "tasks.py"
+    tasks.write_text(tasks.read_text().replace('"30 2 * * *"', '"30 2 1 * *"'))
+    billing.run("""
+        start = datetime(2050, 6, 1, 12, tzinfo=timezone.utc)
+        with Sandbox(app) as sandbox:
+            sandbox.advance(start.timestamp() - sandbox.clock.wall())
+            sign_up("acme", "Europe/Berlin")
+            for day in range(70):
+                charge("acme", start + timedelta(days=day))
+            sandbox.advance("70 days")
+    """)
     collected = [(request.body["day"], request.body["cents"]) for request in receiver.requests["invoices"]]
     assert collected == [("2050-06-30", 30), ("2050-06-30", 30), ("2050-07-31", 31)]
