@@ -40,7 +40,7 @@ NOT_FOREIGN = {
         _reported _source""",
     "testing/": "_schedules undo",
     "celery/": """_all_events _ask _backend _by_kind _cls _config_source _found _get_result_meta _open_schedule
-        _params_from_url _read_steps _tracer _unscheduled_due_time as_dict make_own""",
+        _params_from_url _read_steps _source _tracer _unscheduled_due_time as_dict make_own""",
     "celery/_import_hook.py": "__getattr__",
     "celery/_overrides/": """_apply_chord_incr _delete_group _encode _failed_join_report _forget _get_result_meta
         _get_task_meta _get_task_meta_for _restore_group _save_group _set _set_with_state _store_result""",
