@@ -72,6 +72,7 @@ def _log_checks(messages: Sequence[Any]) -> None:
 
 def close_before_fork() -> None:
     """Close this thread's connections and all connection pools, so that no two processes share a socket."""
+    connection: Any  # only some backends have a pool
     for connection in connections.all(initialized_only=True):
         with suppress(Error):  # a broken connection is dropped anyway
             connection.close()

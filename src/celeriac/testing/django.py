@@ -123,7 +123,7 @@ class SandboxTransactions:
             if self._counts(atomic):
                 self._begin()
 
-        def on_exit(atomic: Any, kind: object, error: object, trace: object) -> None:
+        def on_exit(atomic: Any, kind: Any, error: Any, trace: Any) -> None:
             leave = partial(exit_block, atomic, kind, error, trace)
             block = self.current() if self._counts(atomic) else None
             if block is not None and block.depth == len(connections[self._alias].atomic_blocks):
@@ -137,8 +137,9 @@ class SandboxTransactions:
     @contextmanager
     def _watching_savepoints(self) -> Iterator[None]:
         """Follow ``transaction.savepoint()`` and ``transaction.savepoint_rollback()``."""
-        create = BaseDatabaseWrapper._savepoint  # noqa: SLF001 - a connection may have wrappers of the public methods
-        roll_back = BaseDatabaseWrapper._savepoint_rollback  # noqa: SLF001 - as above
+        base: Any = BaseDatabaseWrapper  # Django's stubs lack its private methods
+        create = base._savepoint  # noqa: SLF001 - a connection may have wrappers of the public methods
+        roll_back = base._savepoint_rollback  # noqa: SLF001 - as above
 
         def on_create(connection: Any, savepoint: str) -> None:
             create(connection, savepoint)

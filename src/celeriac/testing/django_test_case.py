@@ -125,7 +125,7 @@ def sending_on_commit() -> Iterator[None]:
     exit_block = transaction.Atomic.__exit__
     defer_to_commit = django_commit.defer_to_commit
 
-    def on_exit(atomic: Any, kind: object, error: object, trace: object) -> None:
+    def on_exit(atomic: Any, kind: Any, error: Any, trace: Any) -> None:
         exit_block(atomic, kind, error, trace)
         _send_if_committed()
 

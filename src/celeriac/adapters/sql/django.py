@@ -354,7 +354,7 @@ def _set_up_engine(alias: str, given: Mapping[str, Any], engine: sa.Engine) -> N
             raise StoreUnavailable(f"django://: Django cannot connect to the database {alias!r}: {exc}") from exc
 
     def after_connect(connection: Any, _record: Any) -> None:
-        django = connections[alias]
+        django: Any = connections[alias]
         with closing(connection.cursor()) as cursor:
             if role := django.settings_dict["OPTIONS"].get("assume_role"):
                 cursor.execute(f"SET ROLE {django.ops.quote_name(role)}")
