@@ -141,9 +141,9 @@ def test_a_schedule_is_paused_and_run_and_a_scheduled_task_is_revoked(page, shop
 
     page.goto(f"#/task?id={shop.send_task('add', (1, 2), countdown=7300).id}")
     expect(page.locator(".why")).to_contain_text(", in 2h")
-    press(page, "Revoke")
-    press(page.get_by_role("dialog"), "Revoke")
-    expect(page.locator(".heading .badge")).to_have_text("Revoked")
+    press(page, "Cancel")
+    press(page.get_by_role("dialog"), "Cancel")
+    expect(page.locator(".heading .badge")).to_have_text("Cancelled")
 
 
 def test_selected_dead_letters_are_retried_and_the_rest_dropped(page, shop, tmp_path):

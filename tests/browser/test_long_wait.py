@@ -61,5 +61,5 @@ def test_steps_of_seconds_are_wide_beside_a_wait_of_days(refunds, shop, page):
     assert wait_bar["x"] < pay_bar["x"] < tell_bar["x"]
 
     if folder := os.environ.get("SCREENSHOTS"):  # the picture of the README
-        page.locator("#page").screenshot(path=Path(folder, "console-timeline.png"))
+        page.locator("#page").screenshot(path=Path(folder, "refund-timeline.png"))
     look(page, "refund")

@@ -124,4 +124,4 @@ def test_a_task_that_may_be_in_a_long_queue_can_be_revoked(shop, page):
     send(shop, ["acme"], task_id="order-18")
     page.goto("#/task?id=order-18")
     expect(page.locator(".why")).to_contain_text("queue 'exports', which could be searched only in part")
-    expect(page.get_by_role("button", name="Revoke")).to_be_visible()
+    expect(page.get_by_role("button", name="Cancel")).to_be_visible()

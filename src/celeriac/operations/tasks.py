@@ -95,7 +95,7 @@ _STATES = {
     "earlier_step": PENDING,
 }
 """The state of a task whose message was found, by the kind of reason. The others are QUEUED."""
-_ENDS = {
+END_TEXTS = {
     SUCCESS: "it has succeeded",
     FAILURE: "it has failed",
     REVOKED: "it was cancelled",
@@ -181,6 +181,8 @@ def _live_state(reason: Reason) -> str | None:
         return None
     if reason.first_id:  # the kind describes the task that holds up its lane
         return "QUEUED"
+    if reason.kind == "not_due" and reason.message is not None and is_continuation(reason.message):
+        return SUSPENDED  # a durable task that waits for a retry of its whole body
     return _STATES.get(reason.kind, "QUEUED")
 
 
@@ -234,7 +236,7 @@ class TaskOperations:
         if state == REVOKED and self._has_expired(task_id):
             return Reason("finished", "it expired before it could start")
         if state is not None:
-            return Reason("finished", _ENDS[state])
+            return Reason("finished", END_TEXTS[state])
         if reason.text:
             return reason
         text = (

@@ -54,7 +54,7 @@ _REMEDIES = {
 def why(invocation: Invocation, /, task_id: str, wants_json: bool) -> int:
     """Explain why the task ID has not finished.
 
-    It may be running, suspended, not due, paused, held back by a limit, without a worker, unknown to the workers, a dead
+    It may be running, suspended, delayed, paused, held back by a limit, without a worker, unknown to the workers, a dead
     letter, behind earlier tasks with its key, or waiting for an earlier step of its workflow, which may have failed.
     For a task that has failed, it names the step, the call and the error.
     """

@@ -20,6 +20,7 @@ from celeriac.cli.output.outcome import format_progress
 from celeriac.cli.output.tables import format_duration
 from celeriac.cli.output.text import counted
 from celeriac.operations.state_words import state_word
+from celeriac.operations.tasks import END_TEXTS
 
 if TYPE_CHECKING:
     from celeriac.operations import (
@@ -111,14 +112,14 @@ def task_lines(timeline: Timeline, arguments: str, now: float) -> Iterator[str]:
     """
     task = timeline.task
     state = state_word(task.state)
-    has_reason = task.why.text and task.why.text != f"it has finished with the state {task.state}"
+    adds_reason = timeline.failure is None and task.why.text != END_TEXTS.get(task.state)
     # The error of a task is shown with its failure.
     result = task.result if timeline.failure is None else None
 
     yield from _facts(
         ("Group of" if task.is_group else "Task", task.name),
         ("Id", task.id),
-        ("State", f"{state}. {task.why.sentence}" if has_reason and timeline.failure is None else state),
+        ("State", f"{state}. {task.why.sentence}" if adds_reason else state),
         ("Progress", task.progress and format_progress(task.progress)),
         ("Queue", task.queue),
         ("Arguments", arguments),

@@ -15,7 +15,7 @@ const REASONS = {
   running: ["Running", "busy"],
   reserved: ["Waiting for a free slot", "wait"],
   queued: ["Waiting in its queue", "wait"],
-  not_due: ["Not due yet", "wait"],
+  not_due: ["Waiting for its time", "wait"],
   paused: ["Its queue is paused", "warn"],
   task_paused: ["Its task is paused", "warn"],
   limited: ["Held back by a limit", "wait"],
@@ -96,12 +96,12 @@ const BUTTONS = {
 };
 
 /** The names of all actions that are possible, besides the one that the server proposes. */
-function otherActions({ id, action: proposed, state, queue, durable, kept_ids: keptIds }) {
+function otherActions({ id, action: proposed, state, why, queue, durable, kept_ids: keptIds }) {
   const isUnfinished = proposed !== null && !keptIds.length;
   const possible = {
     retry: keptIds.length > 0,
     send_event: durable !== null && !["SUCCESS", "REVOKED"].includes(durable.end),
-    run_now: state === "SCHEDULED" && Boolean(queue),
+    run_now: why.kind === "not_due" && Boolean(queue),
     cancel: (isUnfinished && (state !== "RUNNING" || durable !== null)) || (state === "PENDING" && keptIds.length > 0),
     terminate: state === "RUNNING",
     terminate_and_keep: state === "RUNNING",
