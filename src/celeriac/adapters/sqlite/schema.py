@@ -100,8 +100,10 @@ create table result(id text primary key, expires_at real, state text not null, c
 insert into meta values('results_earliest_expiry', 0);
 
 -- Keys and chords expire by `expires_monotonic` until the machine is restarted, and by `expires_at` afterwards.
-create table kv(key text primary key, value blob not null, expires_at real, expires_monotonic real,
-                boot_id text) without rowid;
+-- A value may have megabytes, as the journal of a task with a large call does. In a table without rowids, each search
+-- that passes such a row would read all of it.
+create table kv(key text primary key not null, expires_at real, expires_monotonic real, boot_id text,
+                value blob not null);
 create index kv_by_expiry on kv(expires_at) where expires_at is not null;
 create table chord(key integer primary key, id text unique, size int, extra_size int not null default 0,
                    counted int not null default 0, completed_by text, expires_at real, expires_monotonic real,
