@@ -14,8 +14,8 @@ import time
 from typing import Any
 
 from celeriac import Celeriac
-from celeriac._core.model.clock import SystemClock
-from celeriac._core.model.logical_clock import LogicalClock
+from celeriac._core.model.times.clock import SystemClock
+from celeriac._core.model.times.logical_clock import LogicalClock
 from celeriac.worker.config import EventOptions
 from celeriac.worker.events.emitter import EventEmitter
 from celeriac.worker.node.committer import Committer

@@ -6,9 +6,9 @@ from typing import Any
 
 from celeriac import _state
 from celeriac._client.named_limits import Limit
-from celeriac._core.model.context import detached
-from celeriac._core.model.entities import Binding, Broadcast, Exchange, Queue
 from celeriac._core.model.ids import new_id as uuid
+from celeriac._core.model.runs.context import detached
+from celeriac._core.model.stores.entities import Binding, Broadcast, Exchange, Queue
 from celeriac._core.runtime.patching import maybe_patch_concurrency
 from celeriac._features.output import emit
 from celeriac.app import Celeriac, Celery

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, cast
 
-from celeriac._core.model.context import get_current_run, get_worker_run
+from celeriac._core.model.runs.context import get_current_run, get_worker_run
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac

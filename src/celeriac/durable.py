@@ -18,9 +18,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mappin
 from functools import wraps
 from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, cast, overload
 
-from celeriac._core.model.context import get_current_run
-from celeriac._core.model.durable import Cancelled, Suspended
 from celeriac._core.model.errors import JournalLost, JournalMismatch, WaitTimeout
+from celeriac._core.model.marks.durable import Cancelled, Suspended
+from celeriac._core.model.runs.context import get_current_run
 from celeriac._core.runtime.event_loop import running_loop
 from celeriac._features.durable.branches import ShieldedBlock
 from celeriac._features.durable.calls import current_step, idempotency_key, is_changed, is_done

@@ -7,9 +7,9 @@ from urllib.request import ProxyHandler, build_opener
 import pytest
 
 from adapters import harness
-from celeriac._core.model.chords import SIZE_UNKNOWN, ChordHeader, CompletedHeader, HeaderResult
 from celeriac._core.model.errors import BrokerUnavailable
 from celeriac._core.model.message import Message, Record
+from celeriac._core.model.workflows.chords import SIZE_UNKNOWN, ChordHeader, CompletedHeader, HeaderResult
 from celeriac.adapters.base.key_value import ExpiringKvStore
 from celeriac.adapters.base.kv_chords import PolledChords
 from celeriac.adapters.extra.filesystem.backend import FileBackend

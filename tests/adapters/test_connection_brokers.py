@@ -14,7 +14,7 @@ import pytest
 from adapters import test_qpid, test_stomp
 from celeriac._core.model.errors import BrokerMisconfigured, BrokerUnavailable
 from celeriac._core.model.message import Ack, Message, Settlement
-from celeriac._core.model.urls import parse_url
+from celeriac._core.model.stores.urls import parse_url
 from celeriac_conformance.proxy import FaultyProxy
 from support.servers.ports import free_port
 from support.servers.tls import Authority

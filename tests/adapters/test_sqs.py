@@ -8,8 +8,8 @@ from msgspec import structs
 
 from adapters import harness, test_s3
 from celeriac import Celeriac, chord
-from celeriac._core.model.attempts import Cause
 from celeriac._core.model.errors import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
+from celeriac._core.model.marks.attempts import Cause
 from celeriac._core.model.message import Ack, Bury, Message, Release, Settlement
 from celeriac._settings.adapters import worker_lease_s
 from celeriac_conformance.proxy import FaultyProxy

@@ -129,8 +129,8 @@ FOREIGN_NAMES: dict[str, list[Use]] = {
         Patch("logging:Logger", "handlers"),
         Patch("sys", "stdout stderr"),
     ],
-    "_core/model/introspection.py": [Private("wrapt.decorators:_AdapterFunctionWrapper", "_self_adapter")],
-    "_core/model/tolerance.py": [_GETFRAME],
+    "_core/model/calls/introspection.py": [Private("wrapt.decorators:_AdapterFunctionWrapper", "_self_adapter")],
+    "_core/model/advice/tolerance.py": [_GETFRAME],
     "_core/pools/green.py": [
         _SOCKET,
         Private("_thread", "_local"),

@@ -117,7 +117,7 @@ OPTIONAL = {
     ("cryptography", "celeriac._core.wire.serialization.encryption"),
     ("pydantic", "celeriac._core.wire.codec.libraries"),
     ("pydantic_core", "celeriac._core.wire.serialization.models"),
-    ("annotationlib", "celeriac._core.model.introspection"),  # in the standard library from Python 3.14 on
+    ("annotationlib", "celeriac._core.model.calls.introspection"),  # in the standard library from Python 3.14 on
     ("arango", "celeriac.adapters.extra.arangodb"),
     ("azure", "celeriac.adapters"),
     ("cassandra", "celeriac.adapters.extra.cassandra"),

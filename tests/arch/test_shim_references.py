@@ -98,7 +98,9 @@ def references(tree: ast.Module) -> Iterator[tuple[str, str]]:
 
 def test_imports_their_attributes_and_paths_in_strings_resolve():
     found = {(file, *reference) for file, tree in TREES.items() for reference in references(tree)}
-    assert {"celeriac._core.model.context:Context", "celeriac.app.control:Inspect"} <= {path for _, path, _ in found}
+    assert {"celeriac._core.model.runs.context:Context", "celeriac.app.control:Inspect"} <= {
+        path for _, path, _ in found
+    }
     assert sorted(one for one in found if not exists(*one[1:])) == []
 
 

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import pytest
 
 from celeriac import Celeriac, chord
-from celeriac.operations import workers
+from celeriac.operations.monitoring import workers
 from support.console import NODE, confirm, runs_of, shop_on
 from support.waiting import WAIT_S, eventually
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from celeriac import Celeriac
-from celeriac.operations import letter_actions
+from celeriac.operations.failed import actions as letter_actions
 from support.console import confirm, runs_of
 from support.deploy import await_failures, deployed, seed_failures
 from support.waiting import WAIT_S

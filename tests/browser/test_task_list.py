@@ -6,7 +6,8 @@ import re
 
 import pytest
 
-from celeriac.operations import queues, task_list
+from celeriac.operations.tasks import listing as task_list
+from celeriac.operations.waiting import queues
 from celeriac.schedules import crontab
 from support.console import confirm, look
 from support.deploy import url_of

@@ -4,7 +4,7 @@ import time
 
 from msgspec.structs import replace
 
-from celeriac._core.model.chords import CompletedHeader
+from celeriac._core.model.workflows.chords import CompletedHeader
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.adapters.sqlite.chords import SqliteChords

@@ -4,7 +4,7 @@ import itertools
 
 from msgspec.structs import replace
 
-from celeriac._core.model.attempts import Cause
+from celeriac._core.model.marks.attempts import Cause
 from celeriac._core.model.message import Ack, Bury, Release, Settlement
 from celeriac.adapters.sqlite.lane_views import SqliteLanes
 from celeriac.adapters.sqlite.lanes import LaneTurns

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from celeriac._core.model import facts
+from celeriac._core.model.stores import facts
 from support.paths import ROOT
 from support.waiting import SCALE, eventually
 from support.workers import Worker

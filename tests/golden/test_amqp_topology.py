@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac._core.model.entities import Entities, Exchange, Queue
+from celeriac._core.model.stores.entities import Entities, Exchange, Queue
 from celeriac.adapters.amqp.celery_delays import (
     DELAY_S_MAX,
     PREFIX,

@@ -7,7 +7,7 @@ import json
 
 import pytest
 
-from celeriac._core.model.iso import parse_iso
+from celeriac._core.model.times.iso import parse_iso
 from celeriac._core.wire import protocol2
 from celeriac._core.wire.broadcast import decode_broadcast_envelope, encode_broadcast_envelope
 from celeriac._core.wire.envelope import MARK, decode_envelope, encode_envelope, priority_step

@@ -6,9 +6,9 @@ import json
 
 import pytest
 
-from celeriac._core.model.call import Call
+from celeriac._core.model.calls.call import Call
 from celeriac._core.model.errors import ContentDisallowed
-from celeriac._core.model.iso import parse_iso
+from celeriac._core.model.times.iso import parse_iso
 from celeriac._core.wire import protocol1, protocol2
 from celeriac._core.wire.headers import aware
 from celeriac._core.wire.saferepr import saferepr

@@ -7,9 +7,9 @@ import json
 import pytest
 
 from celeriac._core.model import errors
-from celeriac._core.model.iso import parse_iso
 from celeriac._core.model.message import Record
 from celeriac._core.model.states import EXCEPTION_STATES, SUCCESS
+from celeriac._core.model.times.iso import parse_iso
 from celeriac._core.wire import records
 from celeriac._core.wire.headers import aware
 from celeriac._core.wire.serialization.json import encode_text

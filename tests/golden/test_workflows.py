@@ -8,8 +8,8 @@ import json
 import pytest
 
 from celeriac import Celeriac
-from celeriac._core.model.context import RunEnvironment
 from celeriac._core.model.message import Ack, Settlement
+from celeriac._core.model.runs.context import RunEnvironment
 from celeriac._core.wire.signatures import mapping_of, node_of
 from celeriac.canvas import chain, chord, group, signature
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv

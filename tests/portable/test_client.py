@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from celeriac import Celeriac
-from celeriac._core.model.urls import parse_url
+from celeriac._core.model.stores.urls import parse_url
 from celeriac._core.system.processes import CAN_FORK, send_signal
 from celeriac._core.system.signals import Signals
 from celeriac.exceptions import OperationalError

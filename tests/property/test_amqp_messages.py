@@ -12,7 +12,7 @@ from hypothesis import assume, example, given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from celeriac._core.model.call import Call
+from celeriac._core.model.calls.call import Call
 from celeriac._core.model.errors import BrokerRejected
 from celeriac._core.wire import protocol1, protocol2
 from celeriac._core.wire.broadcast import decode_broadcast_envelope, encode_broadcast_envelope

@@ -9,11 +9,12 @@ import pytest
 
 from celeriac import Signature
 from celeriac._core.engine import running
-from celeriac._core.model.policy import TaskPolicy
+from celeriac._core.model.calls.policy import TaskPolicy
 from celeriac._features.equal_calls.gate import CallGate
-from celeriac.operations import ending, waiting
-from celeriac.operations.queues import QueueOperations
-from celeriac.operations.tasks import TaskOperations
+from celeriac.operations.tasks.details import TaskOperations
+from celeriac.operations.waiting import actions as waiting
+from celeriac.operations.waiting import ending
+from celeriac.operations.waiting.queues import QueueOperations
 from celeriac.worker.node.permits import PermitStore
 from support.apps.bystander_jobs import Call, Recorder, make_app
 from support.bystanders.checks import Comparison

@@ -10,7 +10,7 @@ from hypothesis import assume, example, given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from celeriac._core.model.call import Call
+from celeriac._core.model.calls.call import Call
 from celeriac._core.model.errors import DecodeError
 from celeriac._core.model.message import Message
 from celeriac._core.wire import protocol1, protocol2

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from celeriac._core.model.call import Call
+from celeriac._core.model.calls.call import Call
 from celeriac._core.model.errors import EncodeError
 from celeriac._core.wire.protocol2 import decode_head, decode_request, encode_call
 from celeriac._core.wire.serialization.json import LARGE_BYTES, encode_bytes, encode_text

@@ -14,7 +14,7 @@ from sqlalchemy import make_url
 
 from celeriac import Celeriac
 from celeriac._core.model.errors import ImproperlyConfigured
-from celeriac._core.model.urls import mask_url, parse_url, parse_urls
+from celeriac._core.model.stores.urls import mask_url, parse_url, parse_urls
 from celeriac.adapters.sql.dialects import parse_database_url
 from celeriac.cli import main
 from celeriac.worker.control.snapshot import broker_facts

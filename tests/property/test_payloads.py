@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from celeriac._core.model.call import Call
+from celeriac._core.model.calls.call import Call
 from celeriac._core.model.errors import DecodeError
 from celeriac._core.model.message import Message
 from celeriac._core.wire.protocol2 import decode_head, decode_request, encode_call

@@ -16,12 +16,12 @@ from msgspec.structs import replace
 from celeriac._core.engine.events import Arrival
 from celeriac._core.engine.plain import _names_if_plain
 from celeriac._core.logs import tasks as log_tasks
-from celeriac._core.model.call import Call
-from celeriac._core.model.context import Context, RunEnvironment, get_current_run
+from celeriac._core.model.calls.call import Call
+from celeriac._core.model.calls.hidden import ALL_HIDDEN
 from celeriac._core.model.errors import Ignore, Reject, Retry
-from celeriac._core.model.hidden import ALL_HIDDEN
 from celeriac._core.model.message import Ack, Delivery, Receipt
-from celeriac._core.model.run import JobResult, ResultPolicy
+from celeriac._core.model.runs.context import Context, RunEnvironment, get_current_run
+from celeriac._core.model.runs.run import JobResult, ResultPolicy
 from celeriac._core.wire.ipc import JobFrame
 from celeriac._core.wire.protocol2 import NO_LINKS, decode_head, decode_lazily, encode_call
 from celeriac.signals import task_prerun

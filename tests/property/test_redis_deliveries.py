@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from celeriac._core.model.call import Call
+from celeriac._core.model.calls.call import Call
 from celeriac._core.model.message import Routing
 from celeriac._core.wire.envelope import _decode_lenient, decode_envelope, encode_envelope
 from celeriac._core.wire.envelope_parts import RESERVED

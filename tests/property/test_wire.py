@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from celeriac._core.model.call import Call
+from celeriac._core.model.calls.call import Call
 from celeriac._core.model.errors import DecodeError, EncodeError, SecurityError
 from celeriac._core.model.message import Message, Record
 from celeriac._core.wire import protocol1, protocol2, records

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from celeriac._core.model.options import ADDED_OPTIONS
+from celeriac._core.model.calls.options import ADDED_OPTIONS
 from shim.conftest import PROJECTS, PYTHON, celery_python
 from support.processes import run_python
 

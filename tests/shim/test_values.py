@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from celeriac._core.model.options import CALL_OPTIONS
+from celeriac._core.model.calls.options import CALL_OPTIONS
 from celeriac._settings.defaults import SETTINGS
 from shim.conftest import PROJECTS, PYTHON, Project
 from support.doctor import assert_marked_lines, doctor, write

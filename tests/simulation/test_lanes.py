@@ -11,7 +11,7 @@ from math import inf
 import pytest
 
 from celeriac._core.engine import events as ev
-from celeriac._core.model.policy import SharedLimit, TaskLimits, TaskPolicy
+from celeriac._core.model.calls.policy import SharedLimit, TaskLimits, TaskPolicy
 from support.simulated_lanes import FAIR, IDLE_POOL, KEY, ORDERED, SLOTS, Cluster, Node
 
 pytestmark = pytest.mark.slow

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from celeriac._core.engine import arrivals
-from celeriac._core.model.policy import EnginePolicy, PoolPolicy
+from celeriac._core.model.calls.policy import EnginePolicy, PoolPolicy
 from simulation.simulator.cluster import Cluster, Report, simulate
 from simulation.simulator.plan import MIXED_FROM, Fault, Plan, TaskPlan, plan_of
 from simulation.simulator.promptness import READY_WAIT_S, WAKEUP_BOUND_S

@@ -11,7 +11,7 @@ import pytest
 
 from celeriac._core.limits.keys import key_of
 from celeriac._core.limits.table import LimitTable, Override
-from celeriac._core.model.policy import SharedLimit, TaskLimits, TaskPolicy
+from celeriac._core.model.calls.policy import SharedLimit, TaskLimits, TaskPolicy
 from support.simulated_lanes import FAIR, KEY, ORDERED, Cluster, Node
 
 pytestmark = pytest.mark.slow

@@ -9,7 +9,7 @@ import pytest
 
 from celeriac._core.engine import events as ev
 from celeriac._core.limits.table import LimitTable, Override
-from celeriac._core.model.policy import SharedLimit, TaskLimits, TaskPolicy
+from celeriac._core.model.calls.policy import SharedLimit, TaskLimits, TaskPolicy
 from support.simulated_lanes import Cluster, Node
 
 pytestmark = pytest.mark.slow

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac._core.model.policy import EnginePolicy, PoolPolicy
+from celeriac._core.model.calls.policy import EnginePolicy, PoolPolicy
 from simulation.simulator.cluster import simulate
 from simulation.simulator.plan import Fault, Plan, TaskPlan
 

@@ -4,7 +4,7 @@ from contextlib import closing
 
 import pytest
 
-from celeriac._core.model.policy import PoolPolicy, SharedLimit, TaskLimits, TaskPolicy
+from celeriac._core.model.calls.policy import PoolPolicy, SharedLimit, TaskLimits, TaskPolicy
 from support.simulated_lanes import FAIR, IDLE_POOL, KEY, Cluster, Node
 
 pytestmark = pytest.mark.slow

@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 
 from celeriac._core.engine.events import TasksCancelled
-from celeriac._core.model.policy import SharedLimit, TaskLimits, TaskPolicy
+from celeriac._core.model.calls.policy import SharedLimit, TaskLimits, TaskPolicy
 from support.simulated_lanes import KEY, Cluster
 
 pytestmark = pytest.mark.slow

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
-from celeriac._core.model.attempts import Cause, after
+from celeriac._core.model.marks.attempts import Cause, after
 from celeriac._core.model.message import Message
 from celeriac.adapters.amqp import dedupe
 from celeriac.adapters.amqp.consumer.dispatch import history_after, is_orphan_needless

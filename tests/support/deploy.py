@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from celeriac import Celeriac
-from celeriac._core.model.call import Call
+from celeriac._core.model.calls.call import Call
 from celeriac._core.model.message import Bury, ErrorSummary, Settlement
 from celeriac._core.runtime.batches import batched
 from celeriac._core.wire.protocol2 import encode_call

@@ -16,7 +16,7 @@ from decimal import Decimal
 from typing import Any, NamedTuple
 
 from celeriac import Celeriac, durable, group
-from celeriac._core.model.context import get_current_run
+from celeriac._core.model.runs.context import get_current_run
 from celeriac.exceptions import ChordError
 from celeriac.testing import Sandbox
 from support.durable_programs import LAST_EVENT, TASK_TRIES, UNIT_S, Action, Program

@@ -16,7 +16,7 @@ from typing import Any
 import celeriac
 from celeriac import exceptions
 from celeriac._core.model.errors import SoftTimeLimitExceeded
-from celeriac._core.model.shield import shield
+from celeriac._core.model.runs.shield import shield
 
 PACKAGE = Path(celeriac.__file__).parent
 TRACED_PATHS = (

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from celeriac import Celeriac
-from celeriac._core.model.context import RunEnvironment
 from celeriac._core.model.message import Settlement, history_of
+from celeriac._core.model.runs.context import RunEnvironment
 from celeriac.operations.connections import Connections
-from celeriac.operations.resume import preview_resume
+from celeriac.operations.failed.resume import preview_resume
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.execute import perform
 from celeriac.worker.node.committer import Committer

@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from celeriac import Celeriac
-from celeriac._core.model.context import RunEnvironment
 from celeriac._core.model.message import Ack, Settlement, history_of
+from celeriac._core.model.runs.context import RunEnvironment
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.execute import JobResult, perform
 

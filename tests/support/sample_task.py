@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from celeriac._core.model.call import Call
-from celeriac._core.model.context import RunEnvironment
-from celeriac._core.model.policy import TaskPolicy
-from celeriac._core.model.run import ResultPolicy
+from celeriac._core.model.calls.call import Call
+from celeriac._core.model.calls.policy import TaskPolicy
+from celeriac._core.model.runs.context import RunEnvironment
+from celeriac._core.model.runs.run import ResultPolicy
 from celeriac._core.wire.protocol2 import encode_call
 from celeriac._core.wire.records import decode_record
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv

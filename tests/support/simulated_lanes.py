@@ -11,9 +11,9 @@ from celeriac._core.engine import events as ev
 from celeriac._core.engine.pool_use import look_depth
 from celeriac._core.engine.step import new_state, start, step
 from celeriac._core.limits.lanes import ORDER, lane_of
-from celeriac._core.model.call import Call
+from celeriac._core.model.calls.call import Call
+from celeriac._core.model.calls.policy import EnginePolicy, KeyArgument, LaneRule, PoolPolicy, TaskPolicy
 from celeriac._core.model.message import Ack, Settlement
-from celeriac._core.model.policy import EnginePolicy, KeyArgument, LaneRule, PoolPolicy, TaskPolicy
 from celeriac._core.wire.protocol2 import decode_head, decode_request, encode_call
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.memory.broker import MemoryBroker

@@ -10,7 +10,7 @@ import sqlalchemy
 from sqlalchemy.orm import Session
 
 from celeriac import chord, durable, group
-from celeriac._core.model.call import Call
+from celeriac._core.model.calls.call import Call
 from celeriac._core.wire.protocol2 import encode_call
 from celeriac._core.wire.serialization.serializers import JSON
 

@@ -9,7 +9,7 @@ import random
 from collections import Counter
 
 from celeriac import Celeriac, Task
-from celeriac._core.model.canvas import is_empty
+from celeriac._core.model.workflows.canvas import is_empty
 from celeriac.canvas import chain, chord, chunks, group
 from celeriac.exceptions import ChordError, WorkerLostError
 from celeriac.result import GroupResult

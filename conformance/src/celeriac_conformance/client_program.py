@@ -15,10 +15,10 @@ from typing import IO, Any
 
 import msgspec
 
-from celeriac._core.model.chords import ChordHeader
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.message import Ack, Message, Receipt, Record, Release, Settlement
 from celeriac._core.model.ports import SlotTableFile
+from celeriac._core.model.workflows.chords import ChordHeader
 from celeriac._core.pools.slot_table import RECORD_BYTES
 from celeriac._core.system.files import write_at
 from celeriac_conformance.broker.taking import take_as_worker, ways_to_wait

@@ -29,7 +29,7 @@ from celeriac import (
     xmap,
     xstarmap,
 )
-from celeriac._core.model.tolerance import follow_celery
+from celeriac._core.model.advice.tolerance import follow_celery
 from celeriac._state import set_default_app_factory
 from celery import _import_hook, _integrations, _patches, _values  # noqa: F401 - two are imported for their effect
 from celery._patches.canvas import maybe_signature

@@ -43,7 +43,7 @@ RULES = (
     # Private names. The classes are named so that their errors have the advice; other rules name the rest.
     Rule(
         """celery celery.* builtins:object
-        celeriac:chord celeriac._core.model.context:Context celery.app.amqp:Queues celery.beat:BeatLazyFunc celery.beat:Scheduler
+        celeriac:chord celeriac._core.model.runs.context:Context celery.app.amqp:Queues celery.beat:BeatLazyFunc celery.beat:Scheduler
         celery.app.amqp:AMQP celery.bootsteps:Step celeriac.events.state:Worker celery.loaders.base:BaseLoader
         celery.local:Proxy celery.local:class_property celery.schedules:crontab celery.utils.log:LoggingProxy
         celery.utils.objects:FallbackContext celery.utils.objects:getitem_property celery.utils.term:colored

@@ -4,7 +4,7 @@ import os
 from collections.abc import Callable
 from typing import Any
 
-from celeriac._core.model.context import Context, Run, enter_run, get_current_run, set_current_run
+from celeriac._core.model.runs.context import Context, Run, enter_run, get_current_run, set_current_run
 from celeriac._core.runtime.signals import worker_init, worker_process_init
 from celeriac._state import (
     current_app,

@@ -1,6 +1,6 @@
 """Conversion of the forms of settings and options that Celery accepts and Celeriac refuses.
 
-This module is the `Converter` of `celeriac._core.model.tolerance`. A form with one clear meaning, such as ``"3600"``, is converted
+This module is the `Converter` of `celeriac._core.model.advice.tolerance`. A form with one clear meaning, such as ``"3600"``, is converted
 silently. A doubtful one gets a warning. Any other value is returned unchanged, so that the usual check refuses it.
 """
 
@@ -13,8 +13,8 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import Any, SupportsFloat
 
+from celeriac._core.model.advice.tolerance import refuse_or_warn
 from celeriac._core.model.message import PRIORITY_MAX
-from celeriac._core.model.tolerance import refuse_or_warn
 from celeriac._settings.defaults import SETTINGS, Setting
 from celeriac._settings.sources import parse_text
 

@@ -41,6 +41,6 @@ Internal tasks
 --------------
 
 Some built-in tasks, such as the one behind a map, work for another task, and should be scheduled like it. Their
-messages name that task in a header (`_core/model/internal_tasks.py`). `lanes.py` takes the priority and the lane of the
+messages name that task in a header (`_core/model/marks/internal_tasks.py`). `lanes.py` takes the priority and the lane of the
 message from that header, and `_core/engine/arrivals.py` takes its pool.
 """

@@ -25,9 +25,9 @@ from contextlib import suppress
 
 from celeriac._client.loops import copy_error
 from celeriac._client.retry_policy import RETRY_CUTOFF_FRACTION, PublishRetries
-from celeriac._core.model.blobs import PublishTarget
 from celeriac._core.model.errors import BrokerRejected, BrokerUnavailable
 from celeriac._core.model.message import Message
+from celeriac._core.model.stores.blobs import PublishTarget
 
 _PENDING_MAX = 8192
 """The maximum number of pending sends per loop. Further senders wait for capacity."""

@@ -16,12 +16,12 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac._core.model.blobs import BLOB
-from celeriac._core.model.clock import SystemClock
 from celeriac._core.model.errors import DecodeError, ImproperlyConfigured
 from celeriac._core.model.message import Message, Record
 from celeriac._core.model.ports import BlobStore, Clock, KvStore
-from celeriac._core.model.urls import mask_url
+from celeriac._core.model.stores.blobs import BLOB
+from celeriac._core.model.stores.urls import mask_url
+from celeriac._core.model.times.clock import SystemClock
 from celeriac._settings import Settings
 from celeriac._settings.adapters import blob_folder, make_store
 from celeriac.adapters.registry import open_blob_folder

@@ -46,22 +46,22 @@ from celeriac._client.protocols import AppLike, TaskLike
 from celeriac._client.resolved import ResolvedOptions
 from celeriac._client.retry_policy import PublishRetries
 from celeriac._client.signals import before_publish, has_publish_receivers
-from celeriac._core.model.call import Call
-from celeriac._core.model.cancel_scope import CancelScope, names_watched_call
-from celeriac._core.model.context import Context, finished_run_id, get_current_run, get_worker_run, peek_run
-from celeriac._core.model.dumped import PassedResult
-from celeriac._core.model.durable import SENT_PROPERTY
-from celeriac._core.model.equal_calls import STAMP_PROPERTY, WAITING_PROPERTY, SendStamp
+from celeriac._core.model.advice.tolerance import warn_no_effect
+from celeriac._core.model.calls.call import Call
+from celeriac._core.model.calls.dumped import PassedResult
+from celeriac._core.model.calls.hidden import ALL_HIDDEN
 from celeriac._core.model.errors import EncodeError
-from celeriac._core.model.facts import BrokerFacts
-from celeriac._core.model.hidden import ALL_HIDDEN
 from celeriac._core.model.ids import is_derived, new_id
-from celeriac._core.model.internal_tasks import INTERNAL_TASKS, MAP_TASKS
+from celeriac._core.model.marks.cancel_scope import CancelScope, names_watched_call
+from celeriac._core.model.marks.durable import SENT_PROPERTY
+from celeriac._core.model.marks.equal_calls import STAMP_PROPERTY, WAITING_PROPERTY, SendStamp
+from celeriac._core.model.marks.internal_tasks import INTERNAL_TASKS, MAP_TASKS
+from celeriac._core.model.marks.replacements import WATCHED_PROPERTY
 from celeriac._core.model.message import Message
 from celeriac._core.model.ports import Serializer
-from celeriac._core.model.replacements import WATCHED_PROPERTY
-from celeriac._core.model.shield import shield
-from celeriac._core.model.tolerance import warn_no_effect
+from celeriac._core.model.runs.context import Context, finished_run_id, get_current_run, get_worker_run, peek_run
+from celeriac._core.model.runs.shield import shield
+from celeriac._core.model.stores.facts import BrokerFacts
 from celeriac._core.rules.options import override_route
 from celeriac._core.rules.prepare import prepare
 from celeriac._core.runtime.off_loop import call_with_queries

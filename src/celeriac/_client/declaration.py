@@ -13,9 +13,9 @@ from typing import Any
 from celeriac._client.limits import has_limit
 from celeriac._client.protocols import TaskLike
 from celeriac._core.limits.definitions import check_concurrency, key_arguments
-from celeriac._core.model.introspection import is_plain_data
-from celeriac._core.model.options import ADDED_OPTIONS, OPTIONS
-from celeriac._core.model.tolerance import follows_celery, refuse_or_warn
+from celeriac._core.model.advice.tolerance import follows_celery, refuse_or_warn
+from celeriac._core.model.calls.introspection import is_plain_data
+from celeriac._core.model.calls.options import ADDED_OPTIONS, OPTIONS
 from celeriac._core.rules.durations import seconds_of
 from celeriac._settings.pools import check_task_pool
 

@@ -13,12 +13,12 @@ from msgspec.structs import replace
 from celeriac._client.options import resolve_options_by_name
 from celeriac._client.protocols import AppLike
 from celeriac._client.resolved import ResolvedOptions
-from celeriac._core.model.call import Call
-from celeriac._core.model.canvas import NODES, Chord, Group, Leaf, Node, parts_of
-from celeriac._core.model.dumped import PassedResult
-from celeriac._core.model.durable import NOTIFY_TASK
+from celeriac._core.model.calls.call import Call
+from celeriac._core.model.calls.dumped import PassedResult
 from celeriac._core.model.errors import EncodeError
-from celeriac._core.model.internal_tasks import ACCUMULATE_TASK, MAP_TASKS
+from celeriac._core.model.marks.durable import NOTIFY_TASK
+from celeriac._core.model.marks.internal_tasks import ACCUMULATE_TASK, MAP_TASKS
+from celeriac._core.model.workflows.canvas import NODES, Chord, Group, Leaf, Node, parts_of
 from celeriac._core.wire.arguments import TaskModels
 from celeriac._core.wire.serialization.models import holds_model
 from celeriac._core.wire.serialization.serializers import is_pickle, serializer_named

@@ -7,11 +7,11 @@ from contextlib import suppress
 
 from celeriac._client.options import resolve_options_by_name
 from celeriac._client.protocols import AppLike
-from celeriac._core.model.call import Call
-from celeriac._core.model.canvas import NODES, Leaf, Node, apply_partial, parts_of
-from celeriac._core.model.context import Run
+from celeriac._core.model.calls.call import Call
 from celeriac._core.model.errors import DecodeError
-from celeriac._core.model.internal_tasks import MAP_TASKS
+from celeriac._core.model.marks.internal_tasks import MAP_TASKS
+from celeriac._core.model.runs.context import Run
+from celeriac._core.model.workflows.canvas import NODES, Leaf, Node, apply_partial, parts_of
 from celeriac._core.wire.serialization.encryption import ENCRYPTED
 from celeriac._core.wire.signatures import node_of
 from celeriac._settings import Settings

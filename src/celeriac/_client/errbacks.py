@@ -10,9 +10,9 @@ from typing import Any
 from celeriac._client.declaration import is_own_option
 from celeriac._client.own_message import celery_options, options_needing_message
 from celeriac._client.protocols import AppLike, TaskLike
-from celeriac._core.model.canvas import Leaf
-from celeriac._core.model.introspection import signature_of
-from celeriac._core.model.tolerance import follows_celery
+from celeriac._core.model.advice.tolerance import follows_celery
+from celeriac._core.model.calls.introspection import signature_of
+from celeriac._core.model.workflows.canvas import Leaf
 
 _POSITIONAL_KINDS = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 

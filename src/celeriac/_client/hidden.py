@@ -8,8 +8,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from celeriac._client.protocols import AppLike
-from celeriac._core.model.call import Call
-from celeriac._core.model.hidden import HiddenArguments
+from celeriac._core.model.calls.call import Call
+from celeriac._core.model.calls.hidden import HiddenArguments
 from celeriac._core.wire.saferepr import DEPTH_MAX, saferepr
 from celeriac._settings.serializers import hidden_by_settings
 

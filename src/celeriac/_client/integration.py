@@ -7,8 +7,8 @@ from types import CoroutineType
 from typing import Any
 
 from celeriac._client.protocols import TaskLike
-from celeriac._core.model.context import Context, get_current_run
 from celeriac._core.model.errors import ImproperlyConfigured
+from celeriac._core.model.runs.context import Context, get_current_run
 
 
 class Integration:

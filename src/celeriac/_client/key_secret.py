@@ -14,7 +14,7 @@ from typing import cast
 from celeriac._client.protocols import AppLike
 from celeriac._core.model.errors import BackendUnavailable, BrokerUnavailable, DecodeError, ImproperlyConfigured
 from celeriac._core.model.ports import AtomicKvStore
-from celeriac._core.model.shield import shield
+from celeriac._core.model.runs.shield import shield
 from celeriac._core.wire.serialization.encryption import EncryptedSerializer
 from celeriac._settings import Settings
 from celeriac._settings.serializers import key_ring_names

@@ -20,10 +20,10 @@ from celeriac._core.limits.definitions import (
     limit_keys,
 )
 from celeriac._core.limits.lanes import FAIR, LANE_HEADER, ORDER, is_kept_lane, keyed_lane, lane_of, limit_lane
-from celeriac._core.model.call import Call, RequestFields
+from celeriac._core.model.calls.call import Call, RequestFields
+from celeriac._core.model.calls.policy import TaskPolicy
 from celeriac._core.model.errors import BrokerUnavailable
-from celeriac._core.model.internal_tasks import ServedTask, served_in
-from celeriac._core.model.policy import TaskPolicy
+from celeriac._core.model.marks.internal_tasks import ServedTask, served_in
 from celeriac._core.rules.options import check_lane_options, require_lanes
 
 _CLOCK_SKEW = timedelta(seconds=1)

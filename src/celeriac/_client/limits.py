@@ -12,8 +12,16 @@ from msgspec.structs import replace
 from celeriac._client.key_secret import has_key_secret, secret_reader
 from celeriac._client.named_limits import Limit
 from celeriac._core.limits.definitions import key_arguments, rate_interval_s, rate_text, with_task_rate
-from celeriac._core.model.hidden import HiddenArguments
-from celeriac._core.model.policy import Debounce, KeyArgument, LaneRule, SharedLimit, TaskLimits, Uniqueness, key_label
+from celeriac._core.model.calls.hidden import HiddenArguments
+from celeriac._core.model.calls.policy import (
+    Debounce,
+    KeyArgument,
+    LaneRule,
+    SharedLimit,
+    TaskLimits,
+    Uniqueness,
+    key_label,
+)
 from celeriac._core.rules.durations import seconds_of
 from celeriac._settings import Settings
 from celeriac._settings.serializers import hidden_by_settings

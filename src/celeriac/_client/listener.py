@@ -22,7 +22,7 @@ from celeriac._client.loops import DeferredCall, copy_error, dispatch_calls
 from celeriac._core.model.errors import BackendUnavailable
 from celeriac._core.model.message import Record
 from celeriac._core.model.ports import ResultWatch
-from celeriac._core.model.shield import shield
+from celeriac._core.model.runs.shield import shield
 from celeriac._core.model.states import PENDING, READY_STATES
 
 if TYPE_CHECKING:

@@ -9,10 +9,10 @@ from celeriac._client.declaration import explicit_option
 from celeriac._client.options import resolve_options_by_name
 from celeriac._client.own_message import celery_options, native_options, options_needing_message
 from celeriac._client.protocols import AppLike, TaskLike
-from celeriac._core.model.canvas import Leaf, Node, apply_partial, parts_of
+from celeriac._core.model.advice.tolerance import follows_celery, warn_no_effect
 from celeriac._core.model.errors import ImproperlyConfigured
-from celeriac._core.model.internal_tasks import MAP_TASKS, ServedTask
-from celeriac._core.model.tolerance import follows_celery, warn_no_effect
+from celeriac._core.model.marks.internal_tasks import MAP_TASKS, ServedTask
+from celeriac._core.model.workflows.canvas import Leaf, Node, apply_partial, parts_of
 from celeriac._core.rules.options import ADDRESS, override_route
 from celeriac._core.wire.signatures import node_of
 

@@ -10,10 +10,10 @@ from typing import Any
 from msgspec.structs import replace
 
 from celeriac._client.producer import BatchBlock, MessageProducer
-from celeriac._core.model.entities import Binding, Exchange, Queue, exchange_of, queue_of
 from celeriac._core.model.ids import new_id
 from celeriac._core.model.message import Message
 from celeriac._core.model.ports import Broker
+from celeriac._core.model.stores.entities import Binding, Exchange, Queue, exchange_of, queue_of
 from celeriac._core.wire.headers import encode_mapping
 from celeriac._settings import Settings
 from celeriac._settings.adapters import broker_address, make_entities

@@ -27,10 +27,10 @@ from celeriac._core.limits.definitions import (
 )
 from celeriac._core.limits.keys import Key
 from celeriac._core.limits.table import LimitTable
-from celeriac._core.model.best_effort import best_effort_writes
-from celeriac._core.model.context import get_current_run, get_worker_run, limited_calls
+from celeriac._core.model.calls.policy import TaskLimits, key_label
 from celeriac._core.model.errors import BackendError, BrokerUnavailable, NoEffectWarning
-from celeriac._core.model.policy import TaskLimits, key_label
+from celeriac._core.model.runs.context import get_current_run, get_worker_run, limited_calls
+from celeriac._core.model.stores.best_effort import best_effort_writes
 from celeriac._core.rules.durations import seconds_of
 from celeriac._core.wire.headers import aware
 

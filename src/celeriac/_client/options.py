@@ -40,9 +40,9 @@ from celeriac._client.protocols import AppLike, TaskLike
 from celeriac._client.resolved import ResolvedOptions
 from celeriac._client.retry_policy import NO_RETRIES, PublishRetries, publish_retries
 from celeriac._core.limits.definitions import check_same_definitions
+from celeriac._core.model.calls.options import CALL_DEFAULTS, OPTIONS
+from celeriac._core.model.calls.policy import BATCH_POOL, GREEN_POOLS, Batching, TaskLimits, TaskPolicy
 from celeriac._core.model.errors import MaxRetriesExceededError, NoEffectWarning, OperationalError
-from celeriac._core.model.options import CALL_DEFAULTS, OPTIONS
-from celeriac._core.model.policy import BATCH_POOL, GREEN_POOLS, Batching, TaskLimits, TaskPolicy
 from celeriac._core.rules.options import ADDRESS, checked_options, drop_conflicting, override_route
 from celeriac._core.rules.prepare import SendDefaults
 from celeriac._core.runtime.event_loop import running_loop

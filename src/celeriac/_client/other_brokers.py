@@ -15,7 +15,7 @@ from celeriac._client.protocols import AppLike
 from celeriac._client.resolved import ResolvedOptions
 from celeriac._core.model.errors import BrokerRejected
 from celeriac._core.model.message import Message
-from celeriac._core.model.urls import netloc
+from celeriac._core.model.stores.urls import netloc
 from celeriac._settings.adapters import BrokerAddress
 
 BROKER_CHOICES = ("connection", "producer", "publisher")

@@ -18,8 +18,8 @@ from typing import Any
 
 from celeriac._client.protocols import AppLike
 from celeriac._client.resolved import ResolvedOptions
-from celeriac._core.model.canvas import NODES
-from celeriac._core.model.context import Context
+from celeriac._core.model.runs.context import Context
+from celeriac._core.model.workflows.canvas import NODES
 from celeriac._core.rules.options import LINK_OPTIONS, UNSET_DELIVERY, override_route
 
 OWN_HEADER_PREFIX = "celeriac_"

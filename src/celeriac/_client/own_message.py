@@ -5,8 +5,8 @@ from __future__ import annotations
 from celeriac._client.declaration import explicit_option
 from celeriac._client.protocols import TaskLike
 from celeriac._core.limits.definitions import rate_interval_s
-from celeriac._core.model.policy import TaskLimits
-from celeriac._core.model.tolerance import follows_celery
+from celeriac._core.model.advice.tolerance import follows_celery
+from celeriac._core.model.calls.policy import TaskLimits
 
 
 def options_needing_message(task: TaskLike) -> list[str]:

@@ -45,13 +45,13 @@ from typing import TYPE_CHECKING, TypeVar
 from celeriac._client.opening import OpenAttempts
 from celeriac._client.retry_policy import NO_RETRIES, RETRY_CUTOFF_FRACTION, PublishRetries
 from celeriac._core.control.move_marks import refuse_moved_broker
-from celeriac._core.model.blobs import PublishTarget
-from celeriac._core.model.context import TASK_SCOPED
 from celeriac._core.model.errors import BrokerRejected, BrokerUnavailable
-from celeriac._core.model.facts import BrokerFacts
 from celeriac._core.model.message import Message, confirmed
 from celeriac._core.model.ports import Broker, ImplicitTransactions, PendingChanges
-from celeriac._core.model.shield import shield
+from celeriac._core.model.runs.context import TASK_SCOPED
+from celeriac._core.model.runs.shield import shield
+from celeriac._core.model.stores.blobs import PublishTarget
+from celeriac._core.model.stores.facts import BrokerFacts
 from celeriac._core.runtime.alchemy import is_asynchronous, unscoped
 from celeriac._core.runtime.django_threads import on_query_thread, uses_django
 from celeriac._core.system.fork import after_fork, after_fork_each

@@ -10,20 +10,20 @@ from celeriac._client.producer import MessageProducer
 from celeriac._client.resolved import ResolvedOptions
 from celeriac._client.results import ResultConsumer
 from celeriac._client.state import StateConnection
-from celeriac._core.model.call_options import CallOptions
-from celeriac._core.model.canvas import Node
-from celeriac._core.model.clock import AppClock
-from celeriac._core.model.context import Context, Run
-from celeriac._core.model.durable import DurableControl, Recipient
-from celeriac._core.model.logical_clock import LogicalClock
+from celeriac._core.model.calls.call_options import CallOptions
+from celeriac._core.model.calls.policy import Batching
+from celeriac._core.model.calls.result_handle import ResultHandle
+from celeriac._core.model.marks.durable import DurableControl, Recipient
+from celeriac._core.model.marks.ticks import ContinuedRun
 from celeriac._core.model.message import Message, PeekedMessage, Record
-from celeriac._core.model.policy import Batching
 from celeriac._core.model.ports import Backend, Broker, StateBackend
-from celeriac._core.model.progress import Progress
-from celeriac._core.model.result_handle import ResultHandle
-from celeriac._core.model.run import Runnable, RunnableInternals
-from celeriac._core.model.streams import StreamEvent
-from celeriac._core.model.ticks import ContinuedRun
+from celeriac._core.model.runs.context import Context, Run
+from celeriac._core.model.runs.progress import Progress
+from celeriac._core.model.runs.run import Runnable, RunnableInternals
+from celeriac._core.model.runs.streams import StreamEvent
+from celeriac._core.model.times.clock import AppClock
+from celeriac._core.model.times.logical_clock import LogicalClock
+from celeriac._core.model.workflows.canvas import Node
 from celeriac._core.rules.argument_names import ArgumentNames
 from celeriac._core.rules.route import Router
 from celeriac._core.wire.arguments import TaskModels

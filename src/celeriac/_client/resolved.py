@@ -12,7 +12,7 @@ from typing import Any
 from msgspec import Struct
 
 from celeriac._client.retry_policy import PublishRetries
-from celeriac._core.model.policy import TaskPolicy
+from celeriac._core.model.calls.policy import TaskPolicy
 from celeriac._core.model.ports import Serializer
 from celeriac._core.rules.prepare import SendDefaults
 from celeriac._core.wire.arguments import TaskModels

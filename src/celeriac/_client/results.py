@@ -28,11 +28,7 @@ from math import inf
 
 from celeriac._client.listener import ResultListener, StallCallback
 from celeriac._client.opening import OpenAttempts
-from celeriac._core.model.chords import SharedForm
-from celeriac._core.model.clock import SystemClock
-from celeriac._core.model.context import get_current_run, peek_run, uncommitted_record
 from celeriac._core.model.errors import TimeoutError  # noqa: A004 - Celery's public name
-from celeriac._core.model.facts import BackendFacts
 from celeriac._core.model.message import Record
 from celeriac._core.model.ports import (
     Backend,
@@ -41,7 +37,11 @@ from celeriac._core.model.ports import (
     KvStore,
     ResultWatch,
 )
+from celeriac._core.model.runs.context import get_current_run, peek_run, uncommitted_record
 from celeriac._core.model.states import PENDING, READY_STATES
+from celeriac._core.model.stores.facts import BackendFacts
+from celeriac._core.model.times.clock import SystemClock
+from celeriac._core.model.workflows.chords import SharedForm
 from celeriac._core.system.fork import after_fork_each
 
 _PAUSE_S_MIN = 0.002

@@ -17,9 +17,10 @@ from celeriac._client.own_message import native_options
 from celeriac._client.protocols import TaskLike
 from celeriac._client.signals import before_publish, has_publish_receivers
 from celeriac._core.limits.lanes import ORDER
-from celeriac._core.model.call import Call, RequestFields
-from celeriac._core.model.context import Context, Run, amend_fields, get_current_run
-from celeriac._core.model.durable import DurableControl, RetryTerms
+from celeriac._core.model.advice.tolerance import follows_celery, warn_no_effect
+from celeriac._core.model.calls.call import Call, RequestFields
+from celeriac._core.model.calls.hidden import ALL_HIDDEN, HiddenArguments, hides_all
+from celeriac._core.model.calls.introspection import signature_of
 from celeriac._core.model.errors import (
     BackendError,
     BrokerRejected,
@@ -29,12 +30,11 @@ from celeriac._core.model.errors import (
     Reject,
     Retry,
 )
-from celeriac._core.model.hidden import ALL_HIDDEN, HiddenArguments, hides_all
-from celeriac._core.model.introspection import signature_of
-from celeriac._core.model.retry_rounds import ROUND_HEADER, grant_key, is_granted, round_of
-from celeriac._core.model.shield import shielded
-from celeriac._core.model.ticks import TICK_HEADER
-from celeriac._core.model.tolerance import follows_celery, warn_no_effect
+from celeriac._core.model.marks.durable import DurableControl, RetryTerms
+from celeriac._core.model.marks.retry_rounds import ROUND_HEADER, grant_key, is_granted, round_of
+from celeriac._core.model.marks.ticks import TICK_HEADER
+from celeriac._core.model.runs.context import Context, Run, amend_fields, get_current_run
+from celeriac._core.model.runs.shield import shielded
 from celeriac._core.rules.prepare import prepare_retry
 from celeriac._core.runtime.off_loop import call_with_queries
 from celeriac._core.wire.protocol2 import encode_call
@@ -70,7 +70,7 @@ def retry_terms_of(task: Any, max_retries: int | None) -> RetryTerms:
 def counted_retries(task: TaskLike, limit: int | None) -> int:
     """Return how many retries count against a limit: those of the request, or none if it begins a new round.
 
-    Only a run that has no retries left reads the state store, and only once. See `celeriac._core.model.retry_rounds`.
+    Only a run that has no retries left reads the state store, and only once. See `celeriac._core.model.marks.retry_rounds`.
     """
     request = task.request
     if not limit or request.retries < limit:

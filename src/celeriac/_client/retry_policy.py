@@ -7,8 +7,8 @@ from typing import Any
 
 from msgspec import Struct
 
+from celeriac._core.model.advice.tolerance import get_converter
 from celeriac._core.model.errors import BrokerUnavailable
-from celeriac._core.model.tolerance import get_converter
 
 RETRY_CUTOFF_FRACTION = 0.9
 """The fraction of the timeout within which a retry may start. A retry at the very end would double the wait."""

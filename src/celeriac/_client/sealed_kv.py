@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from celeriac._core.model.errors import DecodeError
 from celeriac._core.model.ports import AtomicKvStore, Broker
 from celeriac._core.model.ports.markers import ScopeCheck
-from celeriac._core.model.state_keys import SEALED_FAMILIES
+from celeriac._core.model.stores.state_keys import SEALED_FAMILIES
 from celeriac._core.runtime.throttle import LogThrottle
 from celeriac._core.wire.sealing import Place, Sealing, seal, unseal
 

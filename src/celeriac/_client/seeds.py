@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from celeriac._client.protocols import AppLike
-from celeriac._core.model.context import Run
 from celeriac._core.model.errors import ImproperlyConfigured
 from celeriac._core.model.ids import new_seed
-from celeriac._core.model.shield import shield
+from celeriac._core.model.runs.context import Run
+from celeriac._core.model.runs.shield import shield
 
 
 def read_id_secret(app: AppLike, run: Run | None) -> str:

@@ -15,12 +15,12 @@ from msgspec.structs import replace
 
 from celeriac._client.overrides import copy_as_signatures
 from celeriac._client.protocols import AppLike
-from celeriac._core.model.call import Call
-from celeriac._core.model.context import peek_run
-from celeriac._core.model.entities import Queue
+from celeriac._core.model.calls.call import Call
+from celeriac._core.model.calls.options import header_values
 from celeriac._core.model.errors import DecodeError, EncodeError
-from celeriac._core.model.options import header_values
-from celeriac._core.model.shield import shielded
+from celeriac._core.model.runs.context import peek_run
+from celeriac._core.model.runs.shield import shielded
+from celeriac._core.model.stores.entities import Queue
 from celeriac._core.rules.options import check_priority, checked_options
 from celeriac._core.runtime.dispatch import Signal
 from celeriac._core.runtime.off_loop import call_with_queries, refuses_queries

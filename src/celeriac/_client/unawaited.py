@@ -13,7 +13,7 @@ from types import CoroutineType, MethodType
 from typing import Any, TypeVar, cast
 
 from celeriac._core.logs import tasks as log_tasks
-from celeriac._core.model.context import Run, get_worker_run, peek_run
+from celeriac._core.model.runs.context import Run, get_worker_run, peek_run
 
 F = TypeVar("F", bound=Callable[..., Any])
 

@@ -30,10 +30,10 @@ Since the lower layers cannot import a feature, they call it through protocols, 
 - A child asks the task for the guards of a delivery, and calls them through `RunGuard` (`worker/child/guards.py`).
   `app/task_internals.py` creates them, in the order in which they decide: equal calls, then durable or atomic.
 - `AsyncResult` calls the object in `results.py`, through `ResultFeaturesLike` (`_client/protocols.py`).
-- A `Run` (`_core/model/context.py`) has the attributes `durable`, `atomic` and `output`, which are None unless the
-  feature takes part. Their protocols are in `_core/model/durable.py`, `_core/model/atomic.py` and
-  `_core/model/streams.py`.
-- A few members of `task._celeriac` lead here, such as `revoke_journals` and `batch_buffer` (`_core/model/run.py`), and
+- A `Run` (`_core/model/runs/context.py`) has the attributes `durable`, `atomic` and `output`, which are None unless the
+  feature takes part. Their protocols are in `_core/model/marks/durable.py`, `_core/model/runs/atomic.py` and
+  `_core/model/runs/streams.py`.
+- A few members of `task._celeriac` lead here, such as `revoke_journals` and `batch_buffer` (`_core/model/runs/run.py`), and
   `open_eager_journal` (`_client/protocols.py`).
 
 The order among the features
@@ -51,11 +51,11 @@ A module may import another feature only from an earlier line of this list:
 Adding a feature
 ----------------
 1. Add a folder with a docstring like those of the others, and a row to ``FEATURE_IMPORTS``.
-2. Declare the options in `_core/model/options.py`, `_client/options.py` and `app/task_options.py`. If a worker needs
-   one, add a field to `TaskPolicy` (`_core/model/policy.py`). A task that sets a new field no longer takes the short
+2. Declare the options in `_core/model/calls/options.py`, `_client/options.py` and `app/task_options.py`. If a worker needs
+   one, add a field to `TaskPolicy` (`_core/model/calls/policy.py`). A task that sets a new field no longer takes the short
    path of `_core/engine/plain.py`, on which no guard is asked.
 3. Keep the data in the state store, so that no adapter has to change, and add each family of keys to
-   `_core/model/state_keys.py`. A feature that needs code in every store, a new port or a new process needs a design
+   `_core/model/stores/state_keys.py`. A feature that needs code in every store, a new port or a new process needs a design
    decision (ADR) that says why.
 4. If the feature decides whether a message runs, write a `RunGuard` and return it from `run_guards` in
    `app/task_internals.py`. If the guard waits for a store, extend `has_blocking_guards` too. Import the feature inside
@@ -63,7 +63,7 @@ Adding a feature
 5. If the option holds only for a call that has a message of its own, add it to `_client/own_message.py`. The task is
    then sent instead of called when it is part of a map or is an error callback.
 6. Decide what happens when an operator revokes, deletes, moves or retries such a call (`operations/`), and whether a
-   Celery worker could run it (`operations/hand_back.py`).
+   Celery worker could run it (`operations/deployment/hand_back.py`).
 
 What is not here
 ----------------

@@ -11,11 +11,11 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from celeriac._client.protocols import AppLike, ResultFeaturesLike, StreamSource
-from celeriac._core.model.durable import Recipient
+from celeriac._core.model.marks.durable import Recipient
+from celeriac._core.model.marks.ticks import ContinuedRun
 from celeriac._core.model.message import Message
 from celeriac._core.model.ports import AtomicKvStore
-from celeriac._core.model.progress import Progress
-from celeriac._core.model.ticks import ContinuedRun
+from celeriac._core.model.runs.progress import Progress
 from celeriac._features.equal_calls.unique import forget_calls, update_state
 from celeriac._settings.adapters import result_formats
 from celeriac._settings.serializers import value_formats

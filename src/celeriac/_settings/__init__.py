@@ -22,8 +22,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMappin
 from datetime import timedelta
 from typing import Any, TypeVar
 
+from celeriac._core.model.advice.tolerance import warn_no_effect
 from celeriac._core.model.errors import ImproperlyConfigured
-from celeriac._core.model.tolerance import warn_no_effect
 from celeriac._core.rules.censor import censor
 from celeriac._settings.default_broker import is_used_part
 from celeriac._settings.defaults import ENVIRONMENT, OLD_NAMES, SETTINGS

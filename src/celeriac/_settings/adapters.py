@@ -9,13 +9,13 @@ from contextlib import closing
 from functools import partial
 from typing import Any, NamedTuple, TypeGuard
 
-from celeriac._core.model.entities import Entities, Exchange, Queue, queue_of
 from celeriac._core.model.errors import BackendMisconfigured, BrokerMisconfigured, ImproperlyConfigured
-from celeriac._core.model.failures import FailureLimits
 from celeriac._core.model.ports import Backend, Broker, ImplicitTransactions, StateBackend
-from celeriac._core.model.state_keys import schedule_prefix
-from celeriac._core.model.tls import find_tls_options
-from celeriac._core.model.urls import mask_url, parse_url, parse_urls
+from celeriac._core.model.stores.entities import Entities, Exchange, Queue, queue_of
+from celeriac._core.model.stores.failures import FailureLimits
+from celeriac._core.model.stores.state_keys import schedule_prefix
+from celeriac._core.model.stores.tls import find_tls_options
+from celeriac._core.model.stores.urls import mask_url, parse_url, parse_urls
 from celeriac._core.wire.result_formats import ResultFormats
 from celeriac._core.wire.serialization.registry import find_serializer
 from celeriac._settings import Settings

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from celeriac._core.model.urls import mask_url
+from celeriac._core.model.stores.urls import mask_url
 from celeriac._core.rules.options import nearest
 from celeriac._settings import Settings
 from celeriac._settings.default_broker import URL_PARTS, default_broker_url, has_broker_url, is_used_part

@@ -10,7 +10,7 @@ import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import cache
 
-from celeriac._core.model.options import TASK_OPTIONS
+from celeriac._core.model.calls.options import TASK_OPTIONS
 from celeriac._core.rules.guesses import meanings_of
 from celeriac._core.rules.options import nearest
 from celeriac._settings.defaults import ENVIRONMENT, OLD_NAMES, SETTINGS

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from msgspec.structs import replace
 
+from celeriac._core.model.advice.tolerance import refuse_or_warn
+from celeriac._core.model.calls.policy import GREEN_POOLS, MAIN_POOLS, PoolPolicy
 from celeriac._core.model.errors import ImproperlyConfigured
-from celeriac._core.model.policy import GREEN_POOLS, MAIN_POOLS, PoolPolicy
-from celeriac._core.model.tolerance import refuse_or_warn
 from celeriac._core.rules.options import nearest
 from celeriac._core.runtime.patching import require_green_pools
 from celeriac._core.system.cores import allowed_cores, usable_cores

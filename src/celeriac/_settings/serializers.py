@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
+from celeriac._core.model.calls.hidden import ALL_HIDDEN, HiddenArguments
 from celeriac._core.model.errors import ImproperlyConfigured
-from celeriac._core.model.hidden import ALL_HIDDEN, HiddenArguments
 from celeriac._core.model.ports import Serializer
 from celeriac._core.rules.argument_names import ArgumentNames
 from celeriac._core.wire.encrypted_results import ENCRYPTED_RESULTS_ONLY

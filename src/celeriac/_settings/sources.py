@@ -8,8 +8,8 @@ from collections.abc import Iterator, Mapping
 from types import ModuleType
 from typing import Any
 
+from celeriac._core.model.advice.tolerance import get_converter, refuse_or_warn, warn_no_effect
 from celeriac._core.model.errors import ImproperlyConfigured
-from celeriac._core.model.tolerance import get_converter, refuse_or_warn, warn_no_effect
 from celeriac._settings.defaults import OLD_NAMES, SETTINGS
 from celeriac._settings.near_misses import describe_ineffective, find_outside_namespace
 from celeriac._settings.validate import check_name, checked_value, is_auto

@@ -7,8 +7,8 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 from urllib.parse import parse_qsl
 
-from celeriac._core.model.tls import is_tls_option
-from celeriac._core.model.urls import mask_url
+from celeriac._core.model.stores.tls import is_tls_option
+from celeriac._core.model.stores.urls import mask_url
 from celeriac._core.rules.options import nearest
 from celeriac.adapters.option_table import (
     BACKEND_OPTIONS,

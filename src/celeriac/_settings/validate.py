@@ -10,9 +10,9 @@ from datetime import timedelta, tzinfo
 from typing import Any
 
 from celeriac._core.limits.definitions import rate_interval_s
+from celeriac._core.model.advice.tolerance import get_converter, refuse_or_warn
 from celeriac._core.model.errors import ImproperlyConfigured
 from celeriac._core.model.message import PRIORITY_MAX
-from celeriac._core.model.tolerance import get_converter, refuse_or_warn
 from celeriac._core.rules.censor import censor
 from celeriac._core.rules.options import nearest
 from celeriac._settings.defaults import OLD_NAMES, SETTINGS

@@ -68,7 +68,7 @@ leaves a server that does not serve, even if that server is reachable (ADR 62). 
 `sql/hosts.py`, `redis/client/nodes.py` and `amqp/client/cluster.py`. A Redis primary that is cut off from the majority
 goes on serving for some seconds, and `redis/client/replicas.py` keeps it from handing out tasks and confirming writes.
 
-The clocks of machines differ, so the server's clock decides what is due. `_core/model/server_clock.py` holds the offset
+The clocks of machines differ, so the server's clock decides what is due. `_core/model/times/server_clock.py` holds the offset
 to that clock, and `worker/node/skew.py` applies it. `tests/hosts/` tests all this on real clusters.
 
 Several brokers with one state store
@@ -80,7 +80,7 @@ many. `base/identity.py` therefore records an *identity* for each address, and r
 without state. `base/left_behind.py` reports the stored periodic tasks and pauses that may have stayed with the old one.
 
 `base/scope.py` uses that identity to give each broker its own keys, which are its *scope* (ADR 84). Some keys, such as
-those of limits, must be common to all brokers. The table in `_core/model/state_keys.py` says which, and every new
+those of limits, must be common to all brokers. The table in `_core/model/stores/state_keys.py` says which, and every new
 family of keys needs a row there. Apps on one broker share a scope, so `beat/sharing.py` separates the runs of their
 periodic tasks.
 """

@@ -7,13 +7,9 @@ are in `celeriac.exceptions`. The guide "Write a broker" has a complete example.
 
 from __future__ import annotations
 
-from celeriac._core.model.atomic import AtomicCall
-from celeriac._core.model.attempts import Cause, after
-from celeriac._core.model.cancel_scope import revocable_ids, with_revocations
-from celeriac._core.model.chords import ChordFailures, ChordHeader, CompletedHeader, HeaderResult, SharedForm
-from celeriac._core.model.facts import BackendFacts, BrokerFacts
-from celeriac._core.model.failures import FailureGroup, FailureLimits, FailurePage, FailureTotals
 from celeriac._core.model.ids import random_id
+from celeriac._core.model.marks.attempts import Cause, after
+from celeriac._core.model.marks.cancel_scope import revocable_ids, with_revocations
 from celeriac._core.model.message import (
     Ack,
     Bury,
@@ -73,10 +69,14 @@ from celeriac._core.model.ports.transfer import (
     StoredKey,
     StoredMessage,
 )
-from celeriac._core.model.progress import Progress
-from celeriac._core.model.requirements import BrokerUsage, Requirements, Resource
-from celeriac._core.model.server_clock import ServerClock
-from celeriac._core.model.urls import mask_url, parse_url
+from celeriac._core.model.runs.atomic import AtomicCall
+from celeriac._core.model.runs.progress import Progress
+from celeriac._core.model.stores.facts import BackendFacts, BrokerFacts
+from celeriac._core.model.stores.failures import FailureGroup, FailureLimits, FailurePage, FailureTotals
+from celeriac._core.model.stores.requirements import BrokerUsage, Requirements, Resource
+from celeriac._core.model.stores.urls import mask_url, parse_url
+from celeriac._core.model.times.server_clock import ServerClock
+from celeriac._core.model.workflows.chords import ChordFailures, ChordHeader, CompletedHeader, HeaderResult, SharedForm
 
 __all__ = [
     "Ack",

@@ -30,10 +30,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import quote
 from weakref import WeakValueDictionary
 
+from celeriac._core.model.advice.extras import install_command
 from celeriac._core.model.errors import BackendMisconfigured, BrokerMisconfigured, ImproperlyConfigured
-from celeriac._core.model.extras import install_command
 from celeriac._core.model.ports import Backend, BlobStore, Broker, Clock, StateBackend
-from celeriac._core.model.urls import mask_url, parse_url
+from celeriac._core.model.stores.urls import mask_url, parse_url
 from celeriac._core.runtime.event_loop import process_loop
 from celeriac._core.system.fork import around_fork
 from celeriac._core.system.interpreter import EXTRAS_WITHOUT_BUILD

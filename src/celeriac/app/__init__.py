@@ -14,7 +14,7 @@ Whatever only Celeriac itself uses is therefore in one attribute, `_celeriac`, w
 from __future__ import annotations
 
 from celeriac._client.integration import Integration
-from celeriac._core.model.context import Context
+from celeriac._core.model.runs.context import Context
 from celeriac._settings import Settings
 from celeriac.app.base import Celeriac, Celery
 

@@ -7,9 +7,9 @@ from types import FunctionType, MethodType
 from typing import Any
 
 from celeriac._client.protocols import TaskLike
+from celeriac._core.model.advice.tolerance import warn_no_effect
+from celeriac._core.model.calls.options import TASK_OPTIONS
 from celeriac._core.model.errors import ImproperlyConfigured
-from celeriac._core.model.options import TASK_OPTIONS
-from celeriac._core.model.tolerance import warn_no_effect
 from celeriac._core.rules.options import advice_on_name, check_spelling
 from celeriac._settings.sources import resolve
 from celeriac.app.task_options import would_hide_method

@@ -25,13 +25,13 @@ from celeriac._client.blocking import LoopAwareBatchBlock, blocking_detector
 from celeriac._client.integration import Integration
 from celeriac._client.options import resolve_options_by_name
 from celeriac._client.unawaited import logged_unless_awaited
-from celeriac._core.model.call_options import CallOptions
+from celeriac._core.model.advice.tolerance import convert_or_raise
+from celeriac._core.model.advice.unsupported import MissingAttributeHints
+from celeriac._core.model.calls.call_options import CallOptions
 from celeriac._core.model.errors import AlwaysEagerIgnored, CeleriacWarning, ImproperlyConfigured
 from celeriac._core.model.ids import as_text
-from celeriac._core.model.logical_clock import LogicalClock
-from celeriac._core.model.tolerance import convert_or_raise
-from celeriac._core.model.unsupported import MissingAttributeHints
-from celeriac._core.model.urls import mask_url
+from celeriac._core.model.stores.urls import mask_url
+from celeriac._core.model.times.logical_clock import LogicalClock
 from celeriac._core.runtime.alchemy import is_asynchronous
 from celeriac._core.runtime.dispatch import Signal, StartupSignal
 from celeriac._core.system.fork import after_fork_each

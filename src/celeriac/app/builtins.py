@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Any
 
 from celeriac._client.maps import expands
 from celeriac._core.execution.chords import retry_backend_call
-from celeriac._core.model.chords import UNLOCK_TASK
-from celeriac._core.model.context import Run, get_current_run
-from celeriac._core.model.durable import CALLER_HEADER, NOTIFY_TASK, Caller
+from celeriac._core.model.calls.hidden import hides_all
 from celeriac._core.model.errors import BackendUnavailable, BrokerUnavailable, ChordError, Replaced, TaskError
-from celeriac._core.model.hidden import hides_all
+from celeriac._core.model.marks.durable import CALLER_HEADER, NOTIFY_TASK, Caller
+from celeriac._core.model.runs.context import Run, get_current_run
 from celeriac._core.model.states import PROPAGATE_STATES, SUCCESS
+from celeriac._core.model.workflows.chords import UNLOCK_TASK
 from celeriac._core.rules.workflow.chords import body_as_chain
 from celeriac._core.wire.arguments import restore_result
 from celeriac._core.wire.exceptions import caught_error_record

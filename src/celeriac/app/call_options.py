@@ -9,7 +9,7 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 from uuid import UUID
 
-from celeriac._core.model.call_options import ApplyOptions
+from celeriac._core.model.calls.call_options import ApplyOptions
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack

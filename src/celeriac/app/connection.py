@@ -11,8 +11,8 @@ import time
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, ClassVar
 
+from celeriac._core.model.advice.unsupported import MissingAttributeHints
 from celeriac._core.model.errors import BrokerUnavailable
-from celeriac._core.model.unsupported import MissingAttributeHints
 
 if TYPE_CHECKING:
     from celeriac._core.model.ports import Broker

@@ -15,9 +15,9 @@ from celeriac._client.other_brokers import producer_for
 from celeriac._core.control.client import NO_REPLY_TTL_S, ControlChannel, ControlReplies, request_replies, send_request
 from celeriac._core.control.messages import SHOWN_MAX, Reply, Request
 from celeriac._core.control.revocation import warn_of_unstored_revocation
-from celeriac._core.model.facts import BrokerFacts
+from celeriac._core.model.advice.tolerance import warn_in_application
 from celeriac._core.model.ports import PendingChange
-from celeriac._core.model.tolerance import warn_in_application
+from celeriac._core.model.stores.facts import BrokerFacts
 from celeriac._state import get_current_app
 
 if TYPE_CHECKING:

@@ -23,8 +23,8 @@ from typing import Any
 
 from celeriac._client.protocols import TaskLike
 from celeriac._core.execution.body import run_body
-from celeriac._core.model.context import get_worker_run
 from celeriac._core.model.errors import CeleriacWarning, ImproperlyConfigured
+from celeriac._core.model.runs.context import get_worker_run
 from celeriac._core.runtime.event_loop import process_loop, running_loop
 from celeriac._core.system.interpreter import is_compiled
 

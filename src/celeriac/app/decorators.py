@@ -13,8 +13,8 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Protocol, TypeVar, overload
 
+from celeriac._core.model.advice.tolerance import follows_celery
 from celeriac._core.model.errors import DuplicateTaskNameWarning
-from celeriac._core.model.tolerance import follows_celery
 from celeriac._features.batches.task import batch_decorator
 from celeriac._state import Proxy, get_current_app, register_app_callback
 from celeriac.app.task import CoroutineTask, Task

@@ -21,7 +21,7 @@ from django.core.cache import close_caches
 from django.db import Error, connections, reset_queries
 
 from celeriac._client.protocols import TaskLike
-from celeriac._core.model.context import get_current_run, is_batch_item
+from celeriac._core.model.runs.context import get_current_run, is_batch_item
 from celeriac._core.runtime import signals
 from celeriac._core.runtime.django_tests import is_testing
 from celeriac._core.runtime.django_threads import close_broken_connections

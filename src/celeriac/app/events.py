@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any
 from celeriac._client.other_brokers import producer_for
 from celeriac._client.producer import MessageProducer
 from celeriac._core.model.errors import OperationalError
-from celeriac._core.model.logical_clock import LogicalClock
 from celeriac._core.model.message import Message
 from celeriac._core.model.ports import Bus
-from celeriac._core.model.shield import shield
+from celeriac._core.model.runs.shield import shield
+from celeriac._core.model.times.logical_clock import LogicalClock
 from celeriac.events.dispatcher import BUFFER_LIMIT, Dispatcher
 from celeriac.events.messages import EVERYTHING, EXCHANGE
 from celeriac.events.receiver import Handler, Receiver

@@ -41,13 +41,13 @@ from celeriac._client.producer import MessageProducer
 from celeriac._client.resolved import ResolvedOptions
 from celeriac._client.results import ResultConsumer
 from celeriac._client.state import StateConnection
-from celeriac._core.model.blobs import BLOB
-from celeriac._core.model.canvas import Node
-from celeriac._core.model.clock import AppClock, SystemClock
+from celeriac._core.model.advice.tolerance import refuse_or_warn
 from celeriac._core.model.errors import BrokerMisconfigured, CeleriacError, CeleriacWarning
 from celeriac._core.model.message import Message, PeekedMessage, Record
 from celeriac._core.model.ports import Backend, Broker, StateBackend
-from celeriac._core.model.tolerance import refuse_or_warn
+from celeriac._core.model.stores.blobs import BLOB
+from celeriac._core.model.times.clock import AppClock, SystemClock
+from celeriac._core.model.workflows.canvas import Node
 from celeriac._core.rules.route import Router
 from celeriac._core.runtime.signals import import_modules
 from celeriac._core.wire.records import ResultMeta, decode_record
@@ -110,7 +110,7 @@ class AppInternals:
     result_features = ResultFeatures()
 
     follows_celery = False
-    """Whether the app's tasks are written for Celery. See `celeriac._core.model.tolerance`."""
+    """Whether the app's tasks are written for Celery. See `celeriac._core.model.advice.tolerance`."""
 
     def __init__(self, app: Celeriac, *, is_broker_none: bool) -> None:
         self.app = app
@@ -336,7 +336,7 @@ class AppInternals:
 
     def finish_revoked(self, task_ids: Sequence[str]) -> Sequence[str]:
         """See `WorkerAppInternals.finish_revoked`."""
-        from celeriac.operations.revoked_states import finish_revoked  # imported lazily: rarely needed
+        from celeriac.operations.tasks.revoked_states import finish_revoked  # imported lazily: rarely needed
 
         return finish_revoked(self.app, task_ids)
 
@@ -420,7 +420,7 @@ class AppInternals:
 
     def monitor_warnings(self) -> AbstractContextManager[object]:
         """See `Celeriac.monitor_warnings`."""
-        from celeriac.operations.warning_monitor import WarningMonitor  # imported lazily: rarely needed
+        from celeriac.operations.monitoring.warning_monitor import WarningMonitor  # imported lazily: rarely needed
 
         return WarningMonitor(self.app, self.make_broker)
 

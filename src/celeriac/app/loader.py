@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable, Mapping
 from datetime import tzinfo
 from typing import Any
 
+from celeriac._core.model.advice.tolerance import refuse_or_warn
 from celeriac._core.model.errors import ImproperlyConfigured
-from celeriac._core.model.tolerance import refuse_or_warn
 from celeriac._core.rules.route import Router
 from celeriac._settings import Settings
 from celeriac._settings.adapters import broker_traits, make_entities

@@ -19,11 +19,11 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from celeriac._core.model.cancel_scope import revocable_ids
-from celeriac._core.model.entities import DIRECT
 from celeriac._core.model.errors import CeleriacError, DecodeError
+from celeriac._core.model.marks.cancel_scope import revocable_ids
 from celeriac._core.model.message import Ack, Message, PeekedMessage, Receipt, Release, Settlement, Verdict, confirmed
 from celeriac._core.model.ports import Broker
+from celeriac._core.model.stores.entities import DIRECT
 from celeriac._core.runtime.batches import batched
 from celeriac._core.wire.headers import decode_mapping
 from celeriac._core.wire.protocol2 import decode_request

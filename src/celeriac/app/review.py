@@ -8,8 +8,8 @@ from typing import Any, NamedTuple, Protocol
 
 from celeriac._client.options import autoretry_option
 from celeriac._client.protocols import AppInternalsLike, AppLike
+from celeriac._core.model.calls.options import CALL_OPTIONS
 from celeriac._core.model.errors import CeleriacError
-from celeriac._core.model.options import CALL_OPTIONS
 from celeriac._core.rules.options import advice_on_name, nearest
 from celeriac._core.runtime.dispatch import StartupSignal
 from celeriac._core.wire.serialization.registry import SERIALIZERS, find_serializer

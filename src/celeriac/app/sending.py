@@ -31,11 +31,11 @@ from celeriac._client.overrides import with_own_headers
 from celeriac._client.producer import MessageProducer
 from celeriac._client.protocols import AppLike, TaskLike
 from celeriac._client.resolved import ResolvedOptions
-from celeriac._core.model.context import is_in_dry_run, peek_run
-from celeriac._core.model.durable import cancelled_id_error
 from celeriac._core.model.errors import BackendError, ImproperlyConfigured, JournalLost
+from celeriac._core.model.marks.durable import cancelled_id_error
+from celeriac._core.model.marks.ticks import TICK_HEADER
 from celeriac._core.model.message import Message
-from celeriac._core.model.ticks import TICK_HEADER
+from celeriac._core.model.runs.context import is_in_dry_run, peek_run
 from celeriac._core.wire.serialization.models import holds_model
 from celeriac._features.equal_calls.stamps import CallOrder, check_times, new_stamp
 from celeriac._features.equal_calls.unique import call_key, send_once

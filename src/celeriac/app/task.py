@@ -35,9 +35,11 @@ from celeriac._client.other_brokers import producer_for
 from celeriac._client.overrides import with_own_headers
 from celeriac._client.retry import collect_retry, durable_run_of, retry_terms_of, shown_arguments
 from celeriac._client.unawaited import logged_unless_awaited
-from celeriac._core.model.call_options import RetryOptions
-from celeriac._core.model.canvas import Leaf
-from celeriac._core.model.context import (
+from celeriac._core.model.advice.tolerance import convert_or_raise, warn_no_effect
+from celeriac._core.model.calls.call_options import RetryOptions
+from celeriac._core.model.errors import Retry
+from celeriac._core.model.ids import as_text
+from celeriac._core.model.runs.context import (
     Context,
     Run,
     context_for,
@@ -45,10 +47,8 @@ from celeriac._core.model.context import (
     is_in_dry_run,
     leave_run,
 )
-from celeriac._core.model.errors import Retry
-from celeriac._core.model.ids import as_text
-from celeriac._core.model.progress import Progress, is_amount
-from celeriac._core.model.tolerance import convert_or_raise, warn_no_effect
+from celeriac._core.model.runs.progress import Progress, is_amount
+from celeriac._core.model.workflows.canvas import Leaf
 from celeriac._core.rules.retry import Attempt, GiveUp, decide_retry
 from celeriac._core.runtime.alchemy import is_asynchronous
 from celeriac._core.runtime.off_loop import call_with_queries

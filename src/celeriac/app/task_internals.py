@@ -58,10 +58,23 @@ from celeriac._client.retry import counted_retries, raise_original
 from celeriac._client.seeds import read_id_secret
 from celeriac._core.limits.definitions import limit_costs
 from celeriac._core.limits.keys import argument_values
-from celeriac._core.model.blobs import BodyOffloader
-from celeriac._core.model.canvas import Leaf
-from celeriac._core.model.chords import ChordHeader, CompletedHeader, HeaderResult, SharedForm
-from celeriac._core.model.context import (
+from celeriac._core.model.advice.tolerance import refuse_or_warn
+from celeriac._core.model.calls.introspection import (
+    passes_arguments_on,
+    signature_of,
+    wrapper_keeps_self,
+    wrapper_may_keep_self,
+)
+from celeriac._core.model.calls.options import OPTIONS, TASK_OPTIONS
+from celeriac._core.model.calls.policy import Batching, TaskLimits, TaskPolicy
+from celeriac._core.model.errors import CeleriacError, Retry
+from celeriac._core.model.ids import new_id
+from celeriac._core.model.marks.durable import COPY_PROPERTY, DurableControl
+from celeriac._core.model.marks.replacements import holds_back_others, is_watched
+from celeriac._core.model.marks.ticks import ContinuedRun
+from celeriac._core.model.message import Message, Record
+from celeriac._core.model.ports import AtomicKvStore
+from celeriac._core.model.runs.context import (
     Run,
     awaited_in,
     context_of_call,
@@ -70,25 +83,12 @@ from celeriac._core.model.context import (
     get_worker_run,
     leave_run,
 )
-from celeriac._core.model.durable import COPY_PROPERTY, DurableControl
-from celeriac._core.model.errors import CeleriacError, Retry
-from celeriac._core.model.exception_groups import soft_limit_in
-from celeriac._core.model.ids import new_id
-from celeriac._core.model.introspection import (
-    passes_arguments_on,
-    signature_of,
-    wrapper_keeps_self,
-    wrapper_may_keep_self,
-)
-from celeriac._core.model.message import Message, Record
-from celeriac._core.model.options import OPTIONS, TASK_OPTIONS
-from celeriac._core.model.policy import Batching, TaskLimits, TaskPolicy
-from celeriac._core.model.ports import AtomicKvStore
-from celeriac._core.model.replacements import holds_back_others, is_watched
+from celeriac._core.model.runs.exception_groups import soft_limit_in
+from celeriac._core.model.runs.streams import STREAMS_PROPERTY
 from celeriac._core.model.states import FAILURE, PENDING, RETRY, REVOKED, STARTED, SUCCESS
-from celeriac._core.model.streams import STREAMS_PROPERTY
-from celeriac._core.model.ticks import ContinuedRun
-from celeriac._core.model.tolerance import refuse_or_warn
+from celeriac._core.model.stores.blobs import BodyOffloader
+from celeriac._core.model.workflows.canvas import Leaf
+from celeriac._core.model.workflows.chords import ChordHeader, CompletedHeader, HeaderResult, SharedForm
 from celeriac._core.rules.argument_names import ArgumentNames
 from celeriac._core.rules.prepare import ArgumentCheck
 from celeriac._core.rules.retry import backoff_s, retries_automatically
@@ -104,7 +104,7 @@ from celeriac.result.backend import is_task_backend
 if TYPE_CHECKING:
     from celeriac._core.engine.effects import FinalState
     from celeriac._core.execution.workflow import Workflow
-    from celeriac._core.model.run import JobResult
+    from celeriac._core.model.runs.run import JobResult
     from celeriac.app.base import Celeriac
     from celeriac.app.task import TaskBase
     from celeriac.worker.child.guards import DeliveredCall, GuardSource, RunGuard

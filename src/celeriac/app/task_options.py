@@ -8,10 +8,10 @@ from datetime import datetime, timedelta
 from typing import Any, Literal
 
 from celeriac._client.named_limits import INSTEAD_OF_BURST, Limit
-from celeriac._core.model.entities import Exchange, Queue
+from celeriac._core.model.advice.tolerance import follows_celery, warn_no_effect
+from celeriac._core.model.calls.options import TASK_OPTIONS
 from celeriac._core.model.message import Priority
-from celeriac._core.model.options import TASK_OPTIONS
-from celeriac._core.model.tolerance import follows_celery, warn_no_effect
+from celeriac._core.model.stores.entities import Exchange, Queue
 from celeriac._core.rules.guesses import meanings_of
 from celeriac._core.rules.options import advice_on_name, check_spelling
 from celeriac.result.backend import is_task_backend

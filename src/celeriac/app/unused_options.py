@@ -11,9 +11,9 @@ import inspect
 import warnings
 from typing import Any
 
-from celeriac._core.model.context import get_worker_run
+from celeriac._core.model.advice.tolerance import follows_celery
 from celeriac._core.model.errors import NoEffectWarning
-from celeriac._core.model.tolerance import follows_celery
+from celeriac._core.model.runs.context import get_worker_run
 
 UNUSED_BACKOFF = (
     "retry_backoff has no effect without autoretry_for; add that and let the error propagate, "

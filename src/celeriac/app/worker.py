@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from msgspec.structs import replace
 
 from celeriac._client.key_secret import copy_secret_to_new_keys
+from celeriac._core.model.advice.tolerance import refuse_or_warn, warn_no_effect
 from celeriac._core.model.errors import ImproperlyConfigured
 from celeriac._core.model.node_names import full_node_name
-from celeriac._core.model.tolerance import refuse_or_warn, warn_no_effect
 from celeriac._core.runtime.signals import celeryd_after_setup, celeryd_init, worker_init
 from celeriac._core.system.processes import exit_now, send_signal
 from celeriac._core.system.signals import Signals

@@ -10,12 +10,12 @@ from typing import Any
 
 from celeriac._client.blobs import blob_bytes_min
 from celeriac._core.control.messages import CONTROL_NAME
-from celeriac._core.model.entities import DIRECT
+from celeriac._core.model.advice.tolerance import warn_no_effect
+from celeriac._core.model.calls.policy import EnginePolicy
 from celeriac._core.model.errors import CeleriacError, EncodeError, ImproperlyConfigured
 from celeriac._core.model.node_names import full_node_name
-from celeriac._core.model.policy import EnginePolicy
-from celeriac._core.model.run import ResultPolicy, Runnable
-from celeriac._core.model.tolerance import warn_no_effect
+from celeriac._core.model.runs.run import ResultPolicy, Runnable
+from celeriac._core.model.stores.entities import DIRECT
 from celeriac._core.monitoring.warning_channels import warning_channels
 from celeriac._core.rules.route import Router
 from celeriac._core.runtime.mail import failure_mail_options

@@ -19,7 +19,7 @@ which holds a key while it runs. A run that is killed cannot free its key, so `w
 A run that waits for its retry, or is suspended, holds a second key. No process renews that one, so it expires soon
 after the run should have gone on.
 
-Each run carries its id, its due time and the name of its key in one header (`_core/model/ticks.py`), which its retries
+Each run carries its id, its due time and the name of its key in one header (`_core/model/marks/ticks.py`), which its retries
 keep and a signature covers.
 """
 

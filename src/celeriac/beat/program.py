@@ -15,7 +15,7 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from celeriac._core.logs.setup import LogOptions, file_pattern_in, report_fatal_error, setup_logs
-from celeriac._core.model.urls import mask_url
+from celeriac._core.model.stores.urls import mask_url
 from celeriac._core.runtime.backoff import Backoff
 from celeriac._core.runtime.restart import restart_process
 from celeriac._core.system.processes import (

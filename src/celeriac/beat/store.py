@@ -30,7 +30,7 @@ from celeriac._core.model.errors import (
 )
 from celeriac._core.model.ids import new_id
 from celeriac._core.model.ports import AtomicKvStore, StateBackend
-from celeriac._core.model.state_keys import entries_prefix, schedule_prefix
+from celeriac._core.model.stores.state_keys import entries_prefix, schedule_prefix
 from celeriac._core.rules.schedule.cron import as_bits
 from celeriac._core.wire.sealing import Place, Sealing, seal, unseal
 from celeriac._core.wire.serialization import json

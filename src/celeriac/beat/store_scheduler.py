@@ -34,9 +34,9 @@ from celeriac._core.model.errors import (
     SchemaTooNew,
 )
 from celeriac._core.model.ids import random_id
-from celeriac._core.model.iso import moment_at
+from celeriac._core.model.marks.ticks import ContinuedRun, continued_key, waiting_key
 from celeriac._core.model.states import REVOKED
-from celeriac._core.model.ticks import ContinuedRun, continued_key, waiting_key
+from celeriac._core.model.times.iso import moment_at
 from celeriac._core.rules.schedule.ticks import plan_ticks
 from celeriac._core.runtime.backoff import Backoff
 from celeriac._core.runtime.throttle import LogOnce

@@ -7,9 +7,9 @@ from hashlib import blake2b
 from typing import Any, NamedTuple
 
 from celeriac._client.options import resolve_options_by_name
-from celeriac._core.model.cancel_scope import CancelScope
 from celeriac._core.model.ids import new_id
-from celeriac._core.model.ticks import TICK_HEADER
+from celeriac._core.model.marks.cancel_scope import CancelScope
+from celeriac._core.model.marks.ticks import TICK_HEADER
 from celeriac.beat.store import ScheduleStore
 from celeriac.schedules.entries import PeriodicEntry
 

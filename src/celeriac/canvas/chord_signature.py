@@ -12,9 +12,9 @@ from msgspec.structs import replace
 from celeriac._client.other_brokers import broker_choice
 from celeriac._client.producer import current_batch
 from celeriac._client.protocols import AppLike, TaskLike
-from celeriac._core.model.call_options import CallOptions
-from celeriac._core.model.canvas import NODES, Chain, Chord, Group, Node, apply_partial, is_empty
-from celeriac._core.model.context import is_in_dry_run
+from celeriac._core.model.calls.call_options import CallOptions
+from celeriac._core.model.runs.context import is_in_dry_run
+from celeriac._core.model.workflows.canvas import NODES, Chain, Chord, Group, Node, apply_partial, is_empty
 from celeriac._core.rules.workflow.changes import count_tasks
 from celeriac.canvas.mapping import as_node, signature_if_task
 from celeriac.canvas.primitives import collect_parts, group

@@ -25,16 +25,16 @@ from celeriac._core.execution.hooks import RunHooks
 from celeriac._core.execution.signals import RunSignals
 from celeriac._core.execution.workflow import Workflow, read_workflow
 from celeriac._core.model import states
-from celeriac._core.model.call import Call, RequestFields
-from celeriac._core.model.chords import ChordHeader, CompletedHeader, HeaderResult
-from celeriac._core.model.clock import SystemClock
-from celeriac._core.model.context import LINKS, Run, RunEnvironment, amend_fields, context_of
+from celeriac._core.model.calls.call import Call, RequestFields
+from celeriac._core.model.calls.hidden import hides_all
+from celeriac._core.model.calls.result_handle import tuple_if_handle
 from celeriac._core.model.errors import CallRefused, EncodeError, Replaced, Retry
-from celeriac._core.model.hidden import hides_all
 from celeriac._core.model.message import Message
 from celeriac._core.model.ports import Serializer
-from celeriac._core.model.result_handle import tuple_if_handle
-from celeriac._core.model.run import Outcome, ResultPolicy
+from celeriac._core.model.runs.context import LINKS, Run, RunEnvironment, amend_fields, context_of
+from celeriac._core.model.runs.run import Outcome, ResultPolicy
+from celeriac._core.model.times.clock import SystemClock
+from celeriac._core.model.workflows.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac._core.wire.arguments import restore_result
 from celeriac._core.wire.local import LocalMessage, local_message
 from celeriac._core.wire.protocol2 import decode_request, encode_call

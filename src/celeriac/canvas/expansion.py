@@ -11,10 +11,10 @@ from celeriac._client.lanes import as_served
 from celeriac._client.maps import map_options, mapped_name
 from celeriac._client.overrides import OWN_HEADER_PREFIX
 from celeriac._client.protocols import TaskLike
-from celeriac._core.model.call import Call, RequestFields
-from celeriac._core.model.canvas import Chord, Group, Leaf, Node, apply_partial
-from celeriac._core.model.internal_tasks import ACCUMULATE_TASK
+from celeriac._core.model.calls.call import Call, RequestFields
+from celeriac._core.model.marks.internal_tasks import ACCUMULATE_TASK
 from celeriac._core.model.message import strip_broker_headers
+from celeriac._core.model.workflows.canvas import Chord, Group, Leaf, Node, apply_partial
 from celeriac._core.rules.options import override_route
 from celeriac._core.rules.prepare import prepare
 from celeriac._core.wire.serialization.serializers import by_content_type

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from celeriac._core.model.canvas import Chain, Chord, Leaf, Node, parts_of
+from celeriac._core.model.workflows.canvas import Chain, Chord, Leaf, Node, parts_of
 from celeriac._core.wire.saferepr import saferepr
 from celeriac.utils.graph import Arrow, Drawing
 

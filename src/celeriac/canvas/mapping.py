@@ -7,8 +7,8 @@ from functools import partial, partialmethod
 from typing import Any, ClassVar, NoReturn, Protocol, TypeVar, cast
 
 from celeriac._client.options import TaskOptions
-from celeriac._core.model.canvas import Group, Leaf, Node, as_signatures
 from celeriac._core.model.errors import DecodeError
+from celeriac._core.model.workflows.canvas import Group, Leaf, Node, as_signatures
 from celeriac._core.wire.signatures import KEYS, mapping_of, node_of
 from celeriac.canvas.sources import LinkedNode, add_source, rearrange, revisions
 

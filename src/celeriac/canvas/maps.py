@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, TypeVar
 
 from celeriac._client.protocols import AppLike
-from celeriac._core.model.canvas import Node
+from celeriac._core.model.workflows.canvas import Node
 from celeriac._core.wire.signatures import chunked, mapped
 from celeriac.canvas.mapping import as_node
 from celeriac.canvas.primitives import group

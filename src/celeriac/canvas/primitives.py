@@ -13,8 +13,8 @@ from msgspec.structs import replace
 
 from celeriac._client.protocols import AppLike, TaskLike
 from celeriac._client.unawaited import logged_unless_awaited
-from celeriac._core.model.call_options import CallOptions
-from celeriac._core.model.canvas import Chain, Group, Node, apply_partial
+from celeriac._core.model.calls.call_options import CallOptions
+from celeriac._core.model.workflows.canvas import Chain, Group, Node, apply_partial
 from celeriac._core.rules.workflow.build import new_chain
 from celeriac._core.rules.workflow.changes import count_tasks
 from celeriac.canvas.mapping import as_node, signature_if_task

@@ -14,16 +14,16 @@ from celeriac._client.lanes import as_served
 from celeriac._client.protocols import TaskLike
 from celeriac._client.seeds import read_id_secret
 from celeriac._core.execution.chords import chord_life_s, retry_backend_call
-from celeriac._core.model.call import RequestFields
-from celeriac._core.model.cancel_scope import decode_scope, scope_of_next_step
-from celeriac._core.model.canvas import Node, with_tasks
-from celeriac._core.model.context import amend_fields, get_current_run
-from celeriac._core.model.derived_ids import DerivedIds
-from celeriac._core.model.durable import Replacing
+from celeriac._core.model.advice.tolerance import follows_celery
+from celeriac._core.model.calls.call import RequestFields
 from celeriac._core.model.errors import ImproperlyConfigured, Replaced
-from celeriac._core.model.internal_tasks import ACCUMULATE_TASK, MAP_TASKS
-from celeriac._core.model.replacements import holds_back_others
-from celeriac._core.model.tolerance import follows_celery
+from celeriac._core.model.marks.cancel_scope import decode_scope, scope_of_next_step
+from celeriac._core.model.marks.durable import Replacing
+from celeriac._core.model.marks.internal_tasks import ACCUMULATE_TASK, MAP_TASKS
+from celeriac._core.model.marks.replacements import holds_back_others
+from celeriac._core.model.runs.context import amend_fields, get_current_run
+from celeriac._core.model.workflows.canvas import Node, with_tasks
+from celeriac._core.model.workflows.derived_ids import DerivedIds
 from celeriac._core.rules.workflow.build import chain_of
 from celeriac._core.rules.workflow.replace import ReplacedTask, in_place_of, replacement
 from celeriac._core.rules.workflow.start import StartAction, as_part, freeze, options_of, part_ids, starts

@@ -8,8 +8,8 @@ from typing import Any
 from celeriac._client.maps import inherited_options
 from celeriac._client.protocols import AppLike
 from celeriac._core.model import states
-from celeriac._core.model.canvas import Chord, Group, Leaf, Node
-from celeriac._core.model.internal_tasks import MAP_TASKS
+from celeriac._core.model.marks.internal_tasks import MAP_TASKS
+from celeriac._core.model.workflows.canvas import Chord, Group, Leaf, Node
 from celeriac._core.wire.records import ResultMeta
 from celeriac.result import AsyncResult, EagerResult, GroupResult, ResultBase
 

@@ -22,8 +22,12 @@ from celeriac._client.overrides import with_signatures
 from celeriac._client.producer import BatchBlock
 from celeriac._client.protocols import AppLike
 from celeriac._core.execution.chords import header_of
-from celeriac._core.model.cancel_scope import CancelScope
-from celeriac._core.model.canvas import (
+from celeriac._core.model.advice.tolerance import follows_celery
+from celeriac._core.model.errors import CeleriacWarning, EncodeError
+from celeriac._core.model.marks.cancel_scope import CancelScope
+from celeriac._core.model.marks.internal_tasks import MAP_TASKS
+from celeriac._core.model.runs.context import get_worker_run, is_in_dry_run
+from celeriac._core.model.workflows.canvas import (
     E_NESTED,
     Chain,
     Chord,
@@ -35,12 +39,8 @@ from celeriac._core.model.canvas import (
     merge_node_options,
     parts_of,
 )
-from celeriac._core.model.chords import UNLOCK_TASK, ChordHeader
-from celeriac._core.model.context import get_worker_run, is_in_dry_run
-from celeriac._core.model.derived_ids import SEED_PROPERTY, DerivedIds
-from celeriac._core.model.errors import CeleriacWarning, EncodeError
-from celeriac._core.model.internal_tasks import MAP_TASKS
-from celeriac._core.model.tolerance import follows_celery
+from celeriac._core.model.workflows.chords import UNLOCK_TASK, ChordHeader
+from celeriac._core.model.workflows.derived_ids import SEED_PROPERTY, DerivedIds
 from celeriac._core.rules.options import LINK_OPTIONS, check_lane_options
 from celeriac._core.rules.prepare import check_deferred_options
 from celeriac._core.rules.workflow.build import ends_in_group, with_final_group_options

@@ -12,9 +12,9 @@ from celeriac._client.maps import ROUTE_OPTIONS, routed_as
 from celeriac._client.options import resolve_options_by_name
 from celeriac._client.protocols import AppLike
 from celeriac._core.execution.chords import tree_of
-from celeriac._core.model.canvas import Leaf, Node, parts_of
-from celeriac._core.model.chords import UNLOCK_TASK, SharedForm
-from celeriac._core.model.internal_tasks import ServedTask
+from celeriac._core.model.marks.internal_tasks import ServedTask
+from celeriac._core.model.workflows.canvas import Leaf, Node, parts_of
+from celeriac._core.model.workflows.chords import UNLOCK_TASK, SharedForm
 from celeriac._core.rules.workflow.start import BeginChord, SendCall, StartAction, counted_tasks, header_handle
 from celeriac._core.wire.signatures import plain
 from celeriac._settings import Settings

@@ -17,8 +17,10 @@ from msgspec.structs import replace
 from celeriac._client.blocking import count_internal_frames
 from celeriac._client.protocols import AppLike, TaskLike
 from celeriac._client.unawaited import logged_unless_awaited
-from celeriac._core.model.call_options import CallOptions
-from celeriac._core.model.canvas import (
+from celeriac._core.model.calls.call_options import CallOptions
+from celeriac._core.model.errors import NoEffectWarning
+from celeriac._core.model.ids import new_id
+from celeriac._core.model.workflows.canvas import (
     Chain,
     Chord,
     Group,
@@ -32,8 +34,6 @@ from celeriac._core.model.canvas import (
     parts_of,
     set_immutable,
 )
-from celeriac._core.model.errors import NoEffectWarning
-from celeriac._core.model.ids import new_id
 from celeriac._core.rules.workflow.build import concatenate, keeps_own_id
 from celeriac._core.rules.workflow.start import NewId, freeze
 from celeriac._core.wire.signatures import KEYS

@@ -15,8 +15,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac._client.blocking import count_internal_frames
-from celeriac._core.model.canvas import Chain, Chord, Group, Leaf, Node, parts_of, tasks_of, with_part
 from celeriac._core.model.errors import NoEffectWarning
+from celeriac._core.model.workflows.canvas import Chain, Chord, Group, Leaf, Node, parts_of, tasks_of, with_part
 from celeriac._core.rules.workflow.changes import (
     TaskChanges,
     count_tasks,

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from celeriac._core.model.canvas import Chain, Chord, Group, Leaf, Node, as_signatures, parts_of
+from celeriac._core.model.workflows.canvas import Chain, Chord, Group, Leaf, Node, as_signatures, parts_of
 
 if TYPE_CHECKING:
     from celeriac.canvas.signature import Signature

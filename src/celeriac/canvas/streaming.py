@@ -14,10 +14,10 @@ from celeriac._client.embedded_calls import dump_workflow
 from celeriac._client.encrypted_calls import as_encrypted, has_encrypted_task
 from celeriac._client.producer import Batch, current_batch
 from celeriac._client.protocols import AppLike
-from celeriac._core.model.canvas import Chord, Leaf, Node, apply_partial
-from celeriac._core.model.chords import ChordHeader
-from celeriac._core.model.derived_ids import DerivedIds
 from celeriac._core.model.errors import EncodeError
+from celeriac._core.model.workflows.canvas import Chord, Leaf, Node, apply_partial
+from celeriac._core.model.workflows.chords import ChordHeader
+from celeriac._core.model.workflows.derived_ids import DerivedIds
 from celeriac._core.rules.workflow.build import flatten, split_chord
 from celeriac._core.rules.workflow.start import StartAction, freeze_members, streamed_starts
 from celeriac.canvas.mapping import as_node, signature_if_task

@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from celeriac._core.model.urls import mask_url
+from celeriac._core.model.stores.urls import mask_url
 from celeriac._core.rules.censor import censor
 
 _TYPED = re.compile(r"\((?P<type>[a-z]+)\)(?P<value>.*)", re.DOTALL)

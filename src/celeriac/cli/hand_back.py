@@ -17,7 +17,7 @@ from celeriac.cli.failure import EXIT_FAILED, EXIT_NOT_YET, EXIT_UNAVAILABLE, Co
 from celeriac.cli.output import as_data
 from celeriac.cli.output.text import counted
 from celeriac.operations import Operations
-from celeriac.operations.hand_back import HandBack, HandBackPreview, KeptTask, Obstacle, WorkersRunning
+from celeriac.operations.deployment.hand_back import HandBack, HandBackPreview, KeptTask, Obstacle, WorkersRunning
 
 _IDS_SHOWN_MAX = 3
 _ON_RABBITMQ = (

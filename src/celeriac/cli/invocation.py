@@ -9,8 +9,8 @@ from pathlib import Path
 import click
 from msgspec import Struct
 
+from celeriac._core.model.advice.shell import quote
 from celeriac._core.model.errors import CeleriacError
-from celeriac._core.model.shell import quote
 from celeriac.app.base import Celeriac
 from celeriac.cli import commands
 from celeriac.cli.failure import EXIT_CONFIG, EXIT_SOFTWARE, EXIT_USAGE, CommandError

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any, TextIO
 import click
 
 from celeriac import __version__
+from celeriac._core.model.advice.extras import pip_command
 from celeriac._core.model.errors import CeleriacError, CeleriacWarning, MissingDependency, NoEffectWarning
-from celeriac._core.model.extras import pip_command
 from celeriac._core.runtime.restart import remember_launch
 from celeriac._core.system.terminal import is_output_closed
 from celeriac.cli.command import DeferredRun, GlobalOptionHint, check_command

@@ -8,8 +8,8 @@ from typing import Any, TypeVar
 
 import click
 
+from celeriac._core.model.advice.extras import install_command
 from celeriac._core.model.errors import MissingDependency
-from celeriac._core.model.extras import install_command
 from celeriac.web.security import Access
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])

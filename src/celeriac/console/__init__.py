@@ -5,7 +5,7 @@ pages that call them. The pages are plain JavaScript modules, which need no buil
 the server, and `static/main.js` for the pages.
 """
 
-from celeriac._core.model.extras import importing_extra
+from celeriac._core.model.advice.extras import importing_extra
 from celeriac.web.security import Access
 
 with importing_extra("web", needed_by="the console"):

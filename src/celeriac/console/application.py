@@ -27,9 +27,9 @@ from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from celeriac import __version__
+from celeriac._core.model.advice.extras import install_command
 from celeriac._core.model.errors import CeleriacError, ImproperlyConfigured, OperationalError
-from celeriac._core.model.extras import install_command
-from celeriac._core.model.urls import mask_url
+from celeriac._core.model.stores.urls import mask_url
 from celeriac._core.monitoring.warning_channels import warning_channels
 from celeriac.app.base import Celeriac
 from celeriac.beat import EntryNotFound, InvalidEntry

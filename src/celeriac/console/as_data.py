@@ -6,9 +6,9 @@ from typing import Any
 
 from msgspec.structs import asdict
 
-from celeriac._core.model.progress import Progress
+from celeriac._core.model.runs.progress import Progress
 from celeriac.console.cluster import Cluster
-from celeriac.operations.task_list import ListedTask
+from celeriac.operations.tasks.listing import ListedTask
 
 LISTED_CHARS_MAX = 300
 """The longest text of arguments or of a result in a list."""

@@ -13,8 +13,8 @@ from typing import Generic, TypeVar, get_args
 from celeriac._core.model.errors import CeleriacError
 from celeriac.app.base import Celeriac
 from celeriac.operations import Operations, Outlier
-from celeriac.operations.activity import Period
-from celeriac.operations.stats import RunStats, SortOrder
+from celeriac.operations.monitoring.activity import Period
+from celeriac.operations.monitoring.stats import RunStats, SortOrder
 
 T = TypeVar("T")
 

@@ -20,7 +20,7 @@ from celeriac._core.monitoring.metrics import CONTENT_TYPE, gauge, queue_familie
 from celeriac._core.runtime.background import run_within
 from celeriac._core.runtime.throttle import LogThrottle
 from celeriac.console.cluster import Cluster
-from celeriac.operations.health import WarningKind
+from celeriac.operations.monitoring.health import WarningKind
 
 log = logging.getLogger("celeriac.console")
 

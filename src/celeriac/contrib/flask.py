@@ -12,8 +12,8 @@ from weakref import WeakSet
 from flask import Flask, has_app_context
 
 from celeriac._client.integration import Integration
-from celeriac._core.model.context import Context
 from celeriac._core.model.errors import ImproperlyConfigured
+from celeriac._core.model.runs.context import Context
 from celeriac._core.system.fork import WORKER_FORK_HOOKS
 from celeriac._settings.sources import read_source
 from celeriac.app.base import Celeriac

@@ -8,7 +8,7 @@ from typing import Any
 from opentelemetry import context, propagate, trace  # pyright: ignore[reportMissingImports]
 
 from celeriac import __version__, signals, states
-from celeriac._core.model.context import queue_of_request
+from celeriac._core.model.runs.context import queue_of_request
 from celeriac._core.wire.exceptions import shown_error
 from celeriac.app.task import Task
 

@@ -22,8 +22,8 @@ from pyramid.scripting import prepare
 from pyramid.threadlocal import get_current_request
 
 from celeriac._client.integration import Integration
-from celeriac._core.model.context import Context
 from celeriac._core.model.errors import ImproperlyConfigured, Replaced
+from celeriac._core.model.runs.context import Context
 from celeriac._core.runtime.signals import import_modules, setup_logging
 from celeriac._settings.sources import parse_text
 from celeriac._state import Proxy

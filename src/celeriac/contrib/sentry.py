@@ -10,7 +10,7 @@ from typing import Any
 import sentry_sdk  # pyright: ignore[reportMissingImports]
 
 from celeriac import signals
-from celeriac._core.model.hidden import ENCRYPTED_TEXT, hides_all
+from celeriac._core.model.calls.hidden import ENCRYPTED_TEXT, hides_all
 from celeriac.app.task import Task
 
 __all__ = ["instrument"]

@@ -16,8 +16,8 @@ from trytond import config
 from trytond.transaction import Transaction, TransactionError
 
 from celeriac._client.integration import Integration
-from celeriac._core.model.context import Context
 from celeriac._core.model.errors import ImproperlyConfigured, Replaced
+from celeriac._core.model.runs.context import Context
 from celeriac._core.runtime.signals import before_task_publish
 from celeriac._state import get_current_worker_task
 from celeriac.app.base import Celeriac

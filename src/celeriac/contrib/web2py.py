@@ -16,8 +16,8 @@ from gluon.shell import env
 from pydal.base import BaseAdapter
 
 from celeriac._client.integration import Integration
-from celeriac._core.model.context import Context
 from celeriac._core.model.errors import Replaced
+from celeriac._core.model.runs.context import Context
 from celeriac.app.base import Celeriac
 
 __all__ = ["init_app"]

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable
 from typing import Any, Protocol
 
 from celeriac._core.model.errors import OperationalError
-from celeriac._core.model.logical_clock import LogicalClock
 from celeriac._core.model.ports import Bus
+from celeriac._core.model.times.logical_clock import LogicalClock
 from celeriac.events.messages import Event, encode_events, origin_of
 
 log = logging.getLogger("celeriac.events")

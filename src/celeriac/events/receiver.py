@@ -11,8 +11,8 @@ from typing import Any, Protocol
 
 from celeriac._core.model.errors import CeleriacError, DecodeError
 from celeriac._core.model.ids import random_id
-from celeriac._core.model.logical_clock import LogicalClock
 from celeriac._core.model.ports import Bus, Subscription
+from celeriac._core.model.times.logical_clock import LogicalClock
 from celeriac._core.runtime.backoff import Backoff
 from celeriac._core.wire.bindings import matches_topic
 from celeriac.events.messages import EVERYTHING, Event, decode_events, routing_key_of, topics_for

@@ -16,13 +16,13 @@ from celeriac._client.producer import MessageProducer
 from celeriac._client.protocols import AppLike
 from celeriac._client.results import ResultConsumer
 from celeriac._core.control.messages import queue_of_task
-from celeriac._core.model.blobs import BLOB
+from celeriac._core.model.calls.hidden import ENCRYPTED_TEXT
 from celeriac._core.model.errors import BackendError, CeleriacError, ImproperlyConfigured
-from celeriac._core.model.hidden import ENCRYPTED_TEXT
 from celeriac._core.model.message import DeadLetter, Depth, Record
 from celeriac._core.model.ports import Backend, Backlog, Broker, BrokerAdmin
-from celeriac._core.model.progress import Progress, progress_of
+from celeriac._core.model.runs.progress import Progress, progress_of
 from celeriac._core.model.states import READY_STATES
+from celeriac._core.model.stores.blobs import BLOB
 from celeriac._core.monitoring.counts import QueueCounts
 from celeriac._core.monitoring.depths import DepthCache
 from celeriac._core.monitoring.history import TaskHistory, TaskRun

@@ -7,7 +7,7 @@ from msgspec import Struct
 
 from celeriac._client.hidden import hidden_of
 from celeriac._client.protocols import AppLike
-from celeriac._core.model.call import RequestFields
+from celeriac._core.model.calls.call import RequestFields
 from celeriac._core.model.errors import CeleriacError, InvalidArgument
 from celeriac._core.model.message import Head, Message, Priority
 from celeriac._core.wire.protocol2 import decode_head, decode_request

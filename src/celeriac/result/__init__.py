@@ -10,8 +10,8 @@ from __future__ import annotations
 from typing import Any, cast
 
 from celeriac._client.protocols import AppLike
-from celeriac._core.model.progress import Progress
-from celeriac._core.model.streams import StreamEvent
+from celeriac._core.model.runs.progress import Progress
+from celeriac._core.model.runs.streams import StreamEvent
 from celeriac.result.async_result import AsyncResult
 from celeriac.result.base import ResultBase, register_rebuilder
 from celeriac.result.eager import EagerResult

@@ -31,11 +31,11 @@ from celeriac._client.producer import current_batch
 from celeriac._client.protocols import AppLike, StreamSource
 from celeriac._client.unawaited import logged_unless_awaited
 from celeriac._core.model import states
-from celeriac._core.model.context import peek_run
-from celeriac._core.model.durable import Recipient
 from celeriac._core.model.errors import ChordError, IncompleteStream, TimeoutError  # noqa: A004 - Celery's public name
-from celeriac._core.model.progress import Progress, progress_of
-from celeriac._core.model.streams import StreamEvent
+from celeriac._core.model.marks.durable import Recipient
+from celeriac._core.model.runs.context import peek_run
+from celeriac._core.model.runs.progress import Progress, progress_of
+from celeriac._core.model.runs.streams import StreamEvent
 from celeriac._core.rules.options import require_text
 from celeriac._core.wire.headers import aware, parse_header_datetime
 from celeriac._core.wire.records import ResultMeta

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from celeriac._client.async_results import RecordStream, wait_for_record
 from celeriac._client.protocols import AppLike
 from celeriac._core.model import states
-from celeriac._core.model.context import get_worker_run
 from celeriac._core.model.message import Record
+from celeriac._core.model.runs.context import get_worker_run
 from celeriac.result.in_tasks import waiting
 from celeriac.result.sync_wait import (
     OnMessage,

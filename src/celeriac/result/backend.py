@@ -14,15 +14,15 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from celeriac._client.encrypted_calls import is_encrypted_run
 from celeriac._client.protocols import AppLike
 from celeriac._core.model import states
-from celeriac._core.model.context import Context, Run, get_current_run, queue_of_request
+from celeriac._core.model.advice.tolerance import follows_celery
+from celeriac._core.model.advice.unsupported import MissingAttributeHints
+from celeriac._core.model.calls.hidden import hides_all
 from celeriac._core.model.errors import DecodeError, NoEffectWarning, TaskRevokedError
-from celeriac._core.model.hidden import hides_all
 from celeriac._core.model.message import Record
 from celeriac._core.model.ports import Backend
-from celeriac._core.model.shield import shielded
-from celeriac._core.model.tolerance import follows_celery
-from celeriac._core.model.unsupported import MissingAttributeHints
-from celeriac._core.model.urls import mask_url
+from celeriac._core.model.runs.context import Context, Run, get_current_run, queue_of_request
+from celeriac._core.model.runs.shield import shielded
+from celeriac._core.model.stores.urls import mask_url
 from celeriac._core.wire.records import ExtendedFields, RecordHead, ResultMeta, encode_failure, encode_state
 from celeriac._settings.adapters import backend_url
 from celeriac._settings.serializers import result_serializer

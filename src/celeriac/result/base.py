@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any
 from celeriac._client.producer import current_batch
 from celeriac._client.protocols import AppLike
 from celeriac._client.unawaited import logged_unless_awaited
+from celeriac._core.model.calls.result_handle import ResultHandle
 from celeriac._core.model.errors import TimeoutError  # noqa: A004 - Celery's public name
-from celeriac._core.model.result_handle import ResultHandle
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac

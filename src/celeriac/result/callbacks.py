@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 from celeriac._client.listener import ResultSubscription
 from celeriac._client.loops import dispatch_calls
 from celeriac._client.protocols import AppLike
+from celeriac._core.model.calls.result_handle import ResultHandle
 from celeriac._core.model.errors import CeleriacError
-from celeriac._core.model.result_handle import ResultHandle
 from celeriac._core.model.states import PROPAGATE_STATES
 from celeriac._core.runtime.event_loop import running_loop
 from celeriac.result.outcomes import rebuild_error

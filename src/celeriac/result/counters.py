@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 
 from celeriac._client.protocols import AppLike
-from celeriac._core.model.policy import TaskPolicy
+from celeriac._core.model.calls.policy import TaskPolicy
 from celeriac._core.model.ports import Broker
 from celeriac._core.monitoring.counts import QueueCounter
 

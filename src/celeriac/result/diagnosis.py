@@ -20,10 +20,10 @@ from msgspec.structs import replace
 from celeriac._client.hidden import hide_in_answer
 from celeriac._client.protocols import AppLike
 from celeriac._core.limits.lanes import is_kept_lane
-from celeriac._core.model.durable import COPY_BYTES
-from celeriac._core.model.equal_calls import STAMP_PROPERTY, WAITING_BYTES
 from celeriac._core.model.errors import CeleriacError
-from celeriac._core.model.iso import moment_at
+from celeriac._core.model.marks.durable import COPY_BYTES
+from celeriac._core.model.marks.equal_calls import STAMP_PROPERTY, WAITING_BYTES
+from celeriac._core.model.marks.unfit import UNFIT_BYTES
 from celeriac._core.model.message import (
     CountLimits,
     DeadLetter,
@@ -35,8 +35,8 @@ from celeriac._core.model.message import (
 )
 from celeriac._core.model.ports import Backlog, Broker
 from celeriac._core.model.ports.lanes import Lane
-from celeriac._core.model.unfit import UNFIT_BYTES
-from celeriac._core.model.urls import mask_url
+from celeriac._core.model.stores.urls import mask_url
+from celeriac._core.model.times.iso import moment_at
 from celeriac._core.wire.protocol2 import decode_head, decode_request
 from celeriac._core.wire.serialization.serializers import RUNS_CODE
 from celeriac._settings.serializers import key_ring_names

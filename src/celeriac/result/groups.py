@@ -6,8 +6,8 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, cast
 
 from celeriac._client.protocols import AppLike
+from celeriac._core.model.advice.tolerance import follows_celery
 from celeriac._core.model.ports import Backend
-from celeriac._core.model.tolerance import follows_celery
 from celeriac._core.wire.records import SAVED_GROUP, RecordHead, encode_group
 from celeriac._settings.serializers import result_serializer
 from celeriac._state import get_current_app

@@ -8,7 +8,7 @@ from contextvars import ContextVar
 from typing import cast
 
 from celeriac._client.protocols import TaskLike
-from celeriac._core.model.context import TASK_SCOPED, Run, get_worker_run
+from celeriac._core.model.runs.context import TASK_SCOPED, Run, get_worker_run
 
 _may_join: ContextVar[bool | None] = ContextVar("celeriac_may_join", default=None)
 TASK_SCOPED.append(_may_join)

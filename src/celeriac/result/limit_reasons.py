@@ -10,9 +10,9 @@ from celeriac._core.limits.buckets import is_used_up
 from celeriac._core.limits.definitions import NO_KEY, describe_amounts
 from celeriac._core.limits.keys import Key
 from celeriac._core.limits.table import LimitTable, keys_of_message, shown_key
+from celeriac._core.model.calls.policy import SharedLimit, TaskLimits, key_label
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.message import Message
-from celeriac._core.model.policy import SharedLimit, TaskLimits, key_label
 
 
 def describe_holding_limits(app: AppLike, message: Message, limits: TaskLimits, accept: Collection[str]) -> str:

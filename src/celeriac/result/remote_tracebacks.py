@@ -8,7 +8,7 @@ import re
 from contextlib import suppress
 from typing import Any
 
-from celeriac._core.model.extras import install_command
+from celeriac._core.model.advice.extras import install_command
 from celeriac._core.wire.records import ResultMeta
 
 _CHAIN = re.compile(r"\n\n(?:The above exception was the direct cause|During handling of the above exception).*:\n\n")

@@ -9,9 +9,9 @@ from weakref import ref
 
 from celeriac._client.protocols import AppLike
 from celeriac._core.model import states
-from celeriac._core.model.context import get_current_run
 from celeriac._core.model.errors import ChordError, TimeoutError  # noqa: A004 - Celery's public name
 from celeriac._core.model.message import Record
+from celeriac._core.model.runs.context import get_current_run
 from celeriac._core.wire.records import ResultMeta
 from celeriac._state import get_current_app
 from celeriac.result.async_result import AsyncResult, R_co

@@ -22,9 +22,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from celeriac._client.protocols import AppLike
 from celeriac._core.model import states
-from celeriac._core.model.context import get_current_run
 from celeriac._core.model.errors import TimeoutError  # noqa: A004 - Celery's public name
 from celeriac._core.model.message import Record
+from celeriac._core.model.runs.context import get_current_run
 from celeriac.result.diagnosis import Diagnosis
 from celeriac.result.in_tasks import waiting
 from celeriac.result.outcomes import as_dict, throw

@@ -10,7 +10,7 @@ from datetime import datetime, timedelta, timezone, tzinfo
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, Union, cast
 
 from celeriac._client.protocols import AppLike
-from celeriac._core.model.tolerance import follows_celery, warn_in_application
+from celeriac._core.model.advice.tolerance import follows_celery, warn_in_application
 from celeriac._core.rules.schedule import cron
 from celeriac._core.rules.schedule.cron import CronSpec, ParseException
 from celeriac._core.rules.schedule.interval import next_multiple, next_rounded

@@ -12,9 +12,9 @@ from msgspec import Struct
 
 from celeriac._client.declaration import explicit_option
 from celeriac._client.protocols import AppLike, TaskLike
+from celeriac._core.model.advice.tolerance import warn_no_effect
 from celeriac._core.model.errors import CeleriacError
-from celeriac._core.model.iso import moment_at
-from celeriac._core.model.tolerance import warn_no_effect
+from celeriac._core.model.times.iso import moment_at
 from celeriac._core.rules.options import merge_options, nearest
 from celeriac._core.rules.schedule.ticks import Missed
 from celeriac.schedules import BaseSchedule, clocked, crontab, maybe_schedule, schedule

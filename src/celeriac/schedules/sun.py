@@ -6,8 +6,8 @@ import importlib
 import math
 from typing import Any
 
+from celeriac._core.model.advice.extras import install_command
 from celeriac._core.model.errors import MissingDependency
-from celeriac._core.model.extras import install_command
 
 SOLAR_EVENTS = {
     "dawn_astronomical": ("next_rising", -18.0),

@@ -10,7 +10,7 @@ from typing import Any, Literal, get_args
 
 from msgspec import Struct
 
-from celeriac._core.model.durable import RecordPoint
+from celeriac._core.model.marks.durable import RecordPoint
 from celeriac._core.model.message import Message
 
 Point = Literal[

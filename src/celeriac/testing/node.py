@@ -28,14 +28,14 @@ from celeriac._core.execution.failures import final_record
 from celeriac._core.execution.step_limits import StepLimits
 from celeriac._core.limits.table import LimitTable
 from celeriac._core.logs.errors import log_server_error
-from celeriac._core.model.context import Run, under_limits
+from celeriac._core.model.calls.policy import BATCH_POOL, Batching
 from celeriac._core.model.errors import SoftTimeLimitExceeded
 from celeriac._core.model.message import Ack, Delivery, Message, Receipt, Settlement
-from celeriac._core.model.policy import BATCH_POOL, Batching
 from celeriac._core.model.ports import Clock, StateBackend
-from celeriac._core.model.run import JobResult, Runnable
+from celeriac._core.model.runs.context import Run, under_limits
+from celeriac._core.model.runs.run import JobResult, Runnable
+from celeriac._core.model.runs.task_exit import reported_error
 from celeriac._core.model.states import FAILURE, SKIPPED
-from celeriac._core.model.task_exit import reported_error
 from celeriac._core.pools.hosts import SOFT_SIGNAL
 from celeriac._core.runtime.django_threads import lent_connections
 from celeriac._core.runtime.event_loop import borrowed_loop

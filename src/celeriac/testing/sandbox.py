@@ -26,10 +26,10 @@ from celeriac._core.control.messages import control_topic, decode_request
 from celeriac._core.execution.coroutines import CoroutineRunner
 from celeriac._core.execution.preloads import preloads
 from celeriac._core.model import ports
-from celeriac._core.model.context import get_worker_run
-from celeriac._core.model.equal_calls import read_stamp
+from celeriac._core.model.marks.equal_calls import read_stamp
 from celeriac._core.model.message import DeadLetter, Message
-from celeriac._core.model.run import Runnable
+from celeriac._core.model.runs.context import get_worker_run
+from celeriac._core.model.runs.run import Runnable
 from celeriac._core.model.states import FAILURE
 from celeriac._core.rules.durations import Duration, seconds_of
 from celeriac._core.runtime.django_tests import is_testing

@@ -12,11 +12,11 @@ from functools import cached_property
 from inspect import Parameter, Signature
 from typing import Any
 
-from celeriac._core.model.call import RequestFields
+from celeriac._core.model.calls.call import RequestFields
+from celeriac._core.model.calls.introspection import signature_of
+from celeriac._core.model.calls.options import HEADER_OPTIONS
 from celeriac._core.model.errors import EncodeError
-from celeriac._core.model.introspection import signature_of
 from celeriac._core.model.message import Message
-from celeriac._core.model.options import HEADER_OPTIONS
 from celeriac._core.model.ports import Serializer
 from celeriac._core.wire.headers import aware
 from celeriac._core.wire.protocol2 import decode_request

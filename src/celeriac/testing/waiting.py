@@ -16,9 +16,9 @@ from weakref import WeakKeyDictionary
 from celeriac._client.blocking import run_in_thread
 from celeriac._client.listener import ResultListener
 from celeriac._client.results import ResultConsumer
-from celeriac._core.model.context import get_worker_run
 from celeriac._core.model.message import Record
 from celeriac._core.model.ports import Backend, Clock, ResultWatch
+from celeriac._core.model.runs.context import get_worker_run
 from celeriac._core.runtime.event_loop import running_loop
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.sqlite.backend import SqliteWaits

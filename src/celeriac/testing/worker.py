@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from celeriac._core.model.tolerance import warn_no_effect
+from celeriac._core.model.advice.tolerance import warn_no_effect
 from celeriac._core.runtime import logger_names
 from celeriac._core.runtime.dispatch import Signal
 from celeriac._core.runtime.signals import worker_init, worker_process_init

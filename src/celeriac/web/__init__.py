@@ -5,12 +5,12 @@ read results as JSON, and the status views (`status.py`) report the state of a t
 its work done by another web server. Read `gateway.py` first.
 
 Every request to the gateway and the console is checked in `security.py`. A gateway exposes only some tasks, but a
-stored result does not name its task, so `operations/exposure.py` decides which ids the gateway answers for.
+stored result does not name its task, so `operations/gateway/exposure.py` decides which ids the gateway answers for.
 
 Repeated requests
 -----------------
 
-A client that gets no answer repeats its request, which must not start a second task. `operations/idempotency.py`
+A client that gets no answer repeats its request, which must not start a second task. `operations/gateway/idempotency.py`
 recognizes the repetition by its idempotency key (ADR 49). If it is unknown whether the first message has reached the
 broker, the message is published again, and the worker drops the copy as it does for a periodic task.
 """

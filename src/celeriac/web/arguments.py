@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from celeriac._core.model.calls.introspection import resolved_hints, signature_of
 from celeriac._core.model.errors import DecodeError, EncodeError
-from celeriac._core.model.introspection import resolved_hints, signature_of
 from celeriac._core.wire.arguments import pydantic_validators, transmit_with
 from celeriac._core.wire.codec.annotations import models_in
 from celeriac._core.wire.codec.codec import Codec, codec_of

@@ -9,8 +9,8 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
+from celeriac._core.model.advice.extras import importing_extra, install_command
 from celeriac._core.model.errors import ImproperlyConfigured
-from celeriac._core.model.extras import importing_extra, install_command
 from celeriac.app.base import Celeriac
 from celeriac.web.security import RequestError
 from celeriac.web.status import RESPONSE_HEADERS, check_id, status_response

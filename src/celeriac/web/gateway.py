@@ -10,15 +10,15 @@ from functools import partial
 from math import inf
 from typing import Any
 
+from celeriac._core.model.advice.extras import importing_extra
 from celeriac._core.model.errors import AccessDenied, BrokerRejected, EncodeError, ImproperlyConfigured
-from celeriac._core.model.extras import importing_extra
 from celeriac._core.model.states import PENDING
 from celeriac._core.system.interpreter import HAS_JSON_SCHEMAS
 from celeriac.app.base import Celeriac
 from celeriac.app.task import Task
 from celeriac.operations import TaskStatus
-from celeriac.operations.exposure import Exposure, is_marked, new_marked_id
-from celeriac.operations.idempotency import KeyedCall
+from celeriac.operations.gateway.exposure import Exposure, is_marked, new_marked_id
+from celeriac.operations.gateway.idempotency import KeyedCall
 from celeriac.result import AsyncResult, EagerResult
 from celeriac.web.arguments import TaskParameters
 from celeriac.web.asgi import json_response

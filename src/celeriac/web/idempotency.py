@@ -12,7 +12,7 @@ from starlette.requests import Request
 
 from celeriac._core.model.errors import ImproperlyConfigured
 from celeriac.app.task import Task
-from celeriac.operations.idempotency import KeyedCall
+from celeriac.operations.gateway.idempotency import KeyedCall
 from celeriac.result import AsyncResult
 from celeriac.web.openapi import KEY_CHARS_MAX, KEY_HEADER
 from celeriac.web.security import RequestError, user_name

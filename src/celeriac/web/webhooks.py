@@ -19,8 +19,8 @@ from functools import cache
 from typing import Any, cast
 
 from celeriac import __version__
+from celeriac._core.model.advice.extras import importing_extra
 from celeriac._core.model.errors import CeleriacError, ImproperlyConfigured, SecurityError
-from celeriac._core.model.extras import importing_extra
 from celeriac._core.runtime.background import run_within
 from celeriac._core.wire.saferepr import saferepr
 from celeriac._settings.defaults import SETTINGS

@@ -15,8 +15,8 @@ from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
+from celeriac._core.model.advice.extras import install_command
 from celeriac._core.model.errors import ImproperlyConfigured, MissingDependency
-from celeriac._core.model.extras import install_command
 from celeriac._core.runtime.restart import request_restart
 from celeriac._core.system.files import anonymous_file, read_at
 from celeriac._core.system.processes import CAN_FORK

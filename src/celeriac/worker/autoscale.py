@@ -16,8 +16,8 @@ from typing import Any
 
 from celeriac._core.engine.events import ResizeRequested
 from celeriac._core.engine.state import PoolState
+from celeriac._core.model.calls.policy import PoolPolicy
 from celeriac._core.model.errors import CeleriacError
-from celeriac._core.model.policy import PoolPolicy
 from celeriac._core.model.ports import Broker
 from celeriac._core.monitoring.counts import QueueCounter
 from celeriac._core.monitoring.worker_registry import WorkerRecord

@@ -10,12 +10,12 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac._core.logs.setup import LogOptions, file_pattern_in
-from celeriac._core.model.hidden import HiddenArguments
-from celeriac._core.model.logical_clock import LogicalClock
+from celeriac._core.model.calls.hidden import HiddenArguments
+from celeriac._core.model.calls.policy import GREEN_POOLS, MAIN_POOLS, EnginePolicy, PoolPolicy, TaskPolicy
 from celeriac._core.model.message import Message, PeekedMessage
-from celeriac._core.model.policy import GREEN_POOLS, MAIN_POOLS, EnginePolicy, PoolPolicy, TaskPolicy
 from celeriac._core.model.ports import Backend, Broker, StateBackend
-from celeriac._core.model.run import ResultPolicy, Runnable
+from celeriac._core.model.runs.run import ResultPolicy, Runnable
+from celeriac._core.model.times.logical_clock import LogicalClock
 from celeriac._core.rules.route import Router
 
 UNREACHABLE = "the broker exists only inside one process, so a worker with several processes would never see a task"

@@ -23,9 +23,9 @@ from msgspec.structs import replace
 from celeriac._core.execution.preloads import preloads
 from celeriac._core.execution.thread_interrupts import ThreadGuard
 from celeriac._core.logs.capture import capture_logs
-from celeriac._core.model.policy import PoolPolicy, TaskPolicy
-from celeriac._core.model.run import Runnable
-from celeriac._core.model.shield import shield
+from celeriac._core.model.calls.policy import PoolPolicy, TaskPolicy
+from celeriac._core.model.runs.run import Runnable
+from celeriac._core.model.runs.shield import shield
 from celeriac._core.pools.hosts import ChildLimits, Sockets
 from celeriac._core.pools.pool import HostedPool, records_needed
 from celeriac._core.pools.prefork import PreforkHost, SlotRef

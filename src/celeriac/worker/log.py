@@ -10,9 +10,9 @@ from typing import Any
 
 from celeriac._core.engine.effects import LogMessage
 from celeriac._core.logs.format import on_one_line
-from celeriac._core.model.extras import pip_command
+from celeriac._core.model.advice.extras import pip_command
+from celeriac._core.model.calls.policy import EnginePolicy, TaskPolicy
 from celeriac._core.model.message import Head
-from celeriac._core.model.policy import EnginePolicy, TaskPolicy
 from celeriac._core.pools.pool import HostedPool
 from celeriac._core.wire.ipc import LoopBlockedFrame, OverMemoryFrame
 from celeriac.worker.config import WorkerConfig

@@ -19,7 +19,7 @@ from typing import NoReturn, cast
 
 from msgspec.structs import replace
 
-from celeriac._core.model.run import Runnable
+from celeriac._core.model.runs.run import Runnable
 from celeriac._core.pools.hosts import Sockets
 from celeriac._core.pools.prefork import SlotRef
 from celeriac._core.runtime.patching import patch_suspended

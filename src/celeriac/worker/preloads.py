@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from celeriac._core.execution.preloads import name_of, preloads
 from celeriac._core.model.errors import CeleriacError
-from celeriac._core.model.run import Runnable
+from celeriac._core.model.runs.run import Runnable
 from celeriac.worker.config import WorkerConfig
 
 

@@ -17,8 +17,8 @@ from http.server import BaseHTTPRequestHandler
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from celeriac._core.logs.errors import log_server_error
+from celeriac._core.model.advice.extras import install_command
 from celeriac._core.model.errors import BrokerUnavailable, ImproperlyConfigured
-from celeriac._core.model.extras import install_command
 from celeriac._core.model.message import CountLimits, Depth
 from celeriac._core.model.ports import Broker
 from celeriac._core.monitoring.counts import QueueCounter, QueueCounts, ReadyAge

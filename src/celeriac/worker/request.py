@@ -7,11 +7,11 @@ from datetime import datetime, timezone
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, cast
 
-from celeriac._core.model.call import RequestFields
-from celeriac._core.model.context import Context, RunEnvironment, context_of
+from celeriac._core.model.calls.call import RequestFields
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.message import Delivery, Head, history_of
-from celeriac._core.model.run import ExceptionInfo, Runnable
+from celeriac._core.model.runs.context import Context, RunEnvironment, context_of
+from celeriac._core.model.runs.run import ExceptionInfo, Runnable
 from celeriac._core.wire.protocol2 import decode_request
 from celeriac._core.wire.serialization.serializers import RUNS_CODE
 from celeriac.worker.bootsteps.messages import ReceivedMessage

@@ -15,7 +15,7 @@ from contextlib import ExitStack
 from functools import partial
 
 from celeriac._core.model.errors import ImproperlyConfigured, OperationalError
-from celeriac._core.model.run import Runnable
+from celeriac._core.model.runs.run import Runnable
 from celeriac._core.pools.hosts import SOFT_SIGNAL, Sockets
 from celeriac._core.pools.inline import InlineSelector
 from celeriac._core.pools.prefork import SlotRef

@@ -15,7 +15,7 @@ from types import FrameType
 
 from msgspec.structs import replace
 
-from celeriac._core.model.inspection import PACKAGE_DIR, Stack, StackFrame, TaskStack
+from celeriac._core.model.runs.inspection import PACKAGE_DIR, Stack, StackFrame, TaskStack
 from celeriac._core.pools.inspection import InspectedChild
 from celeriac._core.system.signals import Signals
 

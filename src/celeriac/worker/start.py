@@ -33,9 +33,9 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from celeriac._core.logs.setup import report_fatal_error, setup_logs
+from celeriac._core.model.advice.extras import pip_command
 from celeriac._core.model.errors import MissingDependency
-from celeriac._core.model.extras import pip_command
-from celeriac._core.model.run import Runnable
+from celeriac._core.model.runs.run import Runnable
 from celeriac._core.runtime.known_servers import create_known_servers
 from celeriac._core.runtime.patching import patch_late, patch_suspended
 from celeriac._core.runtime.restart import export_to_restart, remember_launch, restart_process

@@ -35,8 +35,8 @@ from collections.abc import Callable, Mapping, Sequence
 from math import inf
 from typing import TYPE_CHECKING, NoReturn
 
-from celeriac._core.model.policy import GREEN_POOLS
-from celeriac._core.model.run import Runnable
+from celeriac._core.model.calls.policy import GREEN_POOLS
+from celeriac._core.model.runs.run import Runnable
 from celeriac._core.pools.hosts import Sockets
 from celeriac._core.pools.slot_table import SlotTable
 from celeriac._core.pools.spawner import ABANDON

@@ -9,10 +9,10 @@ from contextlib import ExitStack, closing
 import pytest
 import sqlalchemy as sa
 
-from celeriac._core.model.clock import SystemClock
 from celeriac._core.model.errors import CeleriacError, SchemaTooNew
 from celeriac._core.model.ids import random_id
 from celeriac._core.model.message import Ack, Bury, Message, Release, Settlement
+from celeriac._core.model.times.clock import SystemClock
 from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.adapters.sql import schema
 from celeriac.adapters.sql.broker import SqlBroker

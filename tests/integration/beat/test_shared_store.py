@@ -14,15 +14,15 @@ import pytest
 from celeriac import Celeriac
 from celeriac._core.limits.table import LimitTable, Override
 from celeriac._core.model.errors import BackendUnavailable
-from celeriac._core.model.state_keys import KEY_FAMILIES
-from celeriac._core.model.ticks import TICK_HEADER
+from celeriac._core.model.marks.ticks import TICK_HEADER
+from celeriac._core.model.stores.state_keys import KEY_FAMILIES
 from celeriac._core.monitoring import scope_watch
 from celeriac._core.monitoring.worker_registry import WorkerRecord, WorkerRegistry
 from celeriac._features.equal_calls.unique import call_key
 from celeriac.adapters.base import identity
 from celeriac.beat import StoreScheduler
 from celeriac.cli import main
-from celeriac.operations.idempotency import KeyedCall
+from celeriac.operations.gateway.idempotency import KeyedCall
 from celeriac.signals import after_task_publish
 from support.clock import ManualClock
 from support.waiting import eventually

@@ -10,9 +10,9 @@ from contextlib import closing
 import pytest
 
 from celeriac._core.execution.chords import DeferredParts
-from celeriac._core.model.attempts import Cause
-from celeriac._core.model.chords import ChordHeader, HeaderResult
+from celeriac._core.model.marks.attempts import Cause
 from celeriac._core.model.message import Ack, Receipt, Release, Settlement
+from celeriac._core.model.workflows.chords import ChordHeader, HeaderResult
 from celeriac.canvas import chord
 from celeriac.exceptions import BackendRejected, ChordError
 from celeriac.worker.node.chords import PendingHeaderResults

@@ -7,8 +7,8 @@ from itertools import combinations
 import pytest
 
 from celeriac import Celeriac, chain, chord, group
-from celeriac._core.model.derived_ids import DerivedIds, block_of, id_at, ids_before, position_of
 from celeriac._core.model.ids import created_at, new_id
+from celeriac._core.model.workflows.derived_ids import DerivedIds, block_of, id_at, ids_before, position_of
 from celeriac.beat.store import ScheduleStore
 from celeriac.testing import start_worker
 from support.waiting import eventually, limit_s

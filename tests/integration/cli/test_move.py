@@ -22,11 +22,11 @@ from celeriac import Celeriac, group
 from celeriac._client import producer
 from celeriac._core.control.move_marks import read_mark, write_mark
 from celeriac._core.limits.table import LimitTable
-from celeriac._core.model.chords import ChordHeader, HeaderResult
 from celeriac._core.model.errors import BrokerMisconfigured
 from celeriac._core.model.message import Ack, Bury, Message, Record, Settlement
 from celeriac._core.model.ports import Broker, StateBackend
 from celeriac._core.model.ports.transfer import StoredCompletion
+from celeriac._core.model.workflows.chords import ChordHeader, HeaderResult
 from celeriac._core.monitoring.worker_registry import WorkerRecord, WorkerRegistry
 from celeriac.beat.service import Service
 from celeriac.cli import main

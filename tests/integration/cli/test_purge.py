@@ -13,13 +13,13 @@ from types import SimpleNamespace
 import pytest
 
 from celeriac import Celeriac
-from celeriac._core.model.chords import ChordHeader
 from celeriac._core.model.errors import BrokerUnavailable
 from celeriac._core.model.message import Bury, Message, Settlement
+from celeriac._core.model.workflows.chords import ChordHeader
 from celeriac._core.monitoring.worker_registry import WorkerRecord, WorkerRegistry
 from celeriac.cli import main
 from celeriac.cli.failure import EXIT_USAGE
-from celeriac.operations import clearing
+from celeriac.operations.deployment import clearing
 from support.servers.sql import sql
 from support.waiting import eventually
 from support.workers import Site

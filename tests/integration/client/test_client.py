@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from celeriac import Celeriac
-from celeriac._core.model.context import RunEnvironment
 from celeriac._core.model.message import Settlement
+from celeriac._core.model.runs.context import RunEnvironment
 from celeriac.exceptions import BrokerMisconfigured, OperationalError
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.execute import perform

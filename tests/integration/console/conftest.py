@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from celeriac import Celeriac
-from celeriac.operations import workers
+from celeriac.operations.monitoring import workers
 from celeriac.result import diagnosis
 from support.console import shop_on
 from support.waiting import SCALE, WAIT_S

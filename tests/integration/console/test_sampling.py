@@ -6,7 +6,7 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac.console import cluster
-from celeriac.operations import activity
+from celeriac.operations.monitoring import activity
 from support.waiting import eventually
 
 pytestmark = pytest.mark.slow

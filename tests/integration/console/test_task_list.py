@@ -10,11 +10,12 @@ import httpx
 import pytest
 
 from celeriac import Celeriac
-from celeriac._core.model.hidden import MASK
+from celeriac._core.model.calls.hidden import MASK
 from celeriac.cli import main
 from celeriac.console import console_app
-from celeriac.operations import queues, task_list
-from celeriac.operations.task_list import TaskCount, TaskFilter
+from celeriac.operations.tasks import listing as task_list
+from celeriac.operations.tasks.listing import TaskCount, TaskFilter
+from celeriac.operations.waiting import queues
 from support.console import NODE, serving
 from support.deploy import url_of
 from support.tenants import SECRET, tenants_on

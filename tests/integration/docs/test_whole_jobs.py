@@ -320,7 +320,7 @@ from django.db import transaction
 
 from billing.customers import change_timezone, pause, resume, sign_up
 from billing.models import Charge
-from celeriac._core.model.clock import SystemClock
+from celeriac._core.model.times.clock import SystemClock
 from celeriac.testing import Sandbox
 from mysite import app
 

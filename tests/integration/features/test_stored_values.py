@@ -21,7 +21,7 @@ from cryptography.fernet import Fernet
 from msgspec.structs import replace
 
 from celeriac import Celeriac, chord, durable, emit, group
-from celeriac._core.model.state_keys import KEY_FAMILIES, SEALED_FAMILIES
+from celeriac._core.model.stores.state_keys import KEY_FAMILIES, SEALED_FAMILIES
 from celeriac._core.wire.records import RecordHead, decode_record, encode_success
 from celeriac._core.wire.result_formats import ResultFormats
 from celeriac._core.wire.serialization.registry import SERIALIZERS, enable_insecure_serializers, unregister

@@ -15,9 +15,9 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from celeriac import Celeriac
-from celeriac._core.model.equal_calls import STAMP_PROPERTY, SendStamp
+from celeriac._core.model.marks.equal_calls import STAMP_PROPERTY, SendStamp
+from celeriac._core.model.marks.ticks import TICK_HEADER, TickMark
 from celeriac._core.model.message import Message
-from celeriac._core.model.ticks import TICK_HEADER, TickMark
 from celeriac._core.monitoring.history.stats import StatsWriter
 from celeriac._core.monitoring.stats import Summary, SummaryTable
 from celeriac.cli import main

@@ -19,7 +19,7 @@ from celeriac.console import console_app
 from celeriac.exceptions import TaskRevokedError
 from celeriac.exceptions import TimeoutError as ResultTimeout
 from celeriac.operations import InvalidArgument, NotFound, WaitingFilter
-from celeriac.operations import durable as durable_operations
+from celeriac.operations.tasks import durable as durable_operations
 from celeriac.result import diagnosis
 from celeriac.testing import Sandbox
 from support.console import serving

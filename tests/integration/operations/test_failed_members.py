@@ -60,7 +60,7 @@ class FailedChord:
 def committing_late(commit: Callable[[], object]) -> Iterator[None]:
     """Commit while the block runs. Operations wait for it however slow the machine is."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("celeriac.operations.uncommitted.COMMIT_WAIT_S", 60.0)
+        patch.setattr("celeriac.operations.failed.uncommitted.COMMIT_WAIT_S", 60.0)
         timer = threading.Timer(0.1, commit)
         timer.start()
         try:
@@ -124,7 +124,7 @@ def test_the_failures_include_a_member_that_is_counted_but_not_committed(shop, c
 
 
 def test_a_member_that_is_never_committed_is_shown_as_failed_and_not_kept(shop, monkeypatch):
-    monkeypatch.setattr("celeriac.operations.uncommitted.COMMIT_WAIT_S", 0.0)
+    monkeypatch.setattr("celeriac.operations.failed.uncommitted.COMMIT_WAIT_S", 0.0)
     shop.broken.update("a")
     chord([shop.s("a"), shop.s("b")], shop.s("body")).delay()
     shop.perform()

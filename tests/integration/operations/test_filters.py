@@ -8,13 +8,13 @@ from collections.abc import Iterator
 import pytest
 
 from celeriac import Celeriac
-from celeriac._core.model.hidden import MASK
+from celeriac._core.model.calls.hidden import MASK
 from celeriac._core.model.message import Bury, Settlement
 from celeriac.cli import main
 from celeriac.console import console_app
 from celeriac.operations import FailureFilter, WaitingFilter
-from celeriac.operations.lanes import UNREADABLE
-from celeriac.operations.task_list import TaskFilter
+from celeriac.operations.tasks.listing import TaskFilter
+from celeriac.operations.waiting.selection import UNREADABLE
 from support.apps.filter_jobs import Tenant, make_app
 from support.console import runs_of, serving
 from support.memory_app import plain_environment

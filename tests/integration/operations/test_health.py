@@ -14,7 +14,7 @@ from celeriac._core.monitoring.worker_registry import LOST_S, WorkerRecord, Work
 from celeriac.beat import catalog
 from celeriac.beat.store_scheduler import StoreScheduler
 from celeriac.console import Access, console_app
-from celeriac.operations import health, workers
+from celeriac.operations.monitoring import health, workers
 from celeriac.worker.observers.presence import make_presence
 from support.apps.shop_jobs import make_app
 from support.console import NODE, serving, shop_on

@@ -8,7 +8,7 @@ import pydantic
 import pytest
 
 from celeriac import Celeriac
-from celeriac._core.model.hidden import MASK, HiddenArguments
+from celeriac._core.model.calls.hidden import MASK, HiddenArguments
 from celeriac._core.rules.argument_names import ArgumentNames
 from celeriac.console import console_app
 from celeriac.exceptions import MaxRetriesExceededError

@@ -10,7 +10,7 @@ import pytest
 from celeriac._core.model.message import Bury, ErrorSummary, Settlement
 from celeriac.cli.failure import EXIT_INTERRUPTED
 from celeriac.operations import FailureFilter
-from celeriac.operations.letter_actions import MAY_BE_SENT
+from celeriac.operations.failed.actions import MAY_BE_SENT
 from support.paths import APPS
 from support.reruns import never_rerun
 from support.waiting import WAIT_S, eventually

@@ -18,8 +18,9 @@ from celeriac._core.monitoring import recent_runs
 from celeriac.beat import catalog
 from celeriac.beat.store_scheduler import StoreScheduler
 from celeriac.console import console_app
-from celeriac.operations import FailureFilter, health, workers
-from celeriac.operations.warning_monitor import WarningMonitor
+from celeriac.operations import FailureFilter
+from celeriac.operations.monitoring import health, workers
+from celeriac.operations.monitoring.warning_monitor import WarningMonitor
 from support.apps.troubled_jobs import make_app
 from support.console import serving
 from support.paths import APPS, ROOT

@@ -17,8 +17,10 @@ import sqlalchemy as sa
 
 from celeriac import Celeriac, chain, chord, group
 from celeriac.exceptions import ChordError, MaxRetriesExceededError, Reject, SoftTimeLimitExceeded
-from celeriac.operations import FailureFilter, letter_actions, resume
-from celeriac.operations.resume import prepare_resume
+from celeriac.operations import FailureFilter
+from celeriac.operations.failed import actions as letter_actions
+from celeriac.operations.failed import resume
+from celeriac.operations.failed.resume import prepare_resume
 from support.manual_worker import Shop, on_all_stores, shop
 from support.memory_app import plain_environment
 from support.proof_size import sized
@@ -79,7 +81,7 @@ def test_a_chord_that_is_still_open_waits_for_the_retry(shop):
 
 
 def test_a_retry_waits_for_the_commit_of_a_chord_that_is_just_failing(shop, monkeypatch):
-    monkeypatch.setattr("celeriac.operations.resume._COMMIT_WAIT_S", 60.0)
+    monkeypatch.setattr("celeriac.operations.failed.resume._COMMIT_WAIT_S", 60.0)
     shop.broken["a"] = 1
     result = chord(map(shop.s, "ab"), shop.s("body")).delay()
     shop.perform()()

@@ -15,14 +15,15 @@ from typing import Any
 import pytest
 
 from celeriac import Celeriac
-from celeriac._core.model.failures import FailureLimits
 from celeriac._core.model.message import Bury, Settlement
+from celeriac._core.model.stores.failures import FailureLimits
 from celeriac._core.wire.serialization.registry import enable_insecure_serializers, unregister
 from celeriac.cli import main
 from celeriac.console import console_app
 from celeriac.exceptions import InvalidArgument
 from celeriac.exceptions import TimeoutError as ResultTimeout
-from celeriac.operations import DeadLetterFilter, FailureFilter, letter_actions
+from celeriac.operations import DeadLetterFilter, FailureFilter
+from celeriac.operations.failed import actions as letter_actions
 from celeriac.result import diagnosis
 from support.apps.deploy_jobs import make_app
 from support.console import serving

@@ -18,11 +18,13 @@ from unittest import mock
 import pytest
 
 from celeriac import Celeriac
-from celeriac._core.model.inspection import LINE_CHARS_MAX, LOG_BYTES_MAX
+from celeriac._core.model.runs.inspection import LINE_CHARS_MAX, LOG_BYTES_MAX
 from celeriac.cli import main
 from celeriac.console import console_app
 from celeriac.exceptions import SoftTimeLimitExceeded, Terminated
-from celeriac.operations import CurrentRun, NotFound, TaskStack, running, workers
+from celeriac.operations import CurrentRun, NotFound, TaskStack
+from celeriac.operations.monitoring import workers
+from celeriac.operations.tasks import running
 from celeriac.result import diagnosis
 from celeriac.testing import start_worker
 from support.console import runs_of, serving

@@ -9,14 +9,15 @@ from contextlib import closing
 import pytest
 
 from celeriac import chord
-from celeriac._core.model.clock import SystemClock
-from celeriac._core.model.entities import Exchange, Queue
 from celeriac._core.model.errors import BrokerUnavailable
-from celeriac._core.model.failures import FailureLimits
 from celeriac._core.model.message import Bury, ErrorSummary, Settlement
+from celeriac._core.model.stores.entities import Exchange, Queue
+from celeriac._core.model.stores.failures import FailureLimits
+from celeriac._core.model.times.clock import SystemClock
 from celeriac.cli import main
 from celeriac.console import console_app
-from celeriac.operations import FailureFilter, uncommitted
+from celeriac.operations import FailureFilter
+from celeriac.operations.failed import uncommitted
 from celeriac.worker.node.failures import FailureTrimmer
 from celeriac.worker.node.startup import log_store_notices
 from celeriac_conformance.proxy import FaultyProxy

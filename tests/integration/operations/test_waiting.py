@@ -22,7 +22,9 @@ from celeriac.adapters.redis import backlog as redis_backlog
 from celeriac.cli import main
 from celeriac.console import console_app
 from celeriac.exceptions import TaskRevokedError
-from celeriac.operations import InvalidArgument, WaitingFilter, queue_counts, queues
+from celeriac.operations import InvalidArgument, WaitingFilter
+from celeriac.operations.waiting import counts as queue_counts
+from celeriac.operations.waiting import queues
 from celeriac.result import diagnosis
 from support.console import serving, shop_on
 from support.memory_app import drain, plain_environment
@@ -138,7 +140,7 @@ def test_one_tenant_is_found_and_its_tasks_are_moved_run_now_and_deleted(app, dr
 
 
 def test_running_all_now_leaves_the_retries_that_it_causes(app, monkeypatch):
-    monkeypatch.setattr("celeriac.operations.waiting.STEP_SIZE", 2)
+    monkeypatch.setattr("celeriac.operations.waiting.actions.STEP_SIZE", 2)
     flood(app, ["acme"] * 5, countdown=3600)
     broker, action = app._celeriac.producer.broker(), app.operations.queues.running_now("celery", WaitingFilter())
 

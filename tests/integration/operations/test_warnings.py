@@ -15,7 +15,7 @@ from starlette.routing import Mount
 
 from celeriac.console import console_app
 from celeriac.exceptions import ImproperlyConfigured
-from celeriac.operations.warning_monitor import WarningMonitor
+from celeriac.operations.monitoring.warning_monitor import WarningMonitor
 from support.apps.shop_jobs import make_app
 from support.console import serving, shop_on
 from support.receivers import smtp_server, webhook_server

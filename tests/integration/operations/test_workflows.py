@@ -89,7 +89,7 @@ def test_a_failed_workflow_is_listed_and_explained_until_its_step_is_retried(sho
 
     expected = {label: ("failed", succeeded, total) for label, (_, succeeded, total) in cases.items()}
     with pytest.MonkeyPatch.context() as patch:  # the events alone must close the others
-        patch.setattr("celeriac.operations.workflows._awaited_ids", lambda _: [])
+        patch.setattr("celeriac.operations.workflows.listing._awaited_ids", lambda _: [])
         becomes(seen, expected)
 
     steps = []

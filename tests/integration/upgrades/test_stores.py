@@ -19,7 +19,7 @@ import pytest
 import redis
 
 from celeriac import __version__
-from celeriac._core.model.state_keys import KEY_FAMILIES
+from celeriac._core.model.stores.state_keys import KEY_FAMILIES
 from integration.upgrades import dumps
 from support.databases import clean_url
 from support.paths import SOURCE

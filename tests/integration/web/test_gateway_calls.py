@@ -183,7 +183,7 @@ def test_one_key_gives_one_task(url):
 CRASH = """
 import os, sys
 from celeriac import signals
-from celeriac.operations import idempotency
+from celeriac.operations.gateway import idempotency
 from integration.web.test_gateway_calls import ask, make_app
 
 idempotency.LOCK_S = 0.2

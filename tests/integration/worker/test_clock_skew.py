@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from celeriac import Celeriac
 from celeriac._core.control.client import ControlChannel
 from celeriac._core.control.messages import Request, control_topic, encode_request
-from celeriac._core.model.clock import SystemClock
+from celeriac._core.model.times.clock import SystemClock
 from celeriac.worker.node.threads import ControlListener, EventQueue
 from support.processes import with_sitecustomize
 from support.waiting import WAIT_S, eventually

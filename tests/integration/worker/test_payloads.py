@@ -14,10 +14,10 @@ from msgspec.structs import replace
 
 from celeriac import Celeriac, chain, chord
 from celeriac._client.blobs import make_blobs
-from celeriac._core.model.blobs import BLOB
-from celeriac._core.model.call import Call
-from celeriac._core.model.chords import HeaderResult
+from celeriac._core.model.calls.call import Call
 from celeriac._core.model.message import Message
+from celeriac._core.model.stores.blobs import BLOB
+from celeriac._core.model.workflows.chords import HeaderResult
 from celeriac._core.wire.chords import sign_part
 from celeriac._core.wire.protocol2 import decode_request, encode_call
 from celeriac._core.wire.serialization.serializers import SERIALIZERS

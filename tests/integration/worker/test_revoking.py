@@ -10,7 +10,8 @@ from celeriac._client import control
 from celeriac._core.monitoring.worker_registry import WorkerRegistry
 from celeriac.durable import WaitTimeout
 from celeriac.exceptions import TaskRevokedError
-from celeriac.operations import WaitingFilter, revoked_states
+from celeriac.operations import WaitingFilter
+from celeriac.operations.tasks import revoked_states
 from support.databases import new_url
 from support.paths import APPS
 from support.waiting import SCALE, WAIT_S, eventually

@@ -17,8 +17,8 @@ from celeriac._core.engine.events import (
     JobWaiting,
 )
 from celeriac._core.engine.state import EngineState
+from celeriac._core.model.calls.policy import PoolPolicy, extra_slots_max
 from celeriac._core.model.message import Ack, Bury, Message, Receipt, Record, Verdict
-from celeriac._core.model.policy import PoolPolicy, extra_slots_max
 from celeriac._core.model.states import FAILURE, RETRY, SUCCESS
 from simulation.simulator.plan import TaskPlan
 from simulation.simulator.world import Fact, SimWorld

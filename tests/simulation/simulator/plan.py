@@ -8,7 +8,7 @@ from typing import Literal
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac._core.model.policy import EnginePolicy, PoolPolicy, TaskPolicy
+from celeriac._core.model.calls.policy import EnginePolicy, PoolPolicy, TaskPolicy
 
 POOLS = (None, "prefork", "threads", "asyncio")
 """What a simulated task may want; where it is not there, it runs in the default pool."""

@@ -6,8 +6,8 @@ from collections import defaultdict
 from collections.abc import Mapping
 from math import inf
 
+from celeriac._core.model.calls.policy import PoolPolicy
 from celeriac._core.model.message import Receipt
-from celeriac._core.model.policy import PoolPolicy
 from simulation.simulator.child import SimChild
 from simulation.simulator.node import SimNode
 from simulation.simulator.store import Row

@@ -12,7 +12,7 @@ from typing import Literal
 from msgspec import Struct
 
 from celeriac._core.engine.effects import SettleItem
-from celeriac._core.model.attempts import Cause, after
+from celeriac._core.model.marks.attempts import Cause, after
 from celeriac._core.model.message import Ack, Bury, Delivery, Message, Receipt, Release
 from celeriac._core.model.states import READY_STATES
 

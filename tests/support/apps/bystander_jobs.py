@@ -16,7 +16,7 @@ from typing import Any, Literal
 import msgspec
 
 from celeriac import Celeriac, Limit, chain, chord, current_task, durable, group
-from celeriac._core.model.ticks import TICK_HEADER
+from celeriac._core.model.marks.ticks import TICK_HEADER
 
 WORK_S = 0.3
 PAUSE_S = 1.0

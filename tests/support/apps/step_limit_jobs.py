@@ -10,8 +10,8 @@ from contextlib import suppress
 
 from celeriac import Celeriac
 from celeriac._core.execution.step_limits import limit_step
-from celeriac._core.model.context import get_worker_run
-from celeriac._core.model.shield import shielded
+from celeriac._core.model.runs.context import get_worker_run
+from celeriac._core.model.runs.shield import shielded
 from celeriac.exceptions import SoftTimeLimitExceeded
 
 app = Celeriac("step_limit_jobs")

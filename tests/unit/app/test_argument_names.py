@@ -9,7 +9,7 @@ from functools import wraps
 import pytest
 
 from celeriac import Task
-from celeriac._core.model.hidden import MASK
+from celeriac._core.model.calls.hidden import MASK
 from celeriac._core.monitoring.search import Match, Search
 from celeriac.testing import Sandbox
 

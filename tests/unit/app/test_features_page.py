@@ -10,7 +10,7 @@ import pytest
 
 import celeriac
 from celeriac import AsyncResult, Celeriac, GroupResult, exceptions
-from celeriac._core.model.options import CALL_OPTIONS, TASK_OPTIONS
+from celeriac._core.model.calls.options import CALL_OPTIONS, TASK_OPTIONS
 from celeriac._settings import Settings
 from celeriac._settings.defaults import SETTINGS
 from celeriac.web import webhooks

@@ -15,7 +15,7 @@ import pytest
 
 from celeriac import Celeriac, Limit, durable
 from celeriac._client.named_limits import LimitedCall
-from celeriac._core.model.context import under_limits
+from celeriac._core.model.runs.context import under_limits
 from celeriac.exceptions import CeleriacError, NoEffectWarning
 from celeriac.testing import Sandbox
 

@@ -7,8 +7,8 @@ import inspect
 import pytest
 
 from celeriac import Celeriac, Task
-from celeriac._core.model.call_options import CallOptions
-from celeriac._core.model.options import CALL_OPTIONS, TASK_OPTIONS
+from celeriac._core.model.calls.call_options import CallOptions
+from celeriac._core.model.calls.options import CALL_OPTIONS, TASK_OPTIONS
 from celeriac._core.rules.options import CALL_OPTIONS_WITHOUT_EFFECT
 from celeriac.app.task_options import task_options_signature
 from celeriac.exceptions import NoEffectWarning

@@ -9,7 +9,7 @@ import pytest
 
 from celeriac import Celeriac, Limit, Task
 from celeriac._core.limits.lanes import LANE_HEADER
-from celeriac._core.model.options import OPTIONS, TASK_OPTIONS
+from celeriac._core.model.calls.options import OPTIONS, TASK_OPTIONS
 from celeriac.app.review import review_app
 from celeriac.cli.commands.doctor.option_checks import check_attributes
 from celeriac.testing import Sandbox

@@ -14,7 +14,7 @@ pytest.importorskip("cryptography", reason="signed messages need cryptography")
 from msgspec.structs import replace
 
 from celeriac import Celeriac
-from celeriac._core.model.call import Call
+from celeriac._core.model.calls.call import Call
 from celeriac._core.model.errors import ContentDisallowed, DecodeError
 from celeriac._core.wire.protocol2 import decode_request, encode_call
 from celeriac._core.wire.serialization.registry import SERIALIZERS, enable_insecure_serializers, unregister

@@ -7,7 +7,7 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac._core.execution.step_limits import limit_step
-from celeriac._core.model.context import get_worker_run
+from celeriac._core.model.runs.context import get_worker_run
 from celeriac.exceptions import SoftTimeLimitExceeded
 from celeriac.testing import Sandbox, start_worker
 from support.waiting import SCALE

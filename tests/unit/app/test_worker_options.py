@@ -5,8 +5,8 @@ import os
 import pytest
 
 from celeriac import Celeriac
-from celeriac._core.model.failures import FailureLimits
-from celeriac._core.model.policy import TaskPolicy
+from celeriac._core.model.calls.policy import TaskPolicy
+from celeriac._core.model.stores.failures import FailureLimits
 from celeriac._core.system.processes import FORK_IS_SAFE
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.memory.broker import MemoryBroker

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from celeriac import Celeriac, durable
-from celeriac._core.model.ticks import TICK_HEADER
+from celeriac._core.model.marks.ticks import TICK_HEADER
 from celeriac._core.wire.serialization.registry import enable_insecure_serializers, unregister
 from celeriac.schedules import BaseSchedule
 from celeriac.testing import Sandbox

@@ -8,9 +8,9 @@ import threading
 import pytest
 
 from celeriac._core.engine.effects import FinalState
-from celeriac._core.model.call import Call
-from celeriac._core.model.context import RunEnvironment
+from celeriac._core.model.calls.call import Call
 from celeriac._core.model.message import Bury
+from celeriac._core.model.runs.context import RunEnvironment
 from celeriac._core.wire.protocol2 import decode_request, encode_call
 from celeriac._core.wire.records import decode_record
 from celeriac.adapters.base.blob_folder import BlobFolder

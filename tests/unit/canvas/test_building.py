@@ -10,7 +10,7 @@ from datetime import timedelta
 import msgspec
 import pytest
 
-from celeriac._core.model.canvas import Group
+from celeriac._core.model.workflows.canvas import Group
 from celeriac._core.system.interpreter import IS_PYPY
 from celeriac.canvas import Signature, chain, chord, group, maybe_signature, signature, subtask
 from celeriac.exceptions import EncodeError, NotRegistered, UnknownOption

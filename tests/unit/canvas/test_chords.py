@@ -6,8 +6,8 @@ import pytest
 
 from celeriac._core.engine.effects import FinalState
 from celeriac._core.execution import chords
-from celeriac._core.model.context import RunEnvironment
 from celeriac._core.model.message import Release, Settlement
+from celeriac._core.model.runs.context import RunEnvironment
 from celeriac._core.wire.protocol2 import decode_request
 from celeriac.canvas import chain, chord, group
 from celeriac.exceptions import BackendUnavailable, ChordError, Ignore, Reject

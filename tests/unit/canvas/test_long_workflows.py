@@ -9,8 +9,8 @@ import pytest
 
 from celeriac import Task
 from celeriac._core.engine.effects import FinalState
-from celeriac._core.model.context import RunEnvironment
 from celeriac._core.model.message import Settlement
+from celeriac._core.model.runs.context import RunEnvironment
 from celeriac.canvas import chain, chord, group
 from celeriac.exceptions import EncodeError, TaskRevokedError
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv

@@ -5,7 +5,7 @@ from cryptography.fernet import Fernet
 
 from celeriac import Celeriac, chord
 from celeriac._core.model.ids import new_id
-from celeriac._core.model.internal_tasks import served_by
+from celeriac._core.model.marks.internal_tasks import served_by
 from celeriac._core.rules.workflow.start import BeginChord, freeze, starts
 from celeriac.canvas.shared_chords import share_chords
 

@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 from msgspec import structs
 
-from celeriac._core.model.policy import EnginePolicy, PoolPolicy
-from celeriac._core.model.run import ResultPolicy
+from celeriac._core.model.calls.policy import EnginePolicy, PoolPolicy
+from celeriac._core.model.runs.run import ResultPolicy
 from celeriac._settings.adapters import database_file
 from celeriac.cli.output.banner import (
     DURABILITY_DESCRIPTIONS,

@@ -16,8 +16,8 @@ from msgspec.structs import replace
 
 from celeriac import Celeriac
 from celeriac._client.blobs import BlobOffloader, KvBlobStore
-from celeriac._core.model.blobs import BLOB
 from celeriac._core.model.message import Message, Record
+from celeriac._core.model.stores.blobs import BLOB
 from celeriac.adapters.base.blob_folder import BlobFolder
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.exceptions import BackendUnavailable, DecodeError, ImproperlyConfigured
@@ -180,7 +180,7 @@ def test_a_writer_that_is_killed_leaves_nothing_for_good(tmp_path):
     """And what it had written whole is there."""
     program = (
         "import os, sys\n"
-        "from celeriac._core.model.clock import SystemClock\n"
+        "from celeriac._core.model.times.clock import SystemClock\n"
         "from celeriac.adapters.base.blob_folder import BlobFolder\n"
         "folder = BlobFolder(sys.argv[1], SystemClock())\n"
         f"folder.put({OLD_KEY!r}, b'w' * 1000, 60)\n"

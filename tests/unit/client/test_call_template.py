@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec import structs
 
-from celeriac._core.model.call import Call
-from celeriac._core.model.canvas import Leaf
-from celeriac._core.model.context import Context
+from celeriac._core.model.calls.call import Call
+from celeriac._core.model.runs.context import Context
+from celeriac._core.model.workflows.canvas import Leaf
 from celeriac._core.rules.prepare import SendDefaults, prepare
 from celeriac._core.rules.route import Router
 from celeriac._core.wire.protocol2 import decode_request, encode_call, links_of

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from celeriac._core.model.options import CALL_OPTIONS, TASK_OPTIONS
+from celeriac._core.model.calls.options import CALL_OPTIONS, TASK_OPTIONS
 from celeriac._core.rules.options import nearest
 from celeriac._core.rules.prepare import ArgumentCheck, SendDefaults, prepare
 from celeriac._core.rules.route import Router

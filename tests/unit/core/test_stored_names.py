@@ -4,7 +4,7 @@ import pytest
 from pydantic import BaseModel
 
 from celeriac._core.limits.keys import argument_key
-from celeriac._core.model.policy import KeyArgument, KeyField
+from celeriac._core.model.calls.policy import KeyArgument, KeyField
 from celeriac._features.durable.rules import Journal, next_page
 
 TENANT = KeyArgument("request.tenant", path=(KeyField("tenant", "tenant"),))

@@ -13,7 +13,7 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac._core.model.errors import BrokerUnavailable, EncodeError
-from celeriac._core.model.logical_clock import LogicalClock
+from celeriac._core.model.times.logical_clock import LogicalClock
 from celeriac.app.events import send_from_task
 from celeriac.events.dumper import Dumper, one_line
 from celeriac.events.snapshot import Polaroid

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from celeriac import Celeriac
-from celeriac._core.model.tls import is_tls_option
+from celeriac._core.model.stores.tls import is_tls_option
 from celeriac._settings import Settings
 from celeriac._settings.adapters import find_ineffective_options, make_backend, make_broker
 from celeriac.adapters.option_table import BACKEND_OPTIONS, BROKER_OPTIONS, FROM_THE_APP

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from celeriac import Celeriac, group, signature
-from celeriac._core.model.call import Call
+from celeriac._core.model.calls.call import Call
 from celeriac._core.wire.protocol2 import encode_call
 from celeriac.exceptions import Reject
 from celeriac.operations import DeadLetterFilter

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from celeriac import Celeriac, durable
-from celeriac._core.model.retry_rounds import ROUND_HEADER, grant_for, grant_key
+from celeriac._core.model.marks.retry_rounds import ROUND_HEADER, grant_for, grant_key
 from celeriac.signals import before_task_publish
 from celeriac.testing import Sandbox
 

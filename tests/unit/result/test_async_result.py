@@ -11,8 +11,8 @@ import pytest
 
 from celeriac import AsyncResult, Celeriac
 from celeriac._core.control.messages import CONTROL_TOPIC, decode_request
-from celeriac._core.model.context import RunEnvironment
 from celeriac._core.model.message import Settlement
+from celeriac._core.model.runs.context import RunEnvironment
 from celeriac.exceptions import Ignore, TaskError, TaskRevokedError, TimeoutError  # noqa: A004 - the public name
 from celeriac.result import allow_join_result, result_from_tuple
 from celeriac.result import backend as result_backend

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from celeriac import AsyncResult, Celeriac, GroupResult, group
-from celeriac._core.model.context import Context
+from celeriac._core.model.runs.context import Context
 from celeriac.exceptions import Ignore, NoEffectWarning, TaskRevokedError, TimeoutError  # noqa: A004
 from celeriac.result import result_from_tuple
 from celeriac.result.backend import DisabledBackend

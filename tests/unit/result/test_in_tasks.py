@@ -10,7 +10,7 @@ from contextlib import contextmanager
 import pytest
 
 from celeriac import Celeriac
-from celeriac._core.model.context import enter_run, get_current_run, get_worker_run, leave_run
+from celeriac._core.model.runs.context import enter_run, get_current_run, get_worker_run, leave_run
 from celeriac.result import ResultSet, allow_join_result
 
 
@@ -135,7 +135,7 @@ def test_a_pool_that_cannot_run_other_tasks_refuses_a_blocking_wait(app, div, dr
 
 def _run(task, argument):
     """Run a body with an argument that no serializer takes, as a worker's run."""
-    from celeriac._core.model.context import Context, Run
+    from celeriac._core.model.runs.context import Context, Run
 
     token = enter_run(Run(task, Context(called_directly=False)))
     try:

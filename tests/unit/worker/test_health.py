@@ -5,8 +5,8 @@ import pytest
 from celeriac._core.engine.events import ChildDied, ChildReady, Now
 from celeriac._core.engine.state import ChildState, EngineState
 from celeriac._core.engine.step import start, step
+from celeriac._core.model.calls.policy import EnginePolicy, PoolPolicy
 from celeriac._core.model.message import Depth
-from celeriac._core.model.policy import EnginePolicy, PoolPolicy
 from celeriac.worker.health import ConsumerStatus, NodeStatus, StallDetector
 
 BACKLOG = [Depth("celery", ready=5)]

@@ -6,8 +6,8 @@ import logging
 
 import pytest
 
-from celeriac._core.model.policy import EnginePolicy, PoolPolicy, TaskPolicy
-from celeriac._core.model.run import ResultPolicy
+from celeriac._core.model.calls.policy import EnginePolicy, PoolPolicy, TaskPolicy
+from celeriac._core.model.runs.run import ResultPolicy
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.log import log_pool_warnings
 

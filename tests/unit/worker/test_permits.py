@@ -10,7 +10,7 @@ import pytest
 from celeriac import Celeriac
 from celeriac._core.engine.effects import BucketRequest, ReleasePermits, RequestPermits
 from celeriac._core.limits.definitions import NO_KEY
-from celeriac._core.model.policy import SharedLimit
+from celeriac._core.model.calls.policy import SharedLimit
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.memory.store import discard_memory_store, get_memory_store
 from celeriac.testing.clock import SandboxClock

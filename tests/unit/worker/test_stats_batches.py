@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 from celeriac import Celeriac
 from celeriac._core.engine.events import Arrival
 from celeriac._core.engine.state import InFlightJob
+from celeriac._core.model.calls.policy import TaskPolicy
 from celeriac._core.model.message import Ack, Delivery, Head, Message, Receipt
-from celeriac._core.model.policy import TaskPolicy
-from celeriac._core.model.run import Usage
+from celeriac._core.model.runs.run import Usage
 from celeriac._core.wire.ipc import DoneFrame
 from celeriac.worker.observers.stats import StatsRecorder
 

@@ -8,9 +8,9 @@ from typing import Any, cast
 import pytest
 from msgspec.structs import replace
 
-from celeriac._core.model.facts import BackendFacts
 from celeriac._core.model.message import Record
 from celeriac._core.model.ports import Backend, ResultWaits
+from celeriac._core.model.stores.facts import BackendFacts
 from celeriac_conformance.base import LONG_WAIT_S, StoreTestBase, prompt_s
 from celeriac_conformance.clients import BackgroundCall, scale, sleep_for
 

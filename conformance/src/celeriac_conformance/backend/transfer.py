@@ -7,9 +7,9 @@ import json
 
 import pytest
 
-from celeriac._core.model.chords import ChordHeader, HeaderResult
 from celeriac._core.model.message import Record
 from celeriac._core.model.ports.transfer import BackendTransfer, StoredKey
+from celeriac._core.model.workflows.chords import ChordHeader, HeaderResult
 from celeriac_conformance.backend.base import BackendTestBase
 
 _DAY_S = 86400.0

@@ -8,8 +8,8 @@ import time
 
 import pytest
 
-from celeriac._core.model.attempts import attempt_of
 from celeriac._core.model.errors import BrokerRejected
+from celeriac._core.model.marks.attempts import attempt_of
 from celeriac._core.model.message import Bury, CountLimits, Depth, MessageState, Release, Settlement, Verdict
 from celeriac_conformance.broker.base import NEVER_S, PROMPT_S, BrokerTestBase, ids_of, record
 from celeriac_conformance.broker.taking import take_as_worker

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from celeriac._core.model.errors import InvalidArgument
 from celeriac._core.model.ids import new_id
-from celeriac._core.model.internal_tasks import ServedTask
+from celeriac._core.model.marks.internal_tasks import ServedTask
 from celeriac._core.model.message import Message, Release, WaitingState
 from celeriac._core.model.ports import Backlog
 from celeriac._core.model.ports.backlog import SEEK_RANGE, Change, ScannedMessage

@@ -8,9 +8,9 @@ from typing import Any, ClassVar, Literal, cast
 
 import pytest
 
-from celeriac._core.model.facts import BrokerFacts
 from celeriac._core.model.message import Ack, Delivery, Message, Receipt, Record, Settlement, SettleResult, Verdict
 from celeriac._core.model.ports import Backend, Broker, BrokerAdmin
+from celeriac._core.model.stores.facts import BrokerFacts
 from celeriac_conformance.base import LONG_LEASE_S, LONG_WAIT_S, NEVER_S, PROMPT_S, StoreTestBase, prompt_s
 from celeriac_conformance.broker.taking import is_pushed, take_as_worker
 from celeriac_conformance.clients import BackgroundCall, scale, sleep_for, wait_until

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from celeriac._core.model.failures import GROUPS_MAX, FailureLimits, FailureTotals
 from celeriac._core.model.message import Bury, DeadLetter, Depth, ErrorSummary, Settlement
 from celeriac._core.model.ports import FailureStore
+from celeriac._core.model.stores.failures import GROUPS_MAX, FailureLimits, FailureTotals
 from celeriac_conformance.base import prompt_s
 from celeriac_conformance.broker.base import BrokerTestBase, ids_of
 from celeriac_conformance.clients import wait_until

@@ -13,8 +13,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
-from celeriac._core.model.facts import BrokerFacts
 from celeriac._core.model.message import Ack, Bury, Delivery, Depth, Message, Receipt, Settlement
+from celeriac._core.model.stores.facts import BrokerFacts
 
 _NAMES = {"low": 2, "normal": 5, "high": 8}
 """Levels of the named priorities. Only their order matters."""

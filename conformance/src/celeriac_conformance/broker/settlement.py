@@ -8,8 +8,8 @@ from functools import partial
 
 import pytest
 
-from celeriac._core.model.attempts import Cause, attempt_of, cause_of
 from celeriac._core.model.errors import BrokerRejected
+from celeriac._core.model.marks.attempts import Cause, attempt_of, cause_of
 from celeriac._core.model.message import Ack, Bury, Claim, Delivery, Receipt, Release, Settlement, Verdict, history_of
 from celeriac_conformance.base import prompt_s
 from celeriac_conformance.broker.base import NEVER_S, SHORT_LEASE_S, BrokerTestBase, ids_of, record

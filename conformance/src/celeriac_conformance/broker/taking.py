@@ -8,10 +8,10 @@ from collections.abc import Callable, Sequence
 from contextlib import closing
 from functools import partial
 
-from celeriac._core.model.clock import SystemClock
 from celeriac._core.model.errors import BrokerUnavailable
 from celeriac._core.model.message import Delivery
 from celeriac._core.model.ports import Broker
+from celeriac._core.model.times.clock import SystemClock
 from celeriac.worker.node.committer import Committer
 from celeriac.worker.node.consumer import Arrived, BrokerConsumer
 

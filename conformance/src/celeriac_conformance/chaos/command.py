@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, get_args
 
 import click
 
-from celeriac._core.model.urls import parse_url
+from celeriac._core.model.stores.urls import parse_url
 from celeriac._settings.adapters import broker_url
 from celeriac.cli.command import DeferredRun
 from celeriac.cli.extensions import StandaloneCommand

@@ -17,8 +17,8 @@ from typing import Any
 
 from msgspec import Struct
 
+from celeriac._core.model.advice.extras import pip_command
 from celeriac._core.model.errors import MissingDependency
-from celeriac._core.model.extras import pip_command
 from celeriac._core.system.machine import SYSTEM_NAME
 from celeriac._core.system.processes import CAN_FORK, is_running, send_signal
 from celeriac._core.system.readings import load_psutil

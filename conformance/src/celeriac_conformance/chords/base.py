@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import cast
 
-from celeriac._core.model.chords import ChordHeader, CompletedHeader
-from celeriac._core.model.facts import BackendFacts
 from celeriac._core.model.ports import Backend, ChordStore
+from celeriac._core.model.stores.facts import BackendFacts
+from celeriac._core.model.workflows.chords import ChordHeader, CompletedHeader
 from celeriac_conformance.base import StoreTestBase
 from celeriac_conformance.chords.loops import entry_of, header_result
 

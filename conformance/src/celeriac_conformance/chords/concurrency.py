@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from functools import partial
 
-from celeriac._core.model.chords import ChordHeader
+from celeriac._core.model.workflows.chords import ChordHeader
 from celeriac_conformance.base import LONG_WAIT_S
 from celeriac_conformance.chords.base import HOUR_S, ChordTestBase
 from celeriac_conformance.chords.loops import add_results_on

@@ -3,7 +3,7 @@
 
 from __future__ import annotations
 
-from celeriac._core.model.chords import ChordHeader
+from celeriac._core.model.workflows.chords import ChordHeader
 from celeriac_conformance.chords.base import HOUR_S, ChordTestBase, entries_of
 from celeriac_conformance.chords.loops import header_result
 from celeriac_conformance.costs import CostTestBase

@@ -6,8 +6,8 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from celeriac._core.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac._core.model.errors import OperationalError
+from celeriac._core.model.workflows.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac_conformance.chords.base import HOUR_S, ChordTestBase, entries_of
 from celeriac_conformance.chords.loops import header_result
 from celeriac_conformance.clients import growing_durations, sleep_for

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from celeriac._core.model.chords import HeaderResult
 from celeriac._core.model.ports import ChordStore
+from celeriac._core.model.workflows.chords import HeaderResult
 
 _HOUR_S = 3600.0
 

@@ -7,7 +7,7 @@ from typing import ClassVar
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, precondition, rule
 
-from celeriac._core.model.chords import ChordHeader, CompletedHeader
+from celeriac._core.model.workflows.chords import ChordHeader, CompletedHeader
 from celeriac_conformance.chords.base import HOUR_S, ChordTestBase, entries_of
 from celeriac_conformance.chords.loops import header_result
 

@@ -3,9 +3,9 @@
 
 from __future__ import annotations
 
-from celeriac._core.model.chords import ChordFailures, CompletedHeader, HeaderResult
-from celeriac._core.model.failures import FailureLimits
-from celeriac._core.model.progress import Progress
+from celeriac._core.model.runs.progress import Progress
+from celeriac._core.model.stores.failures import FailureLimits
+from celeriac._core.model.workflows.chords import ChordFailures, CompletedHeader, HeaderResult
 from celeriac_conformance.chords.base import HOUR_S, ChordTestBase, entries_of
 from celeriac_conformance.chords.loops import header_result
 from celeriac_conformance.clients import sleep_for

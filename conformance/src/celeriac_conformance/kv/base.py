@@ -7,8 +7,8 @@ from typing import cast
 
 import pytest
 
-from celeriac._core.model.facts import BackendFacts
 from celeriac._core.model.ports import AtomicKvStore, Backend, KvStore
+from celeriac._core.model.stores.facts import BackendFacts
 from celeriac_conformance.base import StoreTestBase
 
 

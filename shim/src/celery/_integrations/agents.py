@@ -8,7 +8,7 @@ import logging
 import sys
 from typing import Any
 
-from celeriac._core.model.context import _FROM_MESSAGE
+from celeriac._core.model.runs.context import _FROM_MESSAGE
 from celeriac._core.runtime.signals import celeryd_after_setup, worker_process_init
 
 logger = logging.getLogger("celeriac.worker")

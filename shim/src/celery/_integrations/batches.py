@@ -17,9 +17,9 @@ from celery_batches import Batches, SimpleRequest  # pyright: ignore[reportMissi
 from celery_batches.trace import apply_batches_task  # pyright: ignore[reportMissingImports]
 from msgspec.structs import replace
 
-from celeriac._core.model.context import Context, Run, get_worker_run
+from celeriac._core.model.calls.policy import BATCH_POOL, Batching, TaskPolicy
 from celeriac._core.model.errors import CeleriacError, Ignore
-from celeriac._core.model.policy import BATCH_POOL, Batching, TaskPolicy
+from celeriac._core.model.runs.context import Context, Run, get_worker_run
 from celeriac._core.runtime.event_loop import running_loop
 from celeriac._features.batches.buffer import BatchBuffer
 from celeriac.app.task_internals import TaskInternals

@@ -10,7 +10,7 @@ from __future__ import annotations
 from types import ModuleType
 
 from celeriac import exceptions
-from celeriac._core.model.run import ExceptionInfo
+from celeriac._core.model.runs.run import ExceptionInfo
 
 NAMESAKES: dict[str, tuple[type, ...]] = {
     "kombu.exceptions": (

@@ -15,7 +15,7 @@ from celeriac._client.messages import Producer
 from celeriac._client.other_brokers import address_of
 from celeriac._core.model.errors import BrokerUnavailable, OperationalError
 from celeriac._core.model.ports import Broker, BrokerAdmin
-from celeriac._core.model.urls import mask_url
+from celeriac._core.model.stores.urls import mask_url
 from celeriac._settings.adapters import BrokerAddress, broker_url, make_broker_at
 from celeriac.adapters.registry import BROKER_HOOKS
 from celeriac.adapters.table import broker_row

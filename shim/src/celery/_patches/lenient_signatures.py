@@ -10,8 +10,8 @@ from typing import Any, NoReturn
 from msgspec.structs import replace
 
 from celeriac import Signature, chain, chord, group
-from celeriac._core.model.canvas import Leaf, Node
 from celeriac._core.model.errors import DecodeError
+from celeriac._core.model.workflows.canvas import Leaf, Node
 from celeriac._core.rules.options import CHECKS
 from celeriac._core.wire.signatures import KEYS, node_of
 from celeriac.app.base import Celeriac

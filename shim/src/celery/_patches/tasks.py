@@ -18,12 +18,12 @@ from celeriac._client.options import (
     missing_attribute_message,
 )
 from celeriac._client.retry import raise_original
-from celeriac._core.model.cancel_scope import decode_scope
-from celeriac._core.model.canvas import as_signatures
-from celeriac._core.model.context import WITHOUT_MESSAGE, Context, queue_of_request
-from celeriac._core.model.introspection import is_function_proxy, passes_arguments_on
+from celeriac._core.model.calls.introspection import is_function_proxy, passes_arguments_on
+from celeriac._core.model.calls.options import ADDED_OPTIONS
+from celeriac._core.model.marks.cancel_scope import decode_scope
 from celeriac._core.model.message import strip_broker_headers
-from celeriac._core.model.options import ADDED_OPTIONS
+from celeriac._core.model.runs.context import WITHOUT_MESSAGE, Context, queue_of_request
+from celeriac._core.model.workflows.canvas import as_signatures
 from celeriac._core.runtime.off_loop import call_with_queries
 from celeriac._state import get_current_app
 from celeriac.app.base import Celeriac

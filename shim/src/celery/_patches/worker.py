@@ -13,9 +13,9 @@ from typing import Any, NamedTuple
 
 from celeriac._core.engine.prefetch import NOMINAL_MULTIPLIER
 from celeriac._core.logs.setup import level_of
-from celeriac._core.model.context import Context
 from celeriac._core.model.errors import ImproperlyConfigured
 from celeriac._core.model.message import Delivery
+from celeriac._core.model.runs.context import Context
 from celeriac._core.runtime.signals import worker_process_init
 from celeriac.app.base import Celeriac
 from celeriac.app.events import send_from_task

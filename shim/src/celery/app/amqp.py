@@ -12,9 +12,9 @@ import kombu
 
 from celeriac import Celeriac, uuid
 from celeriac._client.options import resolve_options_by_name
-from celeriac._core.model.context import get_worker_run
-from celeriac._core.model.entities import queue_of
 from celeriac._core.model.errors import NoEffectWarning
+from celeriac._core.model.runs.context import get_worker_run
+from celeriac._core.model.stores.entities import queue_of
 from celeriac._core.rules.prepare import prepare
 from celeriac._core.wire.headers import STANDARD_HEADERS
 from celeriac._core.wire.protocol2 import headers_of, links_of

@@ -16,8 +16,8 @@ from typing import Any, NamedTuple
 
 from celeriac import Task, states
 from celeriac._core.logs import tasks as lines
-from celeriac._core.model.context import Run
-from celeriac._core.model.run import ExceptionInfo, JobResult
+from celeriac._core.model.runs.context import Run
+from celeriac._core.model.runs.run import ExceptionInfo, JobResult
 from celeriac.app.base import Celeriac
 from celeriac.canvas.eager import run_eagerly
 from celeriac.worker.child.execute import RUN_WRAPPERS

@@ -12,13 +12,13 @@ from typing import Any
 
 from celeriac import states
 from celeriac._client.blobs import make_blobs
-from celeriac._core.model.blobs import BLOB
-from celeriac._core.model.chords import ChordHeader, CompletedHeader, HeaderResult
-from celeriac._core.model.context import Context, get_current_run
 from celeriac._core.model.errors import CeleriacError, ImproperlyConfigured
-from celeriac._core.model.facts import BackendFacts
 from celeriac._core.model.message import Record
 from celeriac._core.model.ports import ChordStore
+from celeriac._core.model.runs.context import Context, get_current_run
+from celeriac._core.model.stores.blobs import BLOB
+from celeriac._core.model.stores.facts import BackendFacts
+from celeriac._core.model.workflows.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac._core.runtime.django_threads import close_broken_connections
 from celeriac._core.runtime.off_loop import call_with_queries
 from celeriac._core.wire.encrypted_results import token_of

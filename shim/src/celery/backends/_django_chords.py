@@ -20,9 +20,9 @@ from django.db.models import F
 
 from celeriac import states
 from celeriac._client.blobs import make_blobs
-from celeriac._core.model.chords import ChordHeader, CompletedHeader, HeaderResult, SharedForm
 from celeriac._core.model.message import Record
 from celeriac._core.model.ports import ChordStore
+from celeriac._core.model.workflows.chords import ChordHeader, CompletedHeader, HeaderResult, SharedForm
 from celeriac._core.wire.chords import OFFLOADED, decode_part, decode_saved_group, encode_part, encode_saved_group
 from celeriac._core.wire.records import RecordHead, decode_record, encode_failure, encode_success
 from celeriac._core.wire.result_formats import ResultFormats

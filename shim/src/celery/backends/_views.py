@@ -10,10 +10,10 @@ from functools import lru_cache, partial
 from typing import Any
 
 from celeriac._client.results import ResultConsumer
-from celeriac._core.model.facts import BackendFacts
 from celeriac._core.model.message import Record
 from celeriac._core.model.ports import Backend
 from celeriac._core.model.states import READY_STATES
+from celeriac._core.model.stores.facts import BackendFacts
 from celeriac._core.wire.records import SAVED_GROUP
 from celeriac._settings.adapters import result_formats
 from celery.backends._adapter import CeleryBackendAdapter

@@ -17,10 +17,10 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from celeriac import exceptions, states
-from celeriac._core.model.canvas import as_signatures
-from celeriac._core.model.result_handle import tuple_if_handle
-from celeriac._core.model.run import ExceptionInfo
-from celeriac._core.model.urls import mask_url
+from celeriac._core.model.calls.result_handle import tuple_if_handle
+from celeriac._core.model.runs.run import ExceptionInfo
+from celeriac._core.model.stores.urls import mask_url
+from celeriac._core.model.workflows.canvas import as_signatures
 from celeriac._core.wire.exceptions import exception_from
 from celeriac._core.wire.records import stored_error
 from celeriac._core.wire.serialization.serializers import load_body, serializer_named

@@ -19,7 +19,7 @@ from kombu.utils.functional import (
 )
 from vine import promise
 
-from celeriac._core.model.introspection import signature_of
+from celeriac._core.model.calls.introspection import signature_of
 from celeriac._core.rules.prepare import ArgumentCheck
 
 T = TypeVar("T")

@@ -2,7 +2,7 @@
 
 from datetime import datetime
 
-from celeriac._core.model.iso import parse_iso
+from celeriac._core.model.times.iso import parse_iso
 
 
 def parse_iso8601(datestring: str) -> datetime:

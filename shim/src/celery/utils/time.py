@@ -12,7 +12,7 @@ from typing import Any
 from dateutil.relativedelta import relativedelta
 from dateutil.tz import tzlocal
 
-from celeriac._core.model.iso import parse_iso
+from celeriac._core.model.times.iso import parse_iso
 from celeriac._core.rules.retry import backoff_s
 from celeriac._core.rules.schedule.interval import next_rounded
 from celeriac.schedules.zones import zone_named

@@ -22,8 +22,8 @@ from celeriac._core.control.messages import (
     reply_topic,
 )
 from celeriac._core.model.errors import BrokerRejected, ImproperlyConfigured, OperationalError
-from celeriac._core.model.logical_clock import LogicalClock
 from celeriac._core.model.ports import Bus
+from celeriac._core.model.times.logical_clock import LogicalClock
 from celeriac._core.wire.serialization.serializers import ACCEPT_DEFAULT
 
 NO_REPLY_TTL_S = 10.0

@@ -10,9 +10,9 @@ from typing import Literal
 
 from msgspec.structs import replace
 
-from celeriac._core.model.cancel_scope import revocable_ids, scope_of
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.ids import created_at, is_derived
+from celeriac._core.model.marks.cancel_scope import revocable_ids, scope_of
 from celeriac._core.model.message import Message, Record
 from celeriac._core.model.ports import Backend, Broker, BrokerAdmin
 from celeriac._core.model.ports.backlog import SEEK_RANGE, Change, ScannedMessage

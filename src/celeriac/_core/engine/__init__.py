@@ -30,7 +30,7 @@ Calls that do not fit their task
 During a deploy, a worker may receive a call whose arguments do not fit the signature that the task has in its version
 of the code. Such a call is *unfit*, and another worker may be able to run it. The child recognizes it by its error
 (`_core/rules/unfit.py`). `unfit.py` then *parks* the message, which sets it aside in the broker until a worker requeues
-it. A property of the message records when it was first found unfit (`_core/model/unfit.py`). `operations/release.py`
+it. A property of the message records when it was first found unfit (`_core/model/marks/unfit.py`). `operations/deployment/release.py`
 finds such calls before a deploy.
 
 Shutdown

@@ -23,8 +23,8 @@ from celeriac._core.engine.limiter import Bucket, Deferral, Limiter, Reopening, 
 from celeriac._core.engine.settle import hand_back, move_to_lane
 from celeriac._core.engine.state import EPSILON_S, EngineState, InFlightJob, StepOutput
 from celeriac._core.limits.lanes import LIMIT, is_kept_lane, lane_within, pause_lane
+from celeriac._core.model.calls.policy import TaskLimits
 from celeriac._core.model.message import Delivery, Release
-from celeriac._core.model.policy import TaskLimits
 
 _HOLD_S = 2.0
 """A message is held if its turn is expected within this time."""

@@ -53,11 +53,11 @@ from celeriac._core.engine.state import (
 )
 from celeriac._core.engine.unfit import should_try
 from celeriac._core.limits.lanes import is_lane_of
-from celeriac._core.model.attempts import is_from_lost_worker
-from celeriac._core.model.internal_tasks import INTERNAL_TASKS, served_by
+from celeriac._core.model.calls.policy import LaneRule, TaskPolicy
+from celeriac._core.model.marks.attempts import is_from_lost_worker
+from celeriac._core.model.marks.internal_tasks import INTERNAL_TASKS, served_by
+from celeriac._core.model.marks.replacements import is_watched
 from celeriac._core.model.message import Bury, Delivery, Head
-from celeriac._core.model.policy import LaneRule, TaskPolicy
-from celeriac._core.model.replacements import is_watched
 from celeriac._core.model.states import FAILURE
 
 _ONCE_MEMORY = 16.0

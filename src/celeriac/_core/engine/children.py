@@ -21,7 +21,7 @@ from celeriac._core.engine.state import (
     PoolState,
     StepOutput,
 )
-from celeriac._core.model.policy import ISOLATED_CHILDREN_MAX, extra_slots_max
+from celeriac._core.model.calls.policy import ISOLATED_CHILDREN_MAX, extra_slots_max
 
 _RESPAWN_FIRST_S = 0.5
 """The delay before the second restart of a child that dies during startup. It doubles after that."""

@@ -28,7 +28,7 @@ from celeriac._core.engine.state import (
     PendingSpawn,
     StepOutput,
 )
-from celeriac._core.model.attempts import Cause
+from celeriac._core.model.marks.attempts import Cause
 from celeriac._core.model.message import Bury, Release, Verdict
 from celeriac._core.model.states import FAILURE
 

@@ -20,9 +20,9 @@ from celeriac._core.engine.events import Arrival
 from celeriac._core.limits.buckets import Turn
 from celeriac._core.limits.kept_places import KeptPlaces
 from celeriac._core.limits.keys import Key
+from celeriac._core.model.calls.policy import InterruptKind, SharedLimit, TaskPolicy
 from celeriac._core.model.message import Head, Message, Receipt, Settlement
-from celeriac._core.model.policy import InterruptKind, SharedLimit, TaskPolicy
-from celeriac._core.model.run import DiscardReason
+from celeriac._core.model.runs.run import DiscardReason
 
 
 class FinalState(Struct, frozen=True, gc=False):

@@ -19,8 +19,8 @@ from typing import Protocol, Union
 from msgspec import Struct
 
 from celeriac._core.limits.buckets import Turn
+from celeriac._core.model.calls.policy import SharedLimit
 from celeriac._core.model.message import Delivery, Head, Message, Receipt, Record, Verdict
-from celeriac._core.model.policy import SharedLimit
 
 
 class Now(Struct, frozen=True, gc=False):

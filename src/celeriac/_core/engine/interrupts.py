@@ -6,7 +6,7 @@ from celeriac._core.engine.effects import FinalState, InterruptJob, Job, LogMess
 from celeriac._core.engine.events import Now, TasksCancelled
 from celeriac._core.engine.settle import SHUTDOWN_FINAL
 from celeriac._core.engine.state import HARD, KILL, SOFT, ChildState, EngineState, InFlightJob, StepOutput
-from celeriac._core.model.cancel_scope import scope_of
+from celeriac._core.model.marks.cancel_scope import scope_of
 from celeriac._core.model.states import FAILURE, REVOKED
 
 _TERMINATED = FinalState(REVOKED, "TaskRevokedError", ("terminated",))

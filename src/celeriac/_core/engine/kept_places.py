@@ -27,8 +27,8 @@ from celeriac._core.engine.limiter import Holder
 from celeriac._core.engine.state import EPSILON_S, EngineState, InFlightJob, StepOutput
 from celeriac._core.limits.kept_places import KEPT_S, KeptPlaces, holder_of, stamp_of
 from celeriac._core.limits.lanes import LIMIT, is_kept_lane, kept_lane
-from celeriac._core.model.attempts import Cause
-from celeriac._core.model.durable import PAUSE_BYTES
+from celeriac._core.model.marks.attempts import Cause
+from celeriac._core.model.marks.durable import PAUSE_BYTES
 from celeriac._core.model.message import Message, Release, history_of
 from celeriac._core.model.states import SKIPPED
 

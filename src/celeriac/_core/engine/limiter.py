@@ -17,8 +17,8 @@ from celeriac._core.limits.buckets import Turn, bucket_id
 from celeriac._core.limits.definitions import NO_KEY, LimitCosts, LimitKeys, joint_digest
 from celeriac._core.limits.keys import Key
 from celeriac._core.limits.lanes import limit_lane
+from celeriac._core.model.calls.policy import LaneRule, SharedLimit, TaskLimits, key_label
 from celeriac._core.model.message import Message
-from celeriac._core.model.policy import LaneRule, SharedLimit, TaskLimits, key_label
 
 _HEAD_START_S = 2.0
 """A new key asks for permits before the keys that were served this recently. More would let new keys starve old ones."""

@@ -44,7 +44,7 @@ from celeriac._core.engine.settle import hand_back
 from celeriac._core.engine.state import ALONE_WAIT_S, EPSILON_S, EngineState, InFlightJob, PoolState, StepOutput
 from celeriac._core.limits.buckets import RARE_S, bucket_id
 from celeriac._core.limits.definitions import NO_KEY, with_task_rate
-from celeriac._core.model.policy import TaskLimits, TaskPolicy
+from celeriac._core.model.calls.policy import TaskLimits, TaskPolicy
 
 _REFUSED_HOLD_MAX_S = 30.0
 """How long a job is held while the state store refuses its permit. No other node could start it either."""

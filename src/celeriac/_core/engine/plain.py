@@ -27,9 +27,9 @@ from msgspec import Struct
 
 from celeriac._core.engine.events import Arrival
 from celeriac._core.engine.state import EngineState, InFlightJob
-from celeriac._core.model.hidden import ENCRYPTED_TEXT
+from celeriac._core.model.calls.hidden import ENCRYPTED_TEXT
+from celeriac._core.model.calls.policy import TaskPolicy
 from celeriac._core.model.message import OWN_NAME_START
-from celeriac._core.model.policy import TaskPolicy
 
 PLAIN_OPTIONS = frozenset(
     {

@@ -87,12 +87,12 @@ from celeriac._core.engine.state import (
 )
 from celeriac._core.engine.unfit import on_unfit
 from celeriac._core.engine.waits import stop_waiting
-from celeriac._core.model.cancel_scope import revocable_ids, scope_of
-from celeriac._core.model.equal_calls import WAITING_BYTES
-from celeriac._core.model.failures import UNSENT_REASON
+from celeriac._core.model.calls.policy import TaskPolicy
+from celeriac._core.model.marks.cancel_scope import revocable_ids, scope_of
+from celeriac._core.model.marks.equal_calls import WAITING_BYTES
 from celeriac._core.model.message import Bury, Message, Release
-from celeriac._core.model.policy import TaskPolicy
 from celeriac._core.model.states import FAILURE, RETRY, REVOKED, SKIPPED, SUCCESS
+from celeriac._core.model.stores.failures import UNSENT_REASON
 
 ALARMS_MANY = 1024
 """The number of alarms above which stale ones are pruned."""

@@ -40,10 +40,10 @@ from celeriac._core.engine.state import (
     StepOutput,
 )
 from celeriac._core.limits.lanes import ORDER
-from celeriac._core.model.attempts import Cause
+from celeriac._core.model.calls.policy import TaskPolicy
+from celeriac._core.model.marks.attempts import Cause
+from celeriac._core.model.marks.replacements import is_watched
 from celeriac._core.model.message import Ack, Bury, Delivery, ErrorSummary, Head, Receipt, Release, Verdict
-from celeriac._core.model.policy import TaskPolicy
-from celeriac._core.model.replacements import is_watched
 from celeriac._core.model.states import FAILURE, REVOKED
 
 ACK = Ack()

@@ -48,10 +48,10 @@ from celeriac._core.engine.effects import Effect, ExitNode, FinalState, RequestM
 from celeriac._core.engine.events import Arrival, TasksCancelled
 from celeriac._core.engine.limiter import Limiter, LimitState
 from celeriac._core.limits.definitions import LimitCosts
-from celeriac._core.model.attempts import has_ended_with_worker
-from celeriac._core.model.equal_calls import WAITING_BYTES
+from celeriac._core.model.calls.policy import EnginePolicy, PoolPolicy, TaskPolicy
+from celeriac._core.model.marks.attempts import has_ended_with_worker
+from celeriac._core.model.marks.equal_calls import WAITING_BYTES
 from celeriac._core.model.message import Head, Receipt, Verdict
-from celeriac._core.model.policy import EnginePolicy, PoolPolicy, TaskPolicy
 
 INTERRUPT_DEATH_S = 5.0
 """A child that dies this soon after an interrupt is assumed to have died of it, so its other jobs count no crash."""

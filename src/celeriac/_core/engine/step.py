@@ -86,7 +86,7 @@ from celeriac._core.engine.running import (
 from celeriac._core.engine.settle import BACK
 from celeriac._core.engine.state import EPSILON_S, EngineState, PoolState, StepOutput
 from celeriac._core.engine.waits import on_resumes, on_waits
-from celeriac._core.model.policy import EnginePolicy, TaskPolicy
+from celeriac._core.model.calls.policy import EnginePolicy, TaskPolicy
 
 
 def _nothing(state: EngineState, event: Tick, now: Now, out: StepOutput) -> None:

@@ -12,9 +12,9 @@ from celeriac._core.engine.effects import FinalState, LogMessage, SettleItem
 from celeriac._core.engine.events import Now
 from celeriac._core.engine.settle import ACK, schedule_failure_path
 from celeriac._core.engine.state import EngineState, InFlightJob, StepOutput
+from celeriac._core.model.marks.unfit import UNFIT_BYTES, UnfitMark, marked_copy, read_mark
 from celeriac._core.model.message import Bury, Record, history_of
 from celeriac._core.model.states import FAILURE
-from celeriac._core.model.unfit import UNFIT_BYTES, UnfitMark, marked_copy, read_mark
 
 _REMEMBERED_MAX = 100_000
 """Of more unfit calls, a worker tries some again."""

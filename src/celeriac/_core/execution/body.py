@@ -31,13 +31,13 @@ from types import CoroutineType, TracebackType
 from typing import Any
 
 from celeriac._core.model import states
-from celeriac._core.model.context import Run, await_body, leave_run, peek_run, set_current_run
-from celeriac._core.model.durable import Revoked, Suspended
 from celeriac._core.model.errors import Ignore, Reject, Retry, SoftTimeLimitExceeded, Terminated, TimeLimitExceeded
-from celeriac._core.model.exception_groups import members_of, ungrouped
-from celeriac._core.model.handling import call_while_handling
+from celeriac._core.model.marks.durable import Revoked, Suspended
 from celeriac._core.model.ports import Clock
-from celeriac._core.model.run import ExceptionInfo, Outcome
+from celeriac._core.model.runs.context import Run, await_body, leave_run, peek_run, set_current_run
+from celeriac._core.model.runs.exception_groups import members_of, ungrouped
+from celeriac._core.model.runs.handling import call_while_handling
+from celeriac._core.model.runs.run import ExceptionInfo, Outcome
 from celeriac._core.rules.remedies import add_remedy
 
 TRACEBACK_CHARS_MAX = 65_536

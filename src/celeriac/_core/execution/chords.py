@@ -23,11 +23,7 @@ from msgspec.structs import replace
 
 from celeriac._core.logs.errors import log_server_error
 from celeriac._core.model import states
-from celeriac._core.model.canvas import NODES, FollowingSteps, Node
-from celeriac._core.model.chords import ChordHeader, CompletedHeader, HeaderResult
-from celeriac._core.model.context import Run, peek_run
-from celeriac._core.model.derived_ids import DerivedIds
-from celeriac._core.model.dumped import PassedResult, dumped_as
+from celeriac._core.model.calls.dumped import PassedResult, dumped_as
 from celeriac._core.model.errors import (
     BackendError,
     BackendUnavailable,
@@ -38,7 +34,11 @@ from celeriac._core.model.errors import (
 )
 from celeriac._core.model.message import Message, Record
 from celeriac._core.model.ports import Clock, Serializer
-from celeriac._core.model.run import ChordCounter, ResultPolicy, Runnable
+from celeriac._core.model.runs.context import Run, peek_run
+from celeriac._core.model.runs.run import ChordCounter, ResultPolicy, Runnable
+from celeriac._core.model.workflows.canvas import NODES, FollowingSteps, Node
+from celeriac._core.model.workflows.chords import ChordHeader, CompletedHeader, HeaderResult
+from celeriac._core.model.workflows.derived_ids import DerivedIds
 from celeriac._core.rules.workflow.build import concatenate, ends_in_group
 from celeriac._core.rules.workflow.chords import HeaderEntry, body_starts, results_of
 from celeriac._core.rules.workflow.start import BeginChord, Handle, StartAction

@@ -13,8 +13,8 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 from celeriac._core.model.errors import SoftTimeLimitExceeded, TaskError, WorkerTerminate
-from celeriac._core.model.shield import Guard
-from celeriac._core.model.task_exit import TerminateExit, TimeLimitExit
+from celeriac._core.model.runs.shield import Guard
+from celeriac._core.model.runs.task_exit import TerminateExit, TimeLimitExit
 
 if TYPE_CHECKING:
     import asyncio

@@ -33,7 +33,7 @@ The first row that applies decides:
 A time limit or a termination must also reach a coroutine that is suspended in an ``await``. The runner therefore wraps
 the coroutine (see `celeriac._core.execution.coroutine_interrupts`), and offers `break_in` to signal handlers and
 `wake_coroutine` to other threads. A *guard* is the object that records an interrupt for a thread until it is safe to
-raise it (`celeriac._core.model.shield`).
+raise it (`celeriac._core.model.runs.shield`).
 
 `run_in_thread` serves the opposite case: a coroutine that has to call blocking code.
 """
@@ -58,8 +58,8 @@ from celeriac._core.execution.coroutine_interrupts import (
     is_between_steps,
     unwrap_interrupt,
 )
-from celeriac._core.model.context import get_current_run, get_worker_run
-from celeriac._core.model.shield import Guard, shielded
+from celeriac._core.model.runs.context import get_current_run, get_worker_run
+from celeriac._core.model.runs.shield import Guard, shielded
 from celeriac._core.runtime.django_threads import adopt_locals
 from celeriac._core.runtime.event_loop import (
     CLEANUP_S,

@@ -15,11 +15,11 @@ from celeriac._core.engine.effects import FinalState
 from celeriac._core.execution.body import traceback_text
 from celeriac._core.logs import tasks as log_tasks
 from celeriac._core.model import errors, states
-from celeriac._core.model.call import RequestFields, RequestLabels
+from celeriac._core.model.calls.call import RequestFields, RequestLabels
+from celeriac._core.model.calls.hidden import ENCRYPTED_TEXT, hides_all
 from celeriac._core.model.errors import EncodeError, TaskError
-from celeriac._core.model.hidden import ENCRYPTED_TEXT, hides_all
 from celeriac._core.model.message import ErrorSummary, Head, Record
-from celeriac._core.model.run import ExceptionInfo, Outcome, ResultPolicy, Runnable
+from celeriac._core.model.runs.run import ExceptionInfo, Outcome, ResultPolicy, Runnable
 from celeriac._core.wire.exceptions import format_exception, shortened_error, shown_error
 from celeriac._core.wire.records import RecordHead, encode_failure
 from celeriac._core.wire.saferepr import saferepr

@@ -18,8 +18,8 @@ from typing import Any
 from celeriac._core.execution.coroutines import run_in_thread
 from celeriac._core.execution.signals import RUN_SIGNALS
 from celeriac._core.logs import tasks as log_tasks
-from celeriac._core.model.context import Run, is_batch_item
-from celeriac._core.model.handling import await_while_handling
+from celeriac._core.model.runs.context import Run, is_batch_item
+from celeriac._core.model.runs.handling import await_while_handling
 from celeriac._core.runtime.django_threads import adopt_locals, check_shared_query_thread, lent_connections
 from celeriac._core.runtime.off_loop import THREADS_MAX, OffLoopCall, call_with_queries, refuses_queries, thread_pool
 

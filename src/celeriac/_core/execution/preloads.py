@@ -20,7 +20,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from celeriac._core.execution.coroutines import CoroutineRunner, call_on_new_thread, run_in_thread
-from celeriac._core.model.context import detached
+from celeriac._core.model.runs.context import detached
 from celeriac._core.runtime.event_loop import borrowed_loop, preload_loop, running_loop, share_a_loop
 from celeriac._core.system.fork import after_fork
 

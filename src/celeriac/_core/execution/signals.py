@@ -13,9 +13,9 @@ from typing import Any
 from celeriac._core.execution.body import traceback_text
 from celeriac._core.logs import tasks as log_tasks
 from celeriac._core.model import states
-from celeriac._core.model.call import RequestFields
-from celeriac._core.model.context import Run, get_current_run, leave_run, set_current_run
-from celeriac._core.model.run import ExceptionInfo, Outcome
+from celeriac._core.model.calls.call import RequestFields
+from celeriac._core.model.runs.context import Run, get_current_run, leave_run, set_current_run
+from celeriac._core.model.runs.run import ExceptionInfo, Outcome
 from celeriac._core.runtime.dispatch import Signal
 from celeriac._core.runtime.signals import (
     task_failure,

@@ -27,9 +27,9 @@ from celeriac._core.execution.coroutines import CoroutineRunner
 from celeriac._core.execution.green_threads import call_in_hub
 from celeriac._core.execution.thread_interrupts import ThreadGuard
 from celeriac._core.execution.timer_thread import timer_thread
-from celeriac._core.model.context import Run, environment_of, time_limits_of
 from celeriac._core.model.errors import SoftTimeLimitExceeded
-from celeriac._core.model.shield import shield
+from celeriac._core.model.runs.context import Run, environment_of, time_limits_of
+from celeriac._core.model.runs.shield import shield
 from celeriac._core.runtime.event_loop import running_loop
 from celeriac._core.system.processes import has_green_threads
 

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, ref
 
 from celeriac._core.logs import tasks as log_tasks
-from celeriac._core.model.context import Run, owner_of_subtasks
+from celeriac._core.model.runs.context import Run, owner_of_subtasks
 from celeriac._core.runtime.asyncio_internals import done_callbacks, patch_create_task
 
 _UNWIND_S = 2.0

@@ -15,8 +15,8 @@ from typing import Any
 
 from celeriac._core.execution.coroutine_interrupts import as_cancelled
 from celeriac._core.execution.thread_interrupts import ThreadGuard
-from celeriac._core.model.context import Run, get_worker_run
-from celeriac._core.model.shield import shield
+from celeriac._core.model.runs.context import Run, get_worker_run
+from celeriac._core.model.runs.shield import shield
 from celeriac._core.runtime.asyncio_internals import patch_run_in_executor, patch_run_in_executor_of_all_loops
 from celeriac._core.runtime.django_threads import close_broken_connections, uses_django
 

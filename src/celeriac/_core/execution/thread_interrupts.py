@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from celeriac._core.execution.coroutine_interrupts import INTERRUPT_ERRORS
 from celeriac._core.model.errors import SoftTimeLimitExceeded
-from celeriac._core.model.shield import Guard
+from celeriac._core.model.runs.shield import Guard
 from celeriac._core.system.interpreter import raise_in_thread
 
 _DELIVERY_STEPS = 100

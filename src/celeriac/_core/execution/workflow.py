@@ -37,14 +37,10 @@ from celeriac._core.execution.coroutines import CoroutineRunner
 from celeriac._core.execution.failures import failure_record, require_fit
 from celeriac._core.logs import tasks as log_tasks
 from celeriac._core.model import states
-from celeriac._core.model.call import RequestFields
-from celeriac._core.model.cancel_scope import decode_scope, scope_of_next_step
-from celeriac._core.model.canvas import FollowingSteps, Leaf, Node
-from celeriac._core.model.chords import UNLOCK_TASK, ChordHeader, CompletedHeader, HeaderResult
-from celeriac._core.model.context import Context, Run, enter_run, leave_run
-from celeriac._core.model.derived_ids import DerivedIds
-from celeriac._core.model.dumped import PassedResult
-from celeriac._core.model.durable import NOTIFY_TASK, MemberEnd, caller_of
+from celeriac._core.model.advice.tolerance import follows_celery
+from celeriac._core.model.calls.call import RequestFields
+from celeriac._core.model.calls.dumped import PassedResult
+from celeriac._core.model.calls.result_handle import tuple_if_handle
 from celeriac._core.model.errors import (
     BackendError,
     BackendUnavailable,
@@ -59,14 +55,18 @@ from celeriac._core.model.errors import (
     TaskRevokedError,
     TimeLimitExceeded,
 )
-from celeriac._core.model.handling import call_while_handling
 from celeriac._core.model.ids import is_derived
-from celeriac._core.model.internal_tasks import ACCUMULATE_TASK
+from celeriac._core.model.marks.cancel_scope import decode_scope, scope_of_next_step
+from celeriac._core.model.marks.durable import NOTIFY_TASK, MemberEnd, caller_of
+from celeriac._core.model.marks.internal_tasks import ACCUMULATE_TASK
+from celeriac._core.model.marks.unfit import UNFIT_PROPERTY
 from celeriac._core.model.message import Message, Record
-from celeriac._core.model.result_handle import tuple_if_handle
-from celeriac._core.model.run import ChordCounter, Outcome, Runnable
-from celeriac._core.model.tolerance import follows_celery
-from celeriac._core.model.unfit import UNFIT_PROPERTY
+from celeriac._core.model.runs.context import Context, Run, enter_run, leave_run
+from celeriac._core.model.runs.handling import call_while_handling
+from celeriac._core.model.runs.run import ChordCounter, Outcome, Runnable
+from celeriac._core.model.workflows.canvas import FollowingSteps, Leaf, Node
+from celeriac._core.model.workflows.chords import UNLOCK_TASK, ChordHeader, CompletedHeader, HeaderResult
+from celeriac._core.model.workflows.derived_ids import DerivedIds
 from celeriac._core.rules.workflow.advance import Links, after_success, errback_starts
 from celeriac._core.rules.workflow.chords import first_tasks
 from celeriac._core.rules.workflow.start import BeginChord, Handle, SendCall, StartAction, options_of

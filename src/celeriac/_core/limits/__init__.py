@@ -30,7 +30,7 @@ A durable task keeps its places from one run to the next, unless it waits in bet
 
 Three other parties use a bucket:
 
-- An operator changes a limit through `operations/limits.py`.
+- An operator changes a limit through `operations/waiting/limits.py`.
 - A running call corrects its cost, or holds the bucket for a time, through `_client/named_limits.py`.
 - A step of a durable task asks for its own turn, in `_features/durable/step_rates.py` and
   `_features/durable/step_turns.py`.
@@ -43,7 +43,7 @@ broker therefore divides a queue into *lanes* (`_core/model/ports/lanes.py`, ADR
 keeps the order of an ordered lane by delivering one of its messages at a time.
 
 The sender chooses the lane of a call in `_client/lanes.py`. The name of the lane comes from `lanes.py`, and contains a
-digest of the call's key, which `keys.py` compares and hashes. Operators select lanes through `operations/lanes.py`.
+digest of the call's key, which `keys.py` compares and hashes. Operators select lanes through `operations/waiting/selection.py`.
 
 Each store has its own implementation: `adapters/redis/lua/lanes.lua` on Redis (ADR 51), `adapters/sql/lanes.py` on SQL
 databases (ADR 52), and `adapters/sqlite/lanes.py` on SQLite.

@@ -16,7 +16,7 @@ from math import floor, inf
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac._core.model.policy import SharedLimit
+from celeriac._core.model.calls.policy import SharedLimit
 
 POLL_MIN_S = 0.02
 _POLL_MAX_S = 1.0

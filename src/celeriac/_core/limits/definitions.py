@@ -10,8 +10,8 @@ from typing import Any, get_args
 from msgspec.structs import replace
 
 from celeriac._core.limits.keys import Key, argument_values, key_of
-from celeriac._core.model.introspection import annotated_names, resolved_hints, signature_of
-from celeriac._core.model.policy import KeyArgument, KeyField, SharedLimit, TaskLimits, key_label
+from celeriac._core.model.calls.introspection import annotated_names, resolved_hints, signature_of
+from celeriac._core.model.calls.policy import KeyArgument, KeyField, SharedLimit, TaskLimits, key_label
 from celeriac._core.rules.durations import UNITS_S
 
 LIMIT_KEYS_HEADER = "celeriac_limit_keys"

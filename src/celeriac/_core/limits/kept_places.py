@@ -18,7 +18,7 @@ import msgspec
 from msgspec import Struct
 
 from celeriac._core.limits.keys import digest_of
-from celeriac._core.model.durable import COPY_PROPERTY, SENT_PROPERTY
+from celeriac._core.model.marks.durable import COPY_PROPERTY, SENT_PROPERTY
 from celeriac._core.model.message import Message
 
 KEPT_S = 3600.0

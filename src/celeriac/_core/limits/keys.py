@@ -18,8 +18,8 @@ from typing import Any
 
 from msgspec import Struct
 
-from celeriac._core.model.dumped import UNSET_KEY
-from celeriac._core.model.policy import KeyArgument
+from celeriac._core.model.calls.dumped import UNSET_KEY
+from celeriac._core.model.calls.policy import KeyArgument
 
 _DIGEST_CHARS = 32
 _PICKLE_PROTOCOL = 4

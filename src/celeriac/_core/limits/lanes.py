@@ -13,7 +13,7 @@ from typing import Any
 
 from celeriac._core.limits.definitions import joint_digest, limit_keys
 from celeriac._core.limits.keys import argument_values, check_has_text, digest_of, key_of
-from celeriac._core.model.policy import LaneRule, TaskPolicy
+from celeriac._core.model.calls.policy import LaneRule, TaskPolicy
 
 LANE_HEADER = "celeriac_lane"
 """The header in which a sender passes the lane, for workers that cannot decode the body."""

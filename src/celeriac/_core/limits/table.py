@@ -28,12 +28,12 @@ from celeriac._core.limits.buckets import BucketRecord, at_interval, bucket_id, 
 from celeriac._core.limits.definitions import LIMIT_KEYS_HEADER, LimitKeys, limit_keys, rate_interval_s
 from celeriac._core.limits.kept_places import HOLDER_START, KEPT_S, KeptPlaces
 from celeriac._core.limits.keys import Key
-from celeriac._core.model.blobs import BLOB
+from celeriac._core.model.calls.policy import KeyArgument, SharedLimit, TaskLimits, key_label
 from celeriac._core.model.errors import BackendError, BackendUnavailable, ImproperlyConfigured
 from celeriac._core.model.message import Message
-from celeriac._core.model.policy import KeyArgument, SharedLimit, TaskLimits, key_label
 from celeriac._core.model.ports import AtomicKvStore
-from celeriac._core.model.state_keys import PAUSED_TASKS_KEY
+from celeriac._core.model.stores.blobs import BLOB
+from celeriac._core.model.stores.state_keys import PAUSED_TASKS_KEY
 from celeriac._core.wire.protocol2 import decode_request
 
 T = TypeVar("T")

@@ -13,8 +13,8 @@ from functools import partial
 from logging.handlers import QueueHandler
 
 from celeriac._core.logs.format import ColorFormatter, JsonFormatter, TaskFormatter
-from celeriac._core.model.context import Run, peek_run
-from celeriac._core.model.inspection import PACKAGE_DIR
+from celeriac._core.model.runs.context import Run, peek_run
+from celeriac._core.model.runs.inspection import PACKAGE_DIR
 from celeriac._core.runtime import logger_names
 
 _OWN_FORMATTERS = (ColorFormatter, TaskFormatter, JsonFormatter)

@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from celeriac._core.model.context import get_current_run
+from celeriac._core.model.runs.context import get_current_run
 from celeriac._core.wire.saferepr import saferepr
 
 FORMAT = "[%(asctime)s: %(levelname)s/%(processName)s] %(message)s"

@@ -8,7 +8,7 @@ import threading
 from contextlib import suppress
 from typing import Any, TextIO
 
-from celeriac._core.model.context import Run, leave_run, peek_run, set_current_run
+from celeriac._core.model.runs.context import Run, leave_run, peek_run, set_current_run
 
 _LINE_CHARS_MAX = 8192
 """An unterminated line longer than this is logged in pieces."""

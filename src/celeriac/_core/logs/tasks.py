@@ -13,11 +13,11 @@ from typing import Any
 from celeriac._core.logs.format import on_one_line
 from celeriac._core.logs.setup import write_info
 from celeriac._core.model import states
-from celeriac._core.model.attempts import Cause
-from celeriac._core.model.call import RequestFields, RequestLabels
-from celeriac._core.model.context import Run
+from celeriac._core.model.calls.call import RequestFields, RequestLabels
+from celeriac._core.model.marks.attempts import Cause
 from celeriac._core.model.message import Head, Message
-from celeriac._core.model.run import Outcome, Runnable
+from celeriac._core.model.runs.context import Run
+from celeriac._core.model.runs.run import Outcome, Runnable
 from celeriac._core.rules.retry import missed_by_name
 from celeriac._core.wire.exceptions import format_exception, shown_error
 from celeriac._core.wire.saferepr import saferepr

@@ -11,8 +11,8 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from celeriac._core.model.chords import ChordHeader
     from celeriac._core.model.message import Message
+    from celeriac._core.model.workflows.chords import ChordHeader
 
 
 class CeleriacError(Exception):

@@ -29,7 +29,7 @@ from typing import Any, Literal, NamedTuple, Union
 
 from msgspec import Struct, structs
 
-from celeriac._core.model.attempts import CAUSES, Cause
+from celeriac._core.model.marks.attempts import CAUSES, Cause
 
 PriorityName = Literal["high", "normal", "low"]
 """A named priority. Names mean the same on every broker, whereas the meaning of numbers depends on the broker."""
@@ -158,14 +158,14 @@ class Delivery(Struct, frozen=True, gc=False):
     If so, call `Broker.record_start` once it has a slot, before its body runs.
     """
     history: int | None = None
-    """Earlier starts of the task (see `celeriac._core.model.attempts`). None if the broker keeps no history: then every earlier delivery
+    """Earlier starts of the task (see `celeriac._core.model.marks.attempts`). None if the broker keeps no history: then every earlier delivery
     counts as a possible start."""
     stored_at: float | None = None
     """The POSIX time at which the message was stored, if the broker knows it."""
     head: Head | None = None
     """What `decode_head` returns for the message, if the broker has had to read the headers anyway."""
     revoked_owners: tuple[str, ...] = ()
-    """The revoked calls in whose name the task would run (see `celeriac._core.model.cancel_scope`)."""
+    """The revoked calls in whose name the task would run (see `celeriac._core.model.marks.cancel_scope`)."""
     reuses_revoked_id: bool = False
     """Whether the task is cancelled although its call was made after the revocation."""
 

@@ -11,14 +11,14 @@ Lost and failing workers
 ------------------------
 
 A worker that is killed cannot announce it. Each worker therefore has a record in the state store
-(`worker_registry.py`), which `worker/observers/presence.py` renews. `operations/health.py` reports a worker as lost if
+(`worker_registry.py`), which `worker/observers/presence.py` renews. `operations/monitoring/health.py` reports a worker as lost if
 its record is no longer renewed although it has not shut down.
 
 The record also has the worker's latest runs, which `worker/node/run_counter.py` counts. From those, `recent_runs.py`
 recognizes a storm of retries, and a worker that fails tasks which the others complete. Workers with a release label
 also note in their records since when a queue has been consumed by several releases.
 
-Two further checks need no record. `operations/lateness.py` finds late queues and long runs, and a store is tested by
+Two further checks need no record. `operations/monitoring/lateness.py` finds late queues and long runs, and a store is tested by
 the method `probe` of its adapter. `scope_watch.py` logs the state that a change of broker or store may have left behind.
 
 Announcing a warning
@@ -26,17 +26,17 @@ Announcing a warning
 
 Any worker, scheduler or console may watch for warnings, but each warning should be announced only once. Each
 destination, which is mail or a webhook (`warning_channels.py`), therefore has a lease in the state store.
-`operations/warning_monitor.py` makes the announcements, on a thread of the process that holds that lease.
+`operations/monitoring/warning_monitor.py` makes the announcements, on a thread of the process that holds that lease.
 
 Statistics of runs
 ------------------
 
 A record of every run would be too large to keep for long, so `worker/observers/stats.py` summarizes the runs (ADR 67).
 The summaries include the CPU time and the memory that `_core/pools/meters.py` reads in the child. `stats.py` bounds
-their size, `history/stats.py` stores them, and `operations/stats.py` reads them.
+their size, `history/stats.py` stores them, and `operations/monitoring/stats.py` reads them.
 
 Some calls end without a run, for example because they have expired. The code that ends such a call gives a
-`DiscardReason` (`_core/model/run.py`), which observers receive in `on_discarded`.
+`DiscardReason` (`_core/model/runs/run.py`), which observers receive in `on_discarded`.
 
 Counting long queues
 --------------------

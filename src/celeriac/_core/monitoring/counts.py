@@ -20,9 +20,9 @@ from celeriac._core.limits.definitions import NO_KEY
 from celeriac._core.limits.kept_places import lanes_of_holders
 from celeriac._core.limits.lanes import FAIR, LIMIT, is_kept_lane, pause_lane
 from celeriac._core.limits.table import LimitTable, StoredBucket, keys_of_message, known_pauses
+from celeriac._core.model.calls.policy import SharedLimit, TaskLimits, TaskPolicy, key_label
 from celeriac._core.model.errors import BackendError, ImproperlyConfigured
 from celeriac._core.model.message import CountLimits, Depth, Message, PeekedMessage
-from celeriac._core.model.policy import SharedLimit, TaskLimits, TaskPolicy, key_label
 from celeriac._core.model.ports import AtomicKvStore, Broker
 from celeriac._core.model.ports.lanes import LaneCount
 from celeriac._core.monitoring.depths import periodic_reuse_s

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from celeriac._core.model.durable import COPY_BYTES
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.ids import created_at
+from celeriac._core.model.marks.durable import COPY_BYTES
 from celeriac._core.model.message import Delivery, Head, Message, PeekedMessage, history_of
 from celeriac._core.model.ports import Broker
 from celeriac._core.model.ports.backlog import ScannedMessage

@@ -12,9 +12,9 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import Enum, auto
 from typing import Any, NoReturn, cast
 
+from celeriac._core.model.calls.hidden import MASK, HiddenArguments
 from celeriac._core.model.errors import InvalidArgument
-from celeriac._core.model.hidden import MASK, HiddenArguments
-from celeriac._core.model.internal_tasks import MAP_TASKS
+from celeriac._core.model.marks.internal_tasks import MAP_TASKS
 from celeriac._core.monitoring.shown_calls import ShownCall, field_of, is_plain, items_of, read_map, text_of
 from celeriac._core.rules.argument_names import ArgumentNames
 

@@ -13,8 +13,8 @@ from typing import Any
 
 from msgspec import Struct
 
-from celeriac._core.model.hidden import MASK
-from celeriac._core.model.internal_tasks import MAP_TASKS
+from celeriac._core.model.calls.hidden import MASK
+from celeriac._core.model.marks.internal_tasks import MAP_TASKS
 
 _TOKEN = re.compile(r"""'(?:[^'\\]|\\.)*'?|"(?:[^"\\]|\\.)*"?|[][(){},:]""")
 _STRING = re.compile(r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*\"""")

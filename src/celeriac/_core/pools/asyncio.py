@@ -22,10 +22,10 @@ from typing import Any, NamedTuple, Protocol
 from celeriac._core.execution.coroutine_interrupts import InterruptibleCoroutine, is_between_steps
 from celeriac._core.execution.subtasks import track_subtasks
 from celeriac._core.execution.thread_calls import renew_asgiref_executor, track_thread_calls
-from celeriac._core.model.context import Run
 from celeriac._core.model.message import Record
-from celeriac._core.model.run import JobResult
-from celeriac._core.model.shield import Guard, shield
+from celeriac._core.model.runs.context import Run
+from celeriac._core.model.runs.run import JobResult
+from celeriac._core.model.runs.shield import Guard, shield
 from celeriac._core.pools.channel import NodeChannel
 from celeriac._core.pools.executor import WAKE_INTERVAL_S, JobRunner, ThreadExecutor
 from celeriac._core.pools.hosts import SOFT_SIGNAL, ChildLimits, Sockets, error_of, pack_done, remove_jobs

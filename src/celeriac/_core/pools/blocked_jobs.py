@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable
 from types import TracebackType
 
-from celeriac._core.model.shield import shield
+from celeriac._core.model.runs.shield import shield
 
 
 class BlockedJobs:

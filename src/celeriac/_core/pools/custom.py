@@ -13,8 +13,8 @@ from contextlib import AbstractContextManager
 from contextvars import copy_context
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from celeriac._core.model.run import JobResult
-from celeriac._core.model.shield import Guard
+from celeriac._core.model.runs.run import JobResult
+from celeriac._core.model.runs.shield import Guard
 from celeriac._core.pools.executor import JobRunner, MakeRunner, perform_elsewhere
 from celeriac._core.pools.hosts import Performer
 from celeriac._core.runtime import signals

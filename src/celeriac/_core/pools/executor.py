@@ -16,9 +16,9 @@ from msgspec.structs import replace
 
 from celeriac._core.execution.coroutine_interrupts import INTERRUPT_ERRORS
 from celeriac._core.execution.thread_interrupts import ThreadGuard
-from celeriac._core.model.run import JobResult
-from celeriac._core.model.shield import Guard, shield
-from celeriac._core.model.task_exit import reported_error
+from celeriac._core.model.runs.run import JobResult
+from celeriac._core.model.runs.shield import Guard, shield
+from celeriac._core.model.runs.task_exit import reported_error
 from celeriac._core.pools.channel import NodeChannel
 from celeriac._core.pools.hosts import Performer, error_of, pack_done
 from celeriac._core.pools.slots import SlotRegistry

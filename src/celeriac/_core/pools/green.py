@@ -22,8 +22,8 @@ from greenlet import getcurrent, gettrace, settrace  # type: ignore[import-untyp
 
 from celeriac._core.execution.thread_interrupts import ThreadGuard
 from celeriac._core.model.errors import DecodeError
-from celeriac._core.model.run import JobResult
-from celeriac._core.model.shield import Guard, Shield, shield
+from celeriac._core.model.runs.run import JobResult
+from celeriac._core.model.runs.shield import Guard, Shield, shield
 from celeriac._core.pools.channel import NodeChannel
 from celeriac._core.pools.executor import MakeRunner, perform_elsewhere
 from celeriac._core.pools.hosts import SOFT_SIGNAL, ChildLimits, Performer, Sockets, error_of

@@ -25,8 +25,8 @@ from msgspec.structs import replace
 
 from celeriac._core.model.errors import SoftTimeLimitExceeded, WorkerTerminate
 from celeriac._core.model.message import Bury
-from celeriac._core.model.run import JobResult
-from celeriac._core.model.task_exit import TerminateExit, TimeLimitExit
+from celeriac._core.model.runs.run import JobResult
+from celeriac._core.model.runs.task_exit import TerminateExit, TimeLimitExit
 from celeriac._core.system.processes import resident_bytes
 from celeriac._core.system.signals import Signals
 from celeriac._core.wire.ipc import (

@@ -23,7 +23,7 @@ from contextlib import ExitStack, suppress
 
 import msgspec
 
-from celeriac._core.model.inspection import LOG_BYTES_MAX, TaskStack
+from celeriac._core.model.runs.inspection import LOG_BYTES_MAX, TaskStack
 from celeriac._core.runtime.patching import start_native_thread
 from celeriac._core.system.channels import borrowed, descriptor_pair, receive_message, send_message
 from celeriac._core.system.files import anonymous_file, read_at

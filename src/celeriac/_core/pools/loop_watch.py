@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 
-from celeriac._core.model.context import Run
+from celeriac._core.model.runs.context import Run
 from celeriac._core.wire.ipc import LoopBlockedFrame
 
 SAMPLE_S = 0.25

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import time
 
-from celeriac._core.model.run import Usage
+from celeriac._core.model.runs.run import Usage
 from celeriac._core.system.processes import open_resident_bytes
 
 SHORT_S = 0.0005

@@ -31,10 +31,16 @@ from contextlib import suppress
 from msgspec import Struct
 
 from celeriac._core.engine.settle import ACK
+from celeriac._core.model.calls.policy import (
+    GREEN_POOLS,
+    ISOLATED_CHILDREN_MAX,
+    InterruptKind,
+    PoolPolicy,
+    extra_slots_max,
+)
 from celeriac._core.model.errors import DecodeError
-from celeriac._core.model.facts import PoolFacts
-from celeriac._core.model.policy import GREEN_POOLS, ISOLATED_CHILDREN_MAX, InterruptKind, PoolPolicy, extra_slots_max
 from celeriac._core.model.states import SUCCESS
+from celeriac._core.model.stores.facts import PoolFacts
 from celeriac._core.pools.hosts import SOFT_SIGNAL
 from celeriac._core.pools.inspection import InspectedChild
 from celeriac._core.pools.slot_table import SUCCESS_RECORDS, SlotTable

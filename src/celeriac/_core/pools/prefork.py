@@ -36,11 +36,11 @@ from types import FrameType
 from typing import NamedTuple
 
 from celeriac._core.engine.settle import ACK
-from celeriac._core.model.chords import HeaderResult
 from celeriac._core.model.errors import SoftTimeLimitExceeded
 from celeriac._core.model.message import Record
-from celeriac._core.model.run import JobResult
+from celeriac._core.model.runs.run import JobResult
 from celeriac._core.model.states import SUCCESS
+from celeriac._core.model.workflows.chords import HeaderResult
 from celeriac._core.pools.blocked_jobs import BlockedJobs, BlockedScope
 from celeriac._core.pools.hosts import (
     SOFT_SIGNAL,

@@ -3,7 +3,7 @@
 Those are keys, annotations, `task_hidden_arguments` and searches. A message holds only the values, so the names come
 from the function's signature. But code that stands before the function may add or remove arguments, which *shifts* the
 others. One rule decides, once for each task: **the names are known unless a decorator, a `__call__` or a hook may change
-the arguments** (see `celeriac._core.model.forwarding`).
+the arguments** (see `celeriac._core.model.calls.forwarding`).
 
 If they are not known, a search takes no positional value for a parameter, and all of them are masked if one parameter
 is hidden. Keys and annotations cannot be as strict, because they would refuse calls that work. They refuse only a call
@@ -20,16 +20,16 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from celeriac._core.model.forwarding import method_forwards, wrapper_forwards
-from celeriac._core.model.hidden import HiddenArguments
-from celeriac._core.model.introspection import (
+from celeriac._core.model.calls.forwarding import method_forwards, wrapper_forwards
+from celeriac._core.model.calls.hidden import HiddenArguments
+from celeriac._core.model.calls.introspection import (
     passes_arguments_on,
     signature_of,
     unbound_signature,
     wrapper_may_keep_self,
     wrapper_parameters,
 )
-from celeriac._core.model.policy import KeyArgument
+from celeriac._core.model.calls.policy import KeyArgument
 
 _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 

@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from celeriac._core.model.urls import mask_url, may_hold_password
+from celeriac._core.model.stores.urls import mask_url, may_hold_password
 from celeriac._core.rules.options import with_reprs
 
 _SECRET = re.compile(

@@ -8,7 +8,7 @@ from datetime import datetime, timedelta
 from typing import SupportsFloat, Union
 
 from celeriac._core.model.errors import InvalidArgument
-from celeriac._core.model.iso import parse_iso
+from celeriac._core.model.times.iso import parse_iso
 
 Duration = Union[float, timedelta, str]
 """Seconds, a timedelta, or text such as ``"3 days"`` or ``"1h 30m"``."""

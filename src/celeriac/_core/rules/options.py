@@ -8,17 +8,17 @@ from datetime import datetime, timedelta
 from functools import lru_cache
 from typing import Any
 
-from celeriac._core.model.canvas import NODES, as_signatures
-from celeriac._core.model.durable import PAUSE_PROPERTY
+from celeriac._core.model.advice.tolerance import convert_or_raise, follows_celery, refuse_or_warn, warn_no_effect
+from celeriac._core.model.calls.options import ADDED_OPTIONS, CALL_OPTIONS, OPTIONS, TASK_OPTIONS
+from celeriac._core.model.calls.policy import TaskPolicy
 from celeriac._core.model.errors import BrokerMisconfigured, NoEffectWarning, UnknownOption
-from celeriac._core.model.facts import BrokerFacts
-from celeriac._core.model.iso import parse_iso
+from celeriac._core.model.marks.durable import PAUSE_PROPERTY
+from celeriac._core.model.marks.unfit import UNFIT_PROPERTY
 from celeriac._core.model.message import PRIORITY_MAX
-from celeriac._core.model.options import ADDED_OPTIONS, CALL_OPTIONS, OPTIONS, TASK_OPTIONS
-from celeriac._core.model.policy import TaskPolicy
-from celeriac._core.model.streams import STREAMS_PROPERTY
-from celeriac._core.model.tolerance import convert_or_raise, follows_celery, refuse_or_warn, warn_no_effect
-from celeriac._core.model.unfit import UNFIT_PROPERTY
+from celeriac._core.model.runs.streams import STREAMS_PROPERTY
+from celeriac._core.model.stores.facts import BrokerFacts
+from celeriac._core.model.times.iso import parse_iso
+from celeriac._core.model.workflows.canvas import NODES, as_signatures
 from celeriac._core.rules.guesses import meanings_of
 
 _CALL_PARAMETERS = CALL_OPTIONS | {"args", "kwargs"}

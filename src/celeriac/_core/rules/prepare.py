@@ -28,16 +28,16 @@ from typing import Any
 
 from msgspec import Struct, structs
 
-from celeriac._core.model.call import Call, RequestFields
-from celeriac._core.model.canvas import as_signatures
-from celeriac._core.model.context import Context
+from celeriac._core.model.advice.tolerance import follows_celery
+from celeriac._core.model.calls.call import Call, RequestFields
+from celeriac._core.model.calls.introspection import passes_arguments_on, signature_of
+from celeriac._core.model.calls.options import CALL_OPTIONS, HEADER_OPTIONS, OPTIONS
 from celeriac._core.model.errors import CeleriacWarning
-from celeriac._core.model.introspection import passes_arguments_on, signature_of
-from celeriac._core.model.iso import parse_iso
 from celeriac._core.model.message import Routing, strip_broker_headers
-from celeriac._core.model.options import CALL_OPTIONS, HEADER_OPTIONS, OPTIONS
-from celeriac._core.model.run import Runnable
-from celeriac._core.model.tolerance import follows_celery
+from celeriac._core.model.runs.context import Context
+from celeriac._core.model.runs.run import Runnable
+from celeriac._core.model.times.iso import parse_iso
+from celeriac._core.model.workflows.canvas import as_signatures
 from celeriac._core.rules.options import (
     ADDRESS,
     CHECKS,

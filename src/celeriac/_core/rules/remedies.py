@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 import traceback
 
-from celeriac._core.model.tolerance import follows_celery
+from celeriac._core.model.advice.tolerance import follows_celery
 
 _AWAITED_NONE = ("object NoneType can't be used in 'await' expression", "'NoneType' object can't be awaited")
 """Python's message before and from version 3.14."""

@@ -7,9 +7,9 @@ from typing import Union
 
 from msgspec import Struct
 
-from celeriac._core.model.durable import Suspended
 from celeriac._core.model.errors import CeleriacError, Ignore, MaxRetriesExceededError, Retry
-from celeriac._core.model.exception_groups import ungrouped
+from celeriac._core.model.marks.durable import Suspended
+from celeriac._core.model.runs.exception_groups import ungrouped
 
 _DOUBLINGS_MAX = 64
 """More doublings would exceed any sensible delay and create huge integers."""

@@ -26,12 +26,12 @@ from contextlib import suppress
 from fnmatch import translate
 from typing import Any, NamedTuple
 
-from celeriac._core.model.entities import Entities, Exchange, Queue, exchange_of
-from celeriac._core.model.entities import queue_of as as_queue
+from celeriac._core.model.advice.tolerance import follows_celery, warn_no_effect
 from celeriac._core.model.errors import ImproperlyConfigured, NoEffectWarning, QueueNotFound
 from celeriac._core.model.message import Routing
-from celeriac._core.model.run import Runnable
-from celeriac._core.model.tolerance import follows_celery, warn_no_effect
+from celeriac._core.model.runs.run import Runnable
+from celeriac._core.model.stores.entities import Entities, Exchange, Queue, exchange_of
+from celeriac._core.model.stores.entities import queue_of as as_queue
 from celeriac._core.rules.options import TRANSIENT, delivery_mode_of, require_text
 
 RouterFunction = Callable[..., Any]

@@ -11,9 +11,9 @@ import traceback
 from collections.abc import Callable
 from typing import Any
 
-from celeriac._core.model.context import Run, environment_of
-from celeriac._core.model.introspection import signature_of
-from celeriac._core.model.unfit import UnfitCall
+from celeriac._core.model.calls.introspection import signature_of
+from celeriac._core.model.marks.unfit import UnfitCall
+from celeriac._core.model.runs.context import Run, environment_of
 
 
 def as_unfit(run: Run, error: BaseException | None) -> UnfitCall | None:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import TypeVar
 
-from celeriac._core.model.shield import shielded
+from celeriac._core.model.runs.shield import shielded
 
 T = TypeVar("T")
 

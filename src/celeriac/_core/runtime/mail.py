@@ -10,7 +10,7 @@ from typing import Any
 from msgspec import Struct
 
 from celeriac._core.model.errors import ImproperlyConfigured
-from celeriac._core.model.urls import mask_url, parse_url
+from celeriac._core.model.stores.urls import mask_url, parse_url
 
 _DEFAULT_TIMEOUT_S = 10.0
 """Applies if `error_mail_timeout_s` is 0, because every wait is bounded."""

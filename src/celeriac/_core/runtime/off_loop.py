@@ -9,8 +9,8 @@ from contextvars import Context, copy_context
 from functools import cache
 from typing import TYPE_CHECKING, Generic, TypeVar
 
-from celeriac._core.model.handling import call_while_handling
-from celeriac._core.model.shield import shielded
+from celeriac._core.model.runs.handling import call_while_handling
+from celeriac._core.model.runs.shield import shielded
 from celeriac._core.runtime.django_threads import adopt_locals, managed_connections, own_query_thread, uses_django
 from celeriac._core.runtime.event_loop import running_loop
 from celeriac._core.system.fork import after_fork

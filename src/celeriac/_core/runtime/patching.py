@@ -35,9 +35,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
+from celeriac._core.model.advice.extras import install_command
+from celeriac._core.model.calls.policy import GREEN_POOLS
 from celeriac._core.model.errors import ImproperlyConfigured, MissingDependency
-from celeriac._core.model.extras import install_command
-from celeriac._core.model.policy import GREEN_POOLS
 from celeriac._core.system.daemons import unpatched_fork
 from celeriac._core.system.fork import before_worker_fork
 from celeriac._core.system.processes import CAN_FORK

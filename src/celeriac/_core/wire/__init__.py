@@ -37,5 +37,5 @@ The keys belong to an app, and `_settings/serializers.py` binds them to the seri
 encryption to its workflow, and `encrypted_results.py` to its result. `sealing.py` signs and encrypts stored values.
 
 Logs, events and displays must not reveal that data either. Any code that shows or stores the data of a task must first
-ask `hides_all` (`_core/model/hidden.py`), as `shown_error` in `exceptions.py` does.
+ask `hides_all` (`_core/model/calls/hidden.py`), as `shown_error` in `exceptions.py` does.
 """

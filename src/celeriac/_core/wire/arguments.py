@@ -15,12 +15,12 @@ from copy import deepcopy
 from functools import partial, wraps
 from typing import Any, NamedTuple
 
-from celeriac._core.model.context import Run, get_current_run
-from celeriac._core.model.dumped import dumped_as
+from celeriac._core.model.calls.dumped import dumped_as
+from celeriac._core.model.calls.hidden import HiddenArguments
+from celeriac._core.model.calls.introspection import resolved_hints, signature_of
 from celeriac._core.model.errors import EncodeError
-from celeriac._core.model.hidden import HiddenArguments
-from celeriac._core.model.introspection import resolved_hints, signature_of
 from celeriac._core.model.ports import Serializer
+from celeriac._core.model.runs.context import Run, get_current_run
 from celeriac._core.wire.codec.annotations import models_in
 from celeriac._core.wire.codec.codec import Codec, codec_of, mark_models
 from celeriac._core.wire.codec.forms import Form, Transmit

@@ -40,8 +40,8 @@ import msgspec
 from msgspec import Meta, Raw, Struct
 from msgspec.structs import replace
 
-from celeriac._core.model.attempts import Cause, after
 from celeriac._core.model.errors import BrokerRejected, DecodeError
+from celeriac._core.model.marks.attempts import Cause, after
 from celeriac._core.model.message import LANE_CHARS_MAX, Message, Priority, Routing, routing_of
 from celeriac._core.wire.envelope_parts import (
     COUNT_MAX,
@@ -94,7 +94,7 @@ class Envelope(NamedTuple):
     """The number of previous deliveries."""
     crashes: int
     history: int
-    """Earlier starts of the task (see `celeriac._core.model.attempts`)."""
+    """Earlier starts of the task (see `celeriac._core.model.marks.attempts`)."""
     exchange: str
     routing_key: str
 

@@ -23,9 +23,9 @@ from functools import partial
 from typing import Any, cast
 
 from celeriac._core.model import errors
+from celeriac._core.model.calls.hidden import ENCRYPTED_TEXT, hides_all
 from celeriac._core.model.errors import DecodeError, SecurityError, UnpickleableExceptionWrapper
-from celeriac._core.model.exception_groups import members_of
-from celeriac._core.model.hidden import ENCRYPTED_TEXT, hides_all
+from celeriac._core.model.runs.exception_groups import members_of
 from celeriac._core.wire.codec.codec import codec_of
 from celeriac._core.wire.exception_classes import (
     ABSENT,

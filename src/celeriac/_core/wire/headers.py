@@ -16,8 +16,8 @@ from typing import Annotated, Any, Union
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from celeriac._core.model.errors import DecodeError, EncodeError
-from celeriac._core.model.iso import parse_iso
 from celeriac._core.model.message import Message
+from celeriac._core.model.times.iso import parse_iso
 from celeriac._core.wire.serialization.json import decode, encode_text
 
 Seconds = Union[Annotated[int, Meta(ge=0, le=2**53)], Annotated[float, Meta(ge=0)], None]

@@ -25,11 +25,11 @@ from typing import Any, Union
 import msgspec
 from msgspec import Struct
 
-from celeriac._core.model.chords import HeaderResult
+from celeriac._core.model.calls.policy import InterruptKind
 from celeriac._core.model.errors import DecodeError
 from celeriac._core.model.message import Message, Record, Verdict
-from celeriac._core.model.policy import InterruptKind
-from celeriac._core.model.run import DiscardReason, OutcomeSummary, Usage
+from celeriac._core.model.runs.run import DiscardReason, OutcomeSummary, Usage
+from celeriac._core.model.workflows.chords import HeaderResult
 
 _HEAD = struct.Struct("<II")
 _CHECK_MASK = 0xC31E_41AC
@@ -51,7 +51,7 @@ class JobFrame(Struct, frozen=True, gc=False, array_like=True, omit_defaults=Tru
     message: Message
     attempt: int
     history: int
-    """Earlier starts of the task (see `celeriac._core.model.attempts`)."""
+    """Earlier starts of the task (see `celeriac._core.model.marks.attempts`)."""
     is_plain: bool = False
     """Whether the job passes the allow-list in `celeriac._core.engine.plain`."""
     ignore_result: bool | None = None

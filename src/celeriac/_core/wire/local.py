@@ -6,7 +6,7 @@ from collections.abc import Collection
 
 from msgspec import structs
 
-from celeriac._core.model.call import Call, RequestFields
+from celeriac._core.model.calls.call import Call, RequestFields
 from celeriac._core.model.message import Message
 from celeriac._core.wire.protocol2 import decode_request, encode_call, links_of
 from celeriac._core.wire.serialization.serializers import accepted_serializer

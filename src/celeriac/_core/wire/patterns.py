@@ -10,8 +10,8 @@ from __future__ import annotations
 import math
 import re
 
+from celeriac._core.model.advice.extras import pip_command
 from celeriac._core.model.errors import MissingDependency
-from celeriac._core.model.extras import pip_command
 
 TIMEOUT_S = 0.1
 """The processor time for one match, during which other threads wait. A usual pattern needs microseconds."""

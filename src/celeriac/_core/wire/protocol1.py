@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from celeriac._core.model.call import Call, RequestFields
-from celeriac._core.model.canvas import as_signatures
+from celeriac._core.model.calls.call import Call, RequestFields
+from celeriac._core.model.calls.options import header_values
 from celeriac._core.model.errors import ContentDisallowed, DecodeError, EncodeError
-from celeriac._core.model.iso import parse_iso
 from celeriac._core.model.message import OWN_NAME_START, Head, Message
-from celeriac._core.model.options import header_values
 from celeriac._core.model.ports import Serializer
+from celeriac._core.model.times.iso import parse_iso
+from celeriac._core.model.workflows.canvas import as_signatures
 from celeriac._core.wire.headers import (
     NOT_CUSTOM_HEADERS,
     HeaderFields,

@@ -31,15 +31,15 @@ from typing import Any
 import msgspec
 from msgspec import UNSET
 
-from celeriac._core.model.blobs import BLOB
-from celeriac._core.model.call import Call, Linked, RequestFields, RequestLabels
-from celeriac._core.model.canvas import NODES, Leaf
+from celeriac._core.model.calls.call import Call, Linked, RequestFields, RequestLabels
+from celeriac._core.model.calls.hidden import ALL_HIDDEN
 from celeriac._core.model.errors import DecodeError, EncodeError
-from celeriac._core.model.hidden import ALL_HIDDEN
-from celeriac._core.model.iso import format_iso
 from celeriac._core.model.message import OWN_NAME_START, Head, Message
 from celeriac._core.model.ports import Serializer
-from celeriac._core.model.shield import shielded
+from celeriac._core.model.runs.shield import shielded
+from celeriac._core.model.stores.blobs import BLOB
+from celeriac._core.model.times.iso import format_iso
+from celeriac._core.model.workflows.canvas import NODES, Leaf
 from celeriac._core.wire import protocol1
 from celeriac._core.wire.envelope_parts import split_json_object
 from celeriac._core.wire.headers import (

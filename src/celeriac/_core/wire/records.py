@@ -24,12 +24,12 @@ from typing import Any
 
 from msgspec import Struct
 
+from celeriac._core.model.calls.result_handle import ResultHandle
 from celeriac._core.model.errors import DecodeError, EncodeError, Retry, SignatureError
-from celeriac._core.model.iso import utc_iso
 from celeriac._core.model.message import Record
 from celeriac._core.model.ports import Serializer
-from celeriac._core.model.result_handle import ResultHandle
 from celeriac._core.model.states import EXCEPTION_STATES, FAILURE, READY_STATES, RETRY, SUCCESS
+from celeriac._core.model.times.iso import utc_iso
 from celeriac._core.wire.encrypted_results import check_clear_result, decrypt_result, encrypt_result, token_of
 from celeriac._core.wire.exceptions import exception_from, exception_record
 from celeriac._core.wire.saferepr import saferepr

@@ -11,7 +11,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any, Union
 
-from celeriac._core.model.canvas import (
+from celeriac._core.model.errors import DecodeError, EncodeError
+from celeriac._core.model.workflows.canvas import (
     E_NESTED,
     NODES,
     Chain,
@@ -25,7 +26,6 @@ from celeriac._core.model.canvas import (
     as_signatures,
     parts_of,
 )
-from celeriac._core.model.errors import DecodeError, EncodeError
 
 KEYS = ("task", "args", "kwargs", "options", "subtask_type", "immutable")
 """The keys of a signature dict, in order."""

@@ -43,7 +43,7 @@ Outside this folder
   `schedules/entries.py` refuses a periodic task with a fixed id, and `canvas/replace.py` refuses `replace` and
   `add_to_chord`. `worker/node/startup.py` refuses to start on a broker that is not PostgreSQL or MySQL.
 - `_client/own_message.py` has the task sent instead of called when it is part of a map or is an error callback.
-- `_core/model/atomic.py` has `AtomicControl`, the protocol of `Run.atomic`, and `_core/model/policy.py` has
+- `_core/model/runs/atomic.py` has `AtomicControl`, the protocol of `Run.atomic`, and `_core/model/calls/policy.py` has
   `is_atomic`. `_core/model/ports/transactions.py` has `TaskTransaction`, which the broker implements.
 - `app/task_internals.py` creates the guard, encloses the body in the transaction, and provides `Task.connection`.
 - `_client/producer.py` collects the messages that the body sends (`AtomicBatch`), and stores them in the transaction.
@@ -57,5 +57,5 @@ Outside this folder
   the log lines.
 - `_features/equal_calls/gate.py` lets a redelivered call finish even if an equal one has been sent since.
 - `operations/migrate/contents.py` and `adapters/sql/transfer.py` copy the records when a store is moved.
-  `operations/hand_back.py` does not give an atomic task to Celery unless it is forced to.
+  `operations/deployment/hand_back.py` does not give an atomic task to Celery unless it is forced to.
 """

@@ -15,13 +15,13 @@ from celeriac._core.engine.effects import FinalState
 from celeriac._core.execution.failures import require_fit
 from celeriac._core.logs import tasks as log_tasks
 from celeriac._core.model import states
-from celeriac._core.model.atomic import AtomicCall
-from celeriac._core.model.context import LINKS, Run
-from celeriac._core.model.dumped import DumpResult
+from celeriac._core.model.calls.dumped import DumpResult
+from celeriac._core.model.calls.result_handle import tuple_if_handle
 from celeriac._core.model.errors import EncodeError, ImproperlyConfigured, OperationalError
 from celeriac._core.model.message import Receipt, Record, Release
-from celeriac._core.model.result_handle import tuple_if_handle
-from celeriac._core.model.run import JobResult
+from celeriac._core.model.runs.atomic import AtomicCall
+from celeriac._core.model.runs.context import LINKS, Run
+from celeriac._core.model.runs.run import JobResult
 from celeriac._core.wire.exceptions import format_exception
 from celeriac._core.wire.records import RecordHead, decode_record, encode_success
 from celeriac._core.wire.sealing import Sealing, seal, unseal

@@ -20,8 +20,6 @@ import msgspec
 from celeriac._client.producer import AtomicBatch, BatchBlock
 from celeriac._client.protocols import AppLike, TaskLike
 from celeriac._core.logs import tasks as log_tasks
-from celeriac._core.model.atomic import AtomicCall, AtomicControl
-from celeriac._core.model.context import Run, get_current_run
 from celeriac._core.model.errors import (
     CallRefused,
     ImproperlyConfigured,
@@ -33,7 +31,9 @@ from celeriac._core.model.errors import (
 )
 from celeriac._core.model.message import Record
 from celeriac._core.model.ports import Broker, TaskTransaction, Transactions
-from celeriac._core.model.shield import shield
+from celeriac._core.model.runs.atomic import AtomicCall, AtomicControl
+from celeriac._core.model.runs.context import Run, get_current_run
+from celeriac._core.model.runs.shield import shield
 from celeriac._core.runtime.alchemy import has_unflushed_changes
 from celeriac._core.wire.arguments import restore_result
 from celeriac._core.wire.exceptions import format_exception, shown_error

@@ -29,14 +29,14 @@ Read `task.py` first.
 Outside this folder
 -------------------
 - `app/base.py` has `Celeriac.batch_task`, and `app/decorators.py` has `shared_batch_task`.
-- `_core/model/policy.py` has `Batching`, with the size and the wait. `_client/options.py` puts it into the task's
+- `_core/model/calls/policy.py` has `Batching`, with the size and the wait. `_client/options.py` puts it into the task's
   policy, and names the pool ``batch:TASK``.
 - `app/task_internals.py` holds the buffer, and applies a framework's context to the batch instead of each item.
   `app/django.py` treats a batch as one task for Django's connections. `app/task.py` passes `retry` on to `task.py`.
 - `_client/own_message.py` has the task sent instead of called when it is part of a map or is an error callback.
 - `worker/config.py` adds the pools. `worker/log.py` warns if a worker cannot have them, and `cli/output/banner.py`
   shows them.
-- `worker/child/main.py` runs the messages as coroutines, which `is_batch_item` in `_core/model/context.py` recognizes.
+- `worker/child/main.py` runs the messages as coroutines, which `is_batch_item` in `_core/model/runs/context.py` recognizes.
   `_core/execution/hooks.py` calls their hooks on one thread, so that the items keep their order.
 - `worker/child/execute.py` leaves out the signals of an item if its batch sends them, and `worker/child/inspection.py`
   shows the stack of the batch for an item.

@@ -20,10 +20,10 @@ from typing import Any, NamedTuple
 
 from celeriac._core.execution.coroutine_interrupts import INTERRUPT_ERRORS, InterruptibleCoroutine, unwrap_interrupt
 from celeriac._core.execution.thread_calls import ThreadCall
-from celeriac._core.model.context import Context, Run, awaited_in, time_limits_of, under_limits
 from celeriac._core.model.errors import Retry, SoftTimeLimitExceeded
-from celeriac._core.model.exception_groups import ungrouped
-from celeriac._core.model.task_exit import TimeLimitExit, reported_error
+from celeriac._core.model.runs.context import Context, Run, awaited_in, time_limits_of, under_limits
+from celeriac._core.model.runs.exception_groups import ungrouped
+from celeriac._core.model.runs.task_exit import TimeLimitExit, reported_error
 
 _POLL_S = 0.2
 """How often a buffer with messages checks whether the worker is shutting down."""

@@ -16,10 +16,10 @@ from types import UnionType
 from typing import Annotated, Any, Union, get_args, get_origin
 
 from celeriac._client.retry import raise_original
-from celeriac._core.model.context import get_current_run, is_batch_item
+from celeriac._core.model.calls.introspection import CONVERT_HINTS, signature_of
+from celeriac._core.model.calls.policy import Batching
 from celeriac._core.model.errors import Retry
-from celeriac._core.model.introspection import CONVERT_HINTS, signature_of
-from celeriac._core.model.policy import Batching
+from celeriac._core.model.runs.context import get_current_run, is_batch_item
 from celeriac._core.rules.durations import seconds_of
 
 _SIZE_MAX = 10_000

@@ -120,8 +120,8 @@ Outside this folder
 Declaring and sending:
 
 - `durable.py` has the public functions.
-- `_core/model/durable.py` has the marks, the exceptions that unwind a body, and `DurableControl`, the protocol of
-  `Run.durable`. `_core/model/states.py` has the state SUSPENDED, and `_core/model/policy.py` has `is_durable`.
+- `_core/model/marks/durable.py` has the marks, the exceptions that unwind a body, and `DurableControl`, the protocol of
+  `Run.durable`. `_core/model/states.py` has the state SUSPENDED, and `_core/model/calls/policy.py` has `is_durable`.
 - `_client/options.py` declares the option, refuses those that conflict with it, and makes the task keep its failures.
   `_client/limits.py`, `_client/lanes.py`, `_client/other_brokers.py` and `schedules/entries.py` refuse a limit with a
   cost, an `order_key`, another broker, and a periodic task with a fixed id.
@@ -158,16 +158,16 @@ Running:
 
 Operating and testing:
 
-- `operations/durable.py` lists the unfinished tasks, for `cli/commands/durable.py` and `console/endpoints/durable.py`.
-- `operations/tasks.py` reads a journal, sends an event and revokes a task. `cli/commands/notify.py` and
+- `operations/tasks/durable.py` lists the unfinished tasks, for `cli/commands/durable.py` and `console/endpoints/durable.py`.
+- `operations/tasks/details.py` reads a journal, sends an event and revokes a task. `cli/commands/notify.py` and
   `console/endpoints/tasks.py` offer that to operators, and `operations/timeline/` gives them the account of a job.
-- `operations/retry_from_step.py` retries a failed task from one of its steps. `operations/called_tasks.py` decides
-  which called tasks and callers a retry covers, and `operations/resume.py` forgets their errors.
-- `operations/ending.py` and `operations/durable_messages.py` end a task, or fail its call, when a message is deleted.
-- `operations/queues.py`, `operations/waiting.py` and `_core/monitoring/counts.py` leave obsolete timers out of listings
-  and counts. `operations/limits.py` lists the limits of steps.
-- `operations/release.py` and `cli/commands/doctor/release_checks.py` replay waiting tasks before a deploy, and
-  `operations/hand_back.py` does not give a durable task to Celery unless it is forced to.
+- `operations/failed/retry_from_step.py` retries a failed task from one of its steps. `operations/failed/called_tasks.py` decides
+  which called tasks and callers a retry covers, and `operations/failed/resume.py` forgets their errors.
+- `operations/waiting/ending.py` and `operations/waiting/durable_messages.py` end a task, or fail its call, when a message is deleted.
+- `operations/waiting/queues.py`, `operations/waiting/actions.py` and `_core/monitoring/counts.py` leave obsolete timers out of listings
+  and counts. `operations/waiting/limits.py` lists the limits of steps.
+- `operations/deployment/release.py` and `cli/commands/doctor/release_checks.py` replay waiting tasks before a deploy, and
+  `operations/deployment/hand_back.py` does not give a durable task to Celery unless it is forced to.
 - `worker/observers/history.py` records the steps of each run, and `_core/logs/tasks.py` has the log lines.
 - `testing/sandbox.py` lists the recorded steps, and `testing/crashes.py` simulates a crash before or after a record.
 """

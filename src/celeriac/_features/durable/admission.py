@@ -20,18 +20,8 @@ from msgspec.structs import replace
 from celeriac._client.protocols import TaskLike
 from celeriac._core.logs import tasks as log_tasks
 from celeriac._core.model import states
-from celeriac._core.model.call import RequestFields
-from celeriac._core.model.cancel_scope import decode_scope
-from celeriac._core.model.context import Run, get_current_run
-from celeriac._core.model.durable import (
-    COPY_PROPERTY,
-    NOTIFY_TASK,
-    SENT_PROPERTY,
-    TICKET_HEADER,
-    DurableControl,
-    OnRecord,
-    cancelled_id_error,
-)
+from celeriac._core.model.calls.call import RequestFields
+from celeriac._core.model.calls.hidden import hides_all
 from celeriac._core.model.errors import (
     BackendRejected,
     CeleriacError,
@@ -41,10 +31,20 @@ from celeriac._core.model.errors import (
     TaskError,
     TaskRevokedError,
 )
-from celeriac._core.model.hidden import hides_all
 from celeriac._core.model.ids import new_id
+from celeriac._core.model.marks.cancel_scope import decode_scope
+from celeriac._core.model.marks.durable import (
+    COPY_PROPERTY,
+    NOTIFY_TASK,
+    SENT_PROPERTY,
+    TICKET_HEADER,
+    DurableControl,
+    OnRecord,
+    cancelled_id_error,
+)
 from celeriac._core.model.message import Ack, Release
-from celeriac._core.model.run import JobResult, OutcomeSummary
+from celeriac._core.model.runs.context import Run, get_current_run
+from celeriac._core.model.runs.run import JobResult, OutcomeSummary
 from celeriac._core.wire.headers import aware
 from celeriac._features.durable import rules
 from celeriac._features.durable.children import revoke_children

@@ -16,10 +16,10 @@ from typing import Any
 
 from msgspec import Struct
 
-from celeriac._core.model.context import TASK_SCOPED
-from celeriac._core.model.durable import Cancelled
 from celeriac._core.model.errors import WaitTimeout
-from celeriac._core.model.exception_groups import members_of
+from celeriac._core.model.marks.durable import Cancelled
+from celeriac._core.model.runs.context import TASK_SCOPED
+from celeriac._core.model.runs.exception_groups import members_of
 from celeriac._core.runtime.asyncio_internals import has_visible_timers, is_in_task_group, is_under_timeout
 from celeriac._core.runtime.event_loop import running_loop
 from celeriac._features.durable.drivers import Driver

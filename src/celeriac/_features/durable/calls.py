@@ -15,9 +15,9 @@ from typing import Any, ClassVar, NoReturn
 
 from msgspec.structs import replace
 
-from celeriac._core.model.durable import Cancelled, Revoked, Suspended
+from celeriac._core.model.calls.hidden import hides_all
 from celeriac._core.model.errors import DecodeError, JournalMismatch, WaitTimeout
-from celeriac._core.model.hidden import hides_all
+from celeriac._core.model.marks.durable import Cancelled, Revoked, Suspended
 from celeriac._features.durable import rules
 from celeriac._features.durable.branches import GRACE_S, Branch, Use, running_step
 from celeriac._features.durable.drivers import ON_LOOP, Driver, is_asyncio_cancellation

@@ -20,8 +20,10 @@ from celeriac._client.embedded_calls import dump_workflow
 from celeriac._client.encrypted_calls import as_encrypted, has_encrypted_task
 from celeriac._client.lanes import as_served
 from celeriac._client.protocols import AppLike, TaskLike
-from celeriac._core.model.call import RequestFields
-from celeriac._core.model.canvas import (
+from celeriac._core.model.calls.call import RequestFields
+from celeriac._core.model.marks.durable import CALLER_HEADER, NOTIFY_TASK, STORE_HEADER, Caller
+from celeriac._core.model.message import Message
+from celeriac._core.model.workflows.canvas import (
     Chain,
     Chord,
     Group,
@@ -33,10 +35,8 @@ from celeriac._core.model.canvas import (
     tasks_of,
     with_tasks,
 )
-from celeriac._core.model.chords import ChordHeader, StartedChord
-from celeriac._core.model.derived_ids import DerivedIds
-from celeriac._core.model.durable import CALLER_HEADER, NOTIFY_TASK, STORE_HEADER, Caller
-from celeriac._core.model.message import Message
+from celeriac._core.model.workflows.chords import ChordHeader, StartedChord
+from celeriac._core.model.workflows.derived_ids import DerivedIds
 from celeriac._core.rules.workflow.build import concatenate, ends_in_group, flat_members
 from celeriac._core.rules.workflow.start import freeze, options_of, starts
 from celeriac._core.wire.codec.codec import Codec

@@ -21,10 +21,8 @@ from celeriac._client.encrypted_calls import has_encrypted_task
 from celeriac._client.protocols import AppLike
 from celeriac._client.retry_policy import PublishRetries
 from celeriac._core.logs import tasks as log_tasks
-from celeriac._core.model.call import RequestFields
-from celeriac._core.model.cancel_scope import CancelScope, decode_scope
-from celeriac._core.model.canvas import Group, Node, tasks_of
-from celeriac._core.model.durable import Caller
+from celeriac._core.model.calls.call import RequestFields
+from celeriac._core.model.calls.result_handle import tuple_if_handle
 from celeriac._core.model.errors import (
     CeleriacError,
     ChordError,
@@ -34,8 +32,10 @@ from celeriac._core.model.errors import (
     TaskRevokedError,
 )
 from celeriac._core.model.ids import is_derived, new_id, new_seed
+from celeriac._core.model.marks.cancel_scope import CancelScope, decode_scope
+from celeriac._core.model.marks.durable import Caller
 from celeriac._core.model.message import Message
-from celeriac._core.model.result_handle import tuple_if_handle
+from celeriac._core.model.workflows.canvas import Group, Node, tasks_of
 from celeriac._core.wire.exceptions import caught_error_from
 from celeriac._features.durable import child_workflows as workflows
 from celeriac._features.durable import rules

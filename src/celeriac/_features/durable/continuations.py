@@ -15,10 +15,10 @@ from celeriac._client.hidden import with_hidden
 from celeriac._client.lanes import with_retry_lane
 from celeriac._client.protocols import TaskLike
 from celeriac._core.limits.lanes import LANE_HEADER
-from celeriac._core.model.call import Call, RequestFields
-from celeriac._core.model.durable import COPY_PROPERTY, PAUSE_PROPERTY, TICKET_HEADER
-from celeriac._core.model.hidden import ALL_HIDDEN, hides_all
+from celeriac._core.model.calls.call import Call, RequestFields
+from celeriac._core.model.calls.hidden import ALL_HIDDEN, hides_all
 from celeriac._core.model.ids import new_id
+from celeriac._core.model.marks.durable import COPY_PROPERTY, PAUSE_PROPERTY, TICKET_HEADER
 from celeriac._core.model.message import Message
 from celeriac._core.rules.prepare import prepare_retry
 from celeriac._core.wire.protocol2 import encode_call

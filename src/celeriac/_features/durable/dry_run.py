@@ -8,11 +8,11 @@ from concurrent.futures import Future, wait
 from types import CoroutineType
 
 from celeriac._client.protocols import TaskLike
-from celeriac._core.model.call import RequestFields
-from celeriac._core.model.context import Run, RunEnvironment, context_of, enter_run
-from celeriac._core.model.durable import Suspended
+from celeriac._core.model.calls.call import RequestFields
+from celeriac._core.model.calls.hidden import hides_all
 from celeriac._core.model.errors import DecodeError, JournalLost, JournalMismatch
-from celeriac._core.model.hidden import hides_all
+from celeriac._core.model.marks.durable import Suspended
+from celeriac._core.model.runs.context import Run, RunEnvironment, context_of, enter_run
 from celeriac._core.wire.protocol2 import decode_request
 from celeriac._features.durable.journals.store import JournalCopy, StoredJournal
 from celeriac._features.durable.run import DurableRun

@@ -17,7 +17,7 @@ from importlib.machinery import PathFinder
 from typing import Any, NamedTuple
 
 from celeriac._core.model.errors import DecodeError, SecurityError
-from celeriac._core.model.exception_groups import members_of
+from celeriac._core.model.runs.exception_groups import members_of
 from celeriac._core.wire.exception_classes import loaded_classes, origin_of
 from celeriac._core.wire.exceptions import caught_error_from, classes_of, identity_of, name_of
 from celeriac._features.durable.writer import JournalWriter

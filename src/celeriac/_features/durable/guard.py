@@ -13,7 +13,6 @@ from celeriac._core.engine.effects import FinalState
 from celeriac._core.execution.body import raised_outcome
 from celeriac._core.logs import tasks as log_tasks
 from celeriac._core.model import states
-from celeriac._core.model.context import enter_run, leave_run
 from celeriac._core.model.errors import (
     BackendUnavailable,
     BrokerUnavailable,
@@ -21,9 +20,10 @@ from celeriac._core.model.errors import (
     TaskError,
     TaskRevokedError,
 )
+from celeriac._core.model.marks.unfit import UNFIT_PROPERTY
 from celeriac._core.model.message import Release
-from celeriac._core.model.run import JobResult, Outcome, OutcomeSummary
-from celeriac._core.model.unfit import UNFIT_PROPERTY
+from celeriac._core.model.runs.context import enter_run, leave_run
+from celeriac._core.model.runs.run import JobResult, Outcome, OutcomeSummary
 from celeriac._core.wire.arguments import restore_result
 from celeriac._features.durable.admission import Duplicate, DurableJob, begin_run
 from celeriac.worker.child.guards import UNAVAILABLE_DELAY_S, DeliveredCall, RunGuard

@@ -19,9 +19,9 @@ from contextlib import contextmanager, suppress
 from functools import partial
 
 from celeriac._core.execution.coroutine_interrupts import INTERRUPT_ERRORS
-from celeriac._core.model.context import Run
 from celeriac._core.model.errors import CeleriacError
-from celeriac._core.model.shield import shielded
+from celeriac._core.model.runs.context import Run
+from celeriac._core.model.runs.shield import shielded
 from celeriac._features.durable.drivers import is_asyncio_cancellation
 from celeriac._features.durable.journals.store import StoredJournal
 

@@ -28,15 +28,15 @@ from celeriac._core.engine.effects import FinalState
 from celeriac._core.execution.workflow import Workflow
 from celeriac._core.logs import tasks as log_tasks
 from celeriac._core.model import states
-from celeriac._core.model.call import RequestFields
-from celeriac._core.model.context import enter_run, leave_run
-from celeriac._core.model.dumped import PassedResult
-from celeriac._core.model.durable import COPY_PROPERTY, NOTIFY_TASK, STORE_HEADER, Caller, MemberEnd
+from celeriac._core.model.calls.call import RequestFields
+from celeriac._core.model.calls.dumped import PassedResult
+from celeriac._core.model.calls.hidden import hides_all
 from celeriac._core.model.errors import BackendUnavailable, CeleriacError
-from celeriac._core.model.hidden import hides_all
-from celeriac._core.model.internal_tasks import ServedTask, served_in
+from celeriac._core.model.marks.durable import COPY_PROPERTY, NOTIFY_TASK, STORE_HEADER, Caller, MemberEnd
+from celeriac._core.model.marks.internal_tasks import ServedTask, served_in
 from celeriac._core.model.message import Message, Record, Release
-from celeriac._core.model.run import JobResult, Outcome, OutcomeSummary
+from celeriac._core.model.runs.context import enter_run, leave_run
+from celeriac._core.model.runs.run import JobResult, Outcome, OutcomeSummary
 from celeriac._core.monitoring.history.steps import successors_of
 from celeriac._core.wire.exceptions import caught_error_record
 from celeriac._core.wire.serialization.serializers import JSON

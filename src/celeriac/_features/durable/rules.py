@@ -30,11 +30,11 @@ from typing import Literal, TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac._core.model.chords import StartedChord
-from celeriac._core.model.durable import TIMER_S_MAX
+from celeriac._core.model.marks.durable import TIMER_S_MAX
 from celeriac._core.model.message import Message
+from celeriac._core.model.runs.streams import STREAMS_MAX
 from celeriac._core.model.states import IGNORED, REVOKED, SUCCESS
-from celeriac._core.model.streams import STREAMS_MAX
+from celeriac._core.model.workflows.chords import StartedChord
 
 T = TypeVar("T")
 
@@ -274,7 +274,7 @@ class Claimant(Struct, frozen=True, kw_only=True):
     has_caller: bool = False
     """Whether it belongs to the `call` of another durable task."""
     revoked_with: tuple[str, ...] = ()
-    """The ids of the other calls in whose name it runs (see `celeriac._core.model.cancel_scope`)."""
+    """The ids of the other calls in whose name it runs (see `celeriac._core.model.marks.cancel_scope`)."""
 
 
 class Admission(Enum):

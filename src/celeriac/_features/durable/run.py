@@ -28,9 +28,19 @@ from celeriac._core.execution.body import raised_outcome
 from celeriac._core.execution.coroutines import run_in_thread
 from celeriac._core.logs import tasks as log_tasks
 from celeriac._core.model import states
-from celeriac._core.model.call import Call, RequestFields
-from celeriac._core.model.context import Run, amend_fields, await_body, environment_of, get_current_run
-from celeriac._core.model.durable import (
+from celeriac._core.model.calls.call import Call, RequestFields
+from celeriac._core.model.calls.result_handle import tuple_if_handle
+from celeriac._core.model.errors import (
+    CeleriacError,
+    EncodeError,
+    JournalMismatch,
+    Reject,
+    Replaced,
+    Retry,
+    TaskPredicate,
+)
+from celeriac._core.model.ids import new_id
+from celeriac._core.model.marks.durable import (
     TICKET_HEADER,
     Caller,
     Cancelled,
@@ -42,19 +52,9 @@ from celeriac._core.model.durable import (
     RunningStep,
     Suspended,
 )
-from celeriac._core.model.errors import (
-    CeleriacError,
-    EncodeError,
-    JournalMismatch,
-    Reject,
-    Replaced,
-    Retry,
-    TaskPredicate,
-)
-from celeriac._core.model.exception_groups import members_of, ungrouped
-from celeriac._core.model.ids import new_id
-from celeriac._core.model.result_handle import tuple_if_handle
-from celeriac._core.model.unfit import UNFIT_PROPERTY
+from celeriac._core.model.marks.unfit import UNFIT_PROPERTY
+from celeriac._core.model.runs.context import Run, amend_fields, await_body, environment_of, get_current_run
+from celeriac._core.model.runs.exception_groups import members_of, ungrouped
 from celeriac._core.rules.unfit import as_unfit
 from celeriac._core.runtime.event_loop import running_loop
 from celeriac._features.durable import rules

@@ -19,7 +19,7 @@ from weakref import WeakKeyDictionary, ref
 
 from msgspec import Struct, field
 
-from celeriac._core.model.context import get_current_run
+from celeriac._core.model.runs.context import get_current_run
 from celeriac._core.runtime.alchemy import has_unflushed_changes, is_autocommit, is_in_begin_block
 from celeriac._features.durable.branches import current_caller, running_step
 

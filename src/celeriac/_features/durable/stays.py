@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 import time
 
-from celeriac._core.model.context import Run
+from celeriac._core.model.runs.context import Run
 from celeriac._core.runtime.event_loop import running_loop
 from celeriac._features.durable.branches import may_be_under_asyncio_timeout
 from celeriac._features.durable.drivers import Driver

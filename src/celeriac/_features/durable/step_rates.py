@@ -23,7 +23,7 @@ from celeriac._client.own_message import celery_options
 from celeriac._client.protocols import TaskLike
 from celeriac._core.limits.buckets import POLL_MIN_S, Asker
 from celeriac._core.limits.table import shown_key
-from celeriac._core.model.policy import TaskLimits
+from celeriac._core.model.calls.policy import TaskLimits
 from celeriac._core.rules.argument_names import ArgumentNames
 from celeriac._features.durable.drivers import Driver
 from celeriac._features.durable.run import DurableRun

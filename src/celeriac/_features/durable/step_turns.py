@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from celeriac._core.limits import buckets as rules
 from celeriac._core.limits.buckets import Asker, BucketRecord, Waiter
-from celeriac._core.model.policy import SharedLimit
+from celeriac._core.model.calls.policy import SharedLimit
 
 _WAITERS_MAX = 256
 """Bounds the size of a record. Further steps ask again at scattered times."""

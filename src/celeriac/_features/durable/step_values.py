@@ -9,7 +9,7 @@ from functools import lru_cache, partial
 from types import FunctionType
 from typing import Any, NamedTuple
 
-from celeriac._core.model.introspection import resolved_hints, signature_of
+from celeriac._core.model.calls.introspection import resolved_hints, signature_of
 from celeriac._core.wire.codec.codec import Codec, codec_of
 
 

@@ -13,10 +13,10 @@ from typing import Any
 from celeriac._client.named_limits import LimitedCall
 from celeriac._core.execution.coroutine_interrupts import unwrap_interrupt
 from celeriac._core.execution.step_limits import limit_step
-from celeriac._core.model.context import under_limits
-from celeriac._core.model.durable import RetryTerms
 from celeriac._core.model.errors import Reject, Retry, TaskPredicate
-from celeriac._core.model.exception_groups import soft_limit_in, ungrouped
+from celeriac._core.model.marks.durable import RetryTerms
+from celeriac._core.model.runs.context import under_limits
+from celeriac._core.model.runs.exception_groups import soft_limit_in, ungrouped
 from celeriac._core.rules.prepare import start_time_of
 from celeriac._core.wire.codec.codec import Codec
 from celeriac._features.durable import rules

@@ -14,9 +14,9 @@ from itertools import chain
 from celeriac._client.control import ask_for_held_ids
 from celeriac._client.protocols import AppLike
 from celeriac._core.control.revocation import ids_working_for
-from celeriac._core.model.call import RequestFields
-from celeriac._core.model.cancel_scope import decode_scope
-from celeriac._core.model.durable import TIMER_S_MAX
+from celeriac._core.model.calls.call import RequestFields
+from celeriac._core.model.marks.cancel_scope import decode_scope
+from celeriac._core.model.marks.durable import TIMER_S_MAX
 from celeriac._core.model.message import CountLimits
 from celeriac._core.model.ports import Broker
 from celeriac._core.model.ports.admin import CLAIMED_MAX

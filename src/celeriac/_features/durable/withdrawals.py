@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from celeriac._core.model.context import Run
-from celeriac._core.model.durable import Caller, OutputPlace
+from celeriac._core.model.marks.durable import Caller, OutputPlace
+from celeriac._core.model.runs.context import Run
 from celeriac._features.durable.journals.store import JournalCopy, StoredJournal
 
 if TYPE_CHECKING:

@@ -11,8 +11,7 @@ from typing import Any, NoReturn
 from msgspec.structs import replace
 
 from celeriac._core.execution.chords import retry_backend_call
-from celeriac._core.model.context import Run
-from celeriac._core.model.durable import Suspended
+from celeriac._core.model.calls.result_handle import ResultHandle
 from celeriac._core.model.errors import (
     BackendRejected,
     BackendUnavailable,
@@ -22,7 +21,8 @@ from celeriac._core.model.errors import (
     JournalLost,
     Reject,
 )
-from celeriac._core.model.result_handle import ResultHandle
+from celeriac._core.model.marks.durable import Suspended
+from celeriac._core.model.runs.context import Run
 from celeriac._core.wire.codec.codec import Dump
 from celeriac._core.wire.codec.libraries import Converter
 from celeriac._core.wire.serialization.serializers import by_content_type, is_pickle

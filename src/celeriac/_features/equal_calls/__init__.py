@@ -78,12 +78,12 @@ Read `rules.py` first, and then `gate.py`.
 Outside this folder
 -------------------
 - `_client/options.py` declares the options. `_client/limits.py` checks them and makes the `Uniqueness` or `Debounce` of
-  `_core/model/policy.py`. `schedules/entries.py` refuses a debounced periodic task with a fixed id.
+  `_core/model/calls/policy.py`. `schedules/entries.py` refuses a debounced periodic task with a fixed id.
 - `_core/limits/keys.py` computes the digest of the arguments, with the secret from `_client/key_secret.py`.
-- `_core/model/equal_calls.py` and `_core/model/replacements.py` define the properties, and `_client/calls.py` adds them.
-- `canvas/replace.py` names a watched call in the scope of its replacement (`_core/model/cancel_scope.py`).
+- `_core/model/marks/equal_calls.py` and `_core/model/marks/replacements.py` define the properties, and `_client/calls.py` adds them.
+- `canvas/replace.py` names a watched call in the scope of its replacement (`_core/model/marks/cancel_scope.py`).
   `beat/store_scheduler.py` and `worker/child/ticks.py` ask whether that has ended.
-- `app/sending.py` decides whether a call takes the shortcut. `web/gateway.py` and `operations/idempotency.py` leave out
+- `app/sending.py` decides whether a call takes the shortcut. `web/gateway.py` and `operations/gateway/idempotency.py` leave out
   the id that they would give a call where that would prevent it.
 - `_client/own_message.py` has the task sent instead of called when it is part of a map or is an error callback, and
   `_client/retry.py` refuses to send its retry to another broker.
@@ -92,13 +92,13 @@ Outside this folder
   leaves the final state of a unique call to a child, which has to update the owner's record.
 - `_core/engine/running.py` gives such a message its turn under the limits once a child has found that it is to run.
 - `_core/execution/body.py` notes a final state before the hooks, whose calls are then stamped as following that run.
-- `_core/model/run.py` and `worker/child/outcome.py` keep the result of a unique task longer by its period, because
+- `_core/model/runs/run.py` and `worker/child/outcome.py` keep the result of a unique task longer by its period, because
   equal calls read it.
 - `result/in_tasks.py` refuses a unique task's wait for its own result, and `result/diagnosis.py` explains why a call
   waits or was superseded. `AsyncResult.forget` frees the key through `_features/results.py`.
-- `operations/ending.py` and `operations/tasks.py` free the keys of deleted and revoked calls. `operations/queues.py`
-  records a purge, and `operations/waiting.py` a move to another queue.
-- `operations/letter_actions.py` does not retry a failed call that was superseded. `operations/hand_back.py` drops such
+- `operations/waiting/ending.py` and `operations/tasks/details.py` free the keys of deleted and revoked calls. `operations/waiting/queues.py`
+  records a purge, and `operations/waiting/actions.py` a move to another queue.
+- `operations/failed/actions.py` does not retry a failed call that was superseded. `operations/deployment/hand_back.py` drops such
   calls, and recognizes the calls that wait for an owner, which Celery would run.
 - `worker/observers/base.py` reports a call that a child has found superseded as revoked, and `_core/engine/running.py`
   settles it even if it is durable.

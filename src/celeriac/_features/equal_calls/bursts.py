@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from celeriac._core.model.policy import Debounce
+from celeriac._core.model.calls.policy import Debounce
 from celeriac._core.model.ports import AtomicKvStore
 from celeriac._features.equal_calls import rules
 from celeriac._features.equal_calls.rules import Burst, ComparedCall, KeyHistory, Successor

@@ -26,18 +26,9 @@ from msgspec.structs import replace
 from celeriac._client.protocols import AppLike, TaskLike
 from celeriac._core.execution.chords import resolve_next_step, retry_backend_call
 from celeriac._core.limits.lanes import ORDER
-from celeriac._core.model.best_effort import best_effort_writes
-from celeriac._core.model.call import RequestFields
-from celeriac._core.model.cancel_scope import decode_scope
-from celeriac._core.model.canvas import Chain, Chord, Leaf, Node, parts_of
-from celeriac._core.model.context import Run
-from celeriac._core.model.durable import COPY_PROPERTY, caller_of
-from celeriac._core.model.equal_calls import (
-    WAITING_PROPERTY,
-    Moment,
-    SendStamp,
-    read_stamp,
-)
+from celeriac._core.model.advice.tolerance import follows_celery
+from celeriac._core.model.calls.call import RequestFields
+from celeriac._core.model.calls.policy import Debounce, Uniqueness
 from celeriac._core.model.errors import (
     BackendError,
     BackendRejected,
@@ -52,13 +43,22 @@ from celeriac._core.model.errors import (
     TaskError,
 )
 from celeriac._core.model.ids import new_id
+from celeriac._core.model.marks.cancel_scope import decode_scope
+from celeriac._core.model.marks.durable import COPY_PROPERTY, caller_of
+from celeriac._core.model.marks.equal_calls import (
+    WAITING_PROPERTY,
+    Moment,
+    SendStamp,
+    read_stamp,
+)
+from celeriac._core.model.marks.ticks import mark_of
 from celeriac._core.model.message import Record
-from celeriac._core.model.policy import Debounce, Uniqueness
 from celeriac._core.model.ports import AtomicKvStore
-from celeriac._core.model.run import ResultPolicy
+from celeriac._core.model.runs.context import Run
+from celeriac._core.model.runs.run import ResultPolicy
 from celeriac._core.model.states import REVOKED, SUCCESS
-from celeriac._core.model.ticks import mark_of
-from celeriac._core.model.tolerance import follows_celery
+from celeriac._core.model.stores.best_effort import best_effort_writes
+from celeriac._core.model.workflows.canvas import Chain, Chord, Leaf, Node, parts_of
 from celeriac._core.runtime.throttle import LogThrottle
 from celeriac._core.system.fork import after_fork
 from celeriac._core.wire.signatures import iter_task_ids, node_of, plain

@@ -15,12 +15,12 @@ from celeriac._core.execution.body import raised_outcome
 from celeriac._core.execution.failures import failure_record, require_fit
 from celeriac._core.logs import tasks as log_tasks
 from celeriac._core.model import states
-from celeriac._core.model.context import cleared_links, enter_run, leave_run
-from celeriac._core.model.equal_calls import STAMP_PROPERTY, WAITING_PROPERTY
+from celeriac._core.model.calls.result_handle import tuple_if_handle
 from celeriac._core.model.errors import BackendUnavailable, Replaced, TaskError
+from celeriac._core.model.marks.equal_calls import STAMP_PROPERTY, WAITING_PROPERTY
 from celeriac._core.model.message import Bury, Message, Record, Release
-from celeriac._core.model.result_handle import tuple_if_handle
-from celeriac._core.model.run import JobResult, Outcome, OutcomeSummary
+from celeriac._core.model.runs.context import cleared_links, enter_run, leave_run
+from celeriac._core.model.runs.run import JobResult, Outcome, OutcomeSummary
 from celeriac._core.wire.arguments import restore_result
 from celeriac._core.wire.headers import encode_mapping
 from celeriac._core.wire.protocol2 import decode_head

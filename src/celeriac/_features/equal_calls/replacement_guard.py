@@ -11,15 +11,15 @@ from celeriac._client.protocols import AppLike
 from celeriac._core.engine.effects import FinalState
 from celeriac._core.execution.chords import retry_backend_call
 from celeriac._core.model import states
-from celeriac._core.model.best_effort import best_effort_writes
-from celeriac._core.model.cancel_scope import decode_scope
-from celeriac._core.model.context import cleared_links
 from celeriac._core.model.errors import BackendError, ImproperlyConfigured, OperationalError, Replaced
 from celeriac._core.model.ids import new_id
+from celeriac._core.model.marks.cancel_scope import decode_scope
+from celeriac._core.model.marks.replacements import holds_back_others, is_watched
 from celeriac._core.model.message import Message, Record, Release
 from celeriac._core.model.ports import AtomicKvStore
-from celeriac._core.model.replacements import holds_back_others, is_watched
-from celeriac._core.model.run import JobResult, Outcome
+from celeriac._core.model.runs.context import cleared_links
+from celeriac._core.model.runs.run import JobResult, Outcome
+from celeriac._core.model.stores.best_effort import best_effort_writes
 from celeriac._core.runtime.throttle import LogThrottle
 from celeriac._core.wire.signatures import iter_task_ids, plain
 from celeriac._features.equal_calls import replacements

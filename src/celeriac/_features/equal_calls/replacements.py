@@ -25,16 +25,16 @@ from msgspec.structs import replace
 
 from celeriac._client.protocols import AppLike
 from celeriac._core.control.revocation import make_due
-from celeriac._core.model.cancel_scope import revocable_ids, scope_of
-from celeriac._core.model.durable import COPY_BYTES
-from celeriac._core.model.equal_calls import Moment
+from celeriac._core.model.advice.tolerance import follows_celery
 from celeriac._core.model.errors import CeleriacError
+from celeriac._core.model.marks.cancel_scope import revocable_ids, scope_of
+from celeriac._core.model.marks.durable import COPY_BYTES
+from celeriac._core.model.marks.equal_calls import Moment
+from celeriac._core.model.marks.replacements import is_watched
+from celeriac._core.model.marks.ticks import ContinuedRun, read_tick_headers
 from celeriac._core.model.message import Message, Record
 from celeriac._core.model.ports import AtomicKvStore, Broker
-from celeriac._core.model.replacements import is_watched
 from celeriac._core.model.states import REVOKED, SUCCESS
-from celeriac._core.model.ticks import ContinuedRun, read_tick_headers
-from celeriac._core.model.tolerance import follows_celery
 from celeriac._features.durable.stopping import are_idle
 from celeriac._features.equal_calls.rules import BACKLOG_S, decode
 from celeriac._features.equal_calls.search import has_message, has_ready_messages

@@ -18,8 +18,8 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac._core.model.equal_calls import Moment, SendStamp
-from celeriac._core.model.policy import Debounce, Uniqueness
+from celeriac._core.model.calls.policy import Debounce, Uniqueness
+from celeriac._core.model.marks.equal_calls import Moment, SendStamp
 
 T = TypeVar("T")
 

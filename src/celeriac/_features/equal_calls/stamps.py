@@ -25,14 +25,14 @@ from typing import Any
 from msgspec.structs import replace
 
 from celeriac._client.protocols import AppLike, TaskLike
-from celeriac._core.model.context import finished_run_id
-from celeriac._core.model.equal_calls import Moment, SendStamp
+from celeriac._core.model.calls.policy import Debounce
 from celeriac._core.model.errors import BackendError, OperationalError
 from celeriac._core.model.ids import new_id
-from celeriac._core.model.policy import Debounce
+from celeriac._core.model.marks.equal_calls import Moment, SendStamp
+from celeriac._core.model.marks.ticks import TICK_HEADER
 from celeriac._core.model.ports import AtomicKvStore
-from celeriac._core.model.shield import shield
-from celeriac._core.model.ticks import TICK_HEADER
+from celeriac._core.model.runs.context import finished_run_id
+from celeriac._core.model.runs.shield import shield
 from celeriac._core.runtime.throttle import LogThrottle
 from celeriac._features.equal_calls.bursts import join_burst
 from celeriac._features.equal_calls.rules import (

@@ -35,8 +35,8 @@ from celeriac._client.calls import EncodedCall
 from celeriac._client.key_secret import key_secret
 from celeriac._client.protocols import AppLike, TaskLike
 from celeriac._core.limits.keys import argument_key, digest_of
-from celeriac._core.model.best_effort import best_effort_writes
-from celeriac._core.model.equal_calls import Moment
+from celeriac._core.model.calls.introspection import signature_of
+from celeriac._core.model.calls.policy import KeyArgument, Uniqueness
 from celeriac._core.model.errors import (
     BackendError,
     BackendUnavailable,
@@ -46,12 +46,12 @@ from celeriac._core.model.errors import (
     SecurityError,
 )
 from celeriac._core.model.ids import random_id
-from celeriac._core.model.introspection import signature_of
+from celeriac._core.model.marks.equal_calls import Moment
 from celeriac._core.model.message import Record
-from celeriac._core.model.policy import KeyArgument, Uniqueness
 from celeriac._core.model.ports import AtomicKvStore, BrokerAdmin
-from celeriac._core.model.shield import shield
+from celeriac._core.model.runs.shield import shield
 from celeriac._core.model.states import PENDING, READY_STATES, RETRY
+from celeriac._core.model.stores.best_effort import best_effort_writes
 from celeriac._core.runtime.backoff import Backoff
 from celeriac._core.wire.headers import aware
 

@@ -50,26 +50,26 @@ Read `rules.py` first, and then `run.py`. The modules are imported at their firs
 
 Outside this folder
 -------------------
-- `_core/model/streams.py` has the public `StreamEvent`, and `OutputControl`, the protocol of `Run.output`.
+- `_core/model/runs/streams.py` has the public `StreamEvent`, and `OutputControl`, the protocol of `Run.output`.
 - `_settings/defaults.py` declares `result_stream_bytes_max`.
 - `app/task.py` has `update_state`. `app/task_internals.py` creates the guard.
 - `_core/rules/options.py` keeps later messages from inheriting the mark of a retry.
-- `operations/resume.py` withdraws the values of a failed task that an operator retries.
+- `operations/failed/resume.py` withdraws the values of a failed task that an operator retries.
 - `_core/execution/body.py` finishes the output when the body has ended. `result/backend.py` does so before a task
   stores a final state itself.
 - `result/async_result.py` has `stream` and `astream`. It opens a reader, and deletes the stream of a forgotten task,
   through `_features/results.py`.
 - `canvas/eager.py` and `result/eager.py` keep the pages of an eager run in memory.
 - `_features/durable/writer.py` flushes the output before it writes the journal, because a replay does not emit it
-  again. `_features/durable/run.py` says in which step a value is emitted (`OutputPlace` in `_core/model/durable.py`),
+  again. `_features/durable/run.py` says in which step a value is emitted (`OutputPlace` in `_core/model/marks/durable.py`),
   and `_features/durable/output_lifetimes.py` renews the output of a waiting task.
   `_features/durable/withdrawals.py` withdraws that of repeated and dropped steps.
 - `worker/child/execute.py` and `worker/child/outcome.py` keep the start of a run from losing the custom state of a
   durable task.
 - `worker/child/outcome.py` records the chord that replaces a task, through `app/task_internals.py`.
-  `result/async_result.py`, `operations/results.py` and `operations/connections.py` read the progress of its members.
+  `result/async_result.py`, `operations/tasks/results.py` and `operations/connections.py` read the progress of its members.
 - `_features/equal_calls/gate.py` copies a stream to the equal calls that share its task's outcome.
-- `operations/results.py` opens a reader for `web/streams.py`, which sends server-sent events, and for
+- `operations/tasks/results.py` opens a reader for `web/streams.py`, which sends server-sent events, and for
   `console/endpoints/output.py`, whose text `console/static/pages/task.js` shows.
 """
 
@@ -77,8 +77,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from celeriac._core.model.context import get_current_run, get_worker_run, is_in_dry_run
 from celeriac._core.model.ids import as_text
+from celeriac._core.model.runs.context import get_current_run, get_worker_run, is_in_dry_run
 
 
 def emit(value: Any, *, task_id: str | None = None) -> None:

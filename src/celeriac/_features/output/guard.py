@@ -8,8 +8,8 @@ it knows: the task's own, and that of the durable task which has called it.
 from __future__ import annotations
 
 from celeriac._core.engine.effects import FinalState
-from celeriac._core.model.attempts import Cause, cause_of
-from celeriac._core.model.streams import STREAMS_MAX, STREAMS_PROPERTY
+from celeriac._core.model.marks.attempts import Cause, cause_of
+from celeriac._core.model.runs.streams import STREAMS_MAX, STREAMS_PROPERTY
 from celeriac._features.output.run import output_of
 from celeriac.worker.child.guards import DeliveredCall, RunGuard
 

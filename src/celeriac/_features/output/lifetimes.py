@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from celeriac._client.protocols import AppLike, TaskLike
-from celeriac._core.model.run import ResultPolicy
+from celeriac._core.model.runs.run import ResultPolicy
 from celeriac._features.durable.rules import JOURNAL_S
 
 RUN_S = 86400.0

@@ -16,10 +16,10 @@ from contextlib import suppress
 import msgspec
 
 from celeriac._client.protocols import AppLike
-from celeriac._core.model.chords import ChordHeader, StartedChord
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.ports import AtomicKvStore
-from celeriac._core.model.progress import Progress
+from celeriac._core.model.runs.progress import Progress
+from celeriac._core.model.workflows.chords import ChordHeader, StartedChord
 from celeriac._features.durable.journals.call_outcomes import read_outcomes
 from celeriac._features.durable.journals.store import unfinished_journal
 from celeriac._features.durable.rules import SentCall

@@ -14,9 +14,9 @@ from typing import Any
 
 from celeriac._client.results import ResultConsumer
 from celeriac._core.model import states
+from celeriac._core.model.calls.hidden import ENCRYPTED_TEXT
 from celeriac._core.model.errors import BackendUnavailable, BrokerUnavailable, DecodeError
-from celeriac._core.model.hidden import ENCRYPTED_TEXT
-from celeriac._core.model.streams import StreamEvent
+from celeriac._core.model.runs.streams import StreamEvent
 from celeriac._core.wire.serialization.serializers import load_body
 from celeriac._features.output.pages import Pages
 from celeriac._features.output.rules import EventBuilder, Page

@@ -24,7 +24,7 @@ from typing import Any
 from msgspec import Struct
 
 from celeriac._core.model.errors import DecodeError, SecurityError
-from celeriac._core.model.streams import StreamEvent
+from celeriac._core.model.runs.streams import StreamEvent
 
 
 class ScopeAttempt(Struct, frozen=True, array_like=True):

@@ -23,13 +23,13 @@ from celeriac._client.encrypted_calls import is_encrypted_run
 from celeriac._client.protocols import TaskLike
 from celeriac._core.execution.coroutines import run_in_thread
 from celeriac._core.model import states
-from celeriac._core.model.context import Run, environment_of
-from celeriac._core.model.durable import Caller
+from celeriac._core.model.calls.hidden import hides_all
 from celeriac._core.model.errors import CeleriacError, DecodeError, EncodeError
-from celeriac._core.model.hidden import hides_all
+from celeriac._core.model.marks.durable import Caller
 from celeriac._core.model.ports import Serializer
-from celeriac._core.model.shield import shielded
-from celeriac._core.model.streams import STREAMS_MAX, STREAMS_PROPERTY
+from celeriac._core.model.runs.context import Run, environment_of
+from celeriac._core.model.runs.shield import shielded
+from celeriac._core.model.runs.streams import STREAMS_MAX, STREAMS_PROPERTY
 from celeriac._core.monitoring.history.steps import successors_of
 from celeriac._features.output.lifetimes import open_lifetime_s
 from celeriac._features.output.pages import NEEDED_BY, Pages, StoredPages

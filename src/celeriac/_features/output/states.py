@@ -18,12 +18,12 @@ from typing import Any, NamedTuple, cast
 from msgspec.structs import replace
 
 from celeriac._client.protocols import AppLike, TaskLike
-from celeriac._core.model.context import Context, Run, get_worker_run
+from celeriac._core.model.advice.tolerance import follows_celery
+from celeriac._core.model.calls.hidden import hides_all
 from celeriac._core.model.errors import BackendUnavailable
-from celeriac._core.model.hidden import hides_all
 from celeriac._core.model.message import Record
+from celeriac._core.model.runs.context import Context, Run, get_worker_run
 from celeriac._core.model.states import READY_STATES
-from celeriac._core.model.tolerance import follows_celery
 from celeriac._core.runtime.event_loop import running_loop
 from celeriac._core.runtime.off_loop import call_with_queries
 from celeriac._features.durable.journals.store import unfinished_journal

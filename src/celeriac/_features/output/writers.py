@@ -18,9 +18,9 @@ from typing import cast
 from msgspec.structs import replace
 
 from celeriac._client.protocols import TaskLike
-from celeriac._core.model.context import Run
 from celeriac._core.model.errors import BackendRejected, BackendUnavailable, CeleriacError
-from celeriac._core.model.shield import shielded
+from celeriac._core.model.runs.context import Run
+from celeriac._core.model.runs.shield import shielded
 from celeriac._features.durable.journals.store import find_stored, unfinished_journal
 from celeriac._features.durable.rules import with_other_stream
 from celeriac._features.output.lifetimes import RUN_S, final_lifetime_s, open_lifetime_s

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, NamedTuple, TypeVar
 
-from celeriac._core.model.facts import BackendFacts
+from celeriac._core.model.stores.facts import BackendFacts
 from celeriac._core.runtime.backoff import Backoff
 from celeriac.adapters.amqp.client.channel import (
     AmqpQueueCounts,

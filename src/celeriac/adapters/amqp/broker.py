@@ -29,10 +29,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-from celeriac._core.model.cancel_scope import with_revocations
-from celeriac._core.model.entities import Entities
 from celeriac._core.model.errors import BrokerUnavailable
-from celeriac._core.model.facts import BrokerFacts
+from celeriac._core.model.marks.cancel_scope import with_revocations
 from celeriac._core.model.message import (
     Claim,
     DeadLetter,
@@ -45,8 +43,10 @@ from celeriac._core.model.message import (
 )
 from celeriac._core.model.ports import Broker, OptionalState
 from celeriac._core.model.ports.markers import ForeignState
-from celeriac._core.model.requirements import BrokerUsage, Requirements
-from celeriac._core.model.shield import shielded
+from celeriac._core.model.runs.shield import shielded
+from celeriac._core.model.stores.entities import Entities
+from celeriac._core.model.stores.facts import BrokerFacts
+from celeriac._core.model.stores.requirements import BrokerUsage, Requirements
 from celeriac.adapters.amqp.admin import AmqpAdmin
 from celeriac.adapters.amqp.bus import AmqpBus
 from celeriac.adapters.amqp.catalog import MissingQueueCheck

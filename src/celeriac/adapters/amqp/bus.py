@@ -25,10 +25,10 @@ from typing import Any
 
 from msgspec import Struct
 
-from celeriac._core.model.entities import NAME_BYTES_MAX
 from celeriac._core.model.ids import random_id
 from celeriac._core.model.ports import Bus, Subscription
-from celeriac._core.model.shield import shielded
+from celeriac._core.model.runs.shield import shielded
+from celeriac._core.model.stores.entities import NAME_BYTES_MAX
 from celeriac._core.system.fork import after_fork_each
 from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEnded, ChannelEvent, PendingReply
 from celeriac.adapters.amqp.client.errors import (

@@ -11,7 +11,7 @@ import hashlib
 from collections.abc import Mapping
 from typing import Any
 
-from celeriac._core.model.entities import NAME_BYTES_MAX, Queue
+from celeriac._core.model.stores.entities import NAME_BYTES_MAX, Queue
 from celeriac.adapters.amqp.declare import BindExchange, BindQueue, Declaration, DeclareExchange, DeclareQueue
 
 LEVELS = 28

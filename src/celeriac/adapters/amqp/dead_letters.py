@@ -16,9 +16,9 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct, structs
 
-from celeriac._core.model.entities import NAME_BYTES_MAX
 from celeriac._core.model.errors import DecodeError, EncodeError
 from celeriac._core.model.message import DeadLetter, Message, Routing
+from celeriac._core.model.stores.entities import NAME_BYTES_MAX
 from celeriac.adapters.amqp import catalog, delays
 from celeriac.adapters.amqp.client.declaring import DeclarationLock
 from celeriac.adapters.amqp.client.errors import ChannelRefused, is_not_permitted, is_queue_limit

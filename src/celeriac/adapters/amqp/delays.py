@@ -27,7 +27,7 @@ from hashlib import sha256
 
 from msgspec.structs import replace
 
-from celeriac._core.model.entities import NAME_BYTES_MAX
+from celeriac._core.model.stores.entities import NAME_BYTES_MAX
 from celeriac.adapters.amqp import celery_delays
 from celeriac.adapters.amqp.celery_delays import DELAY_S_MAX, LEVELS
 from celeriac.adapters.amqp.client.publisher import Outgoing

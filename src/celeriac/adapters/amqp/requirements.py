@@ -8,8 +8,8 @@ import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from celeriac._core.model.entities import DIRECT, Entities, Queue
-from celeriac._core.model.requirements import BrokerUsage, Requirements, Resource
+from celeriac._core.model.stores.entities import DIRECT, Entities, Queue
+from celeriac._core.model.stores.requirements import BrokerUsage, Requirements, Resource
 from celeriac.adapters.amqp import celery_delays
 from celeriac.adapters.amqp.browse import LOCK_PREFIX
 from celeriac.adapters.amqp.bus import BusOptions

@@ -9,10 +9,10 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
-from celeriac._core.model.entities import Entities, Exchange, Queue
 from celeriac._core.model.errors import CeleriacWarning
 from celeriac._core.model.message import Message
 from celeriac._core.model.ports import Topology
+from celeriac._core.model.stores.entities import Entities, Exchange, Queue
 from celeriac._core.system.fork import after_fork_each
 from celeriac.adapters.amqp import catalog, celery_delays, delays
 from celeriac.adapters.amqp.client.declaring import DeclarationLock

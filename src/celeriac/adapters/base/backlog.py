@@ -12,7 +12,7 @@ import msgspec
 from msgspec.structs import asdict
 
 from celeriac._core.model.errors import InvalidArgument
-from celeriac._core.model.internal_tasks import INTERNAL_TASKS, served_by
+from celeriac._core.model.marks.internal_tasks import INTERNAL_TASKS, served_by
 from celeriac._core.model.message import CountLimits, Depth, Message
 
 T = TypeVar("T")

@@ -26,8 +26,8 @@ import math
 from collections.abc import Iterable
 from enum import Enum, auto
 
-from celeriac._core.model.chords import ChordFailures, HeaderResult
-from celeriac._core.model.failures import FailureLimits
+from celeriac._core.model.stores.failures import FailureLimits
+from celeriac._core.model.workflows.chords import ChordFailures, HeaderResult
 
 COMPLETED_CHORD_TTL_S = 6 * 3600.0
 """How long a store remembers which task completed a chord: longer than any lease and most outages, after which a header

@@ -12,9 +12,9 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from celeriac._core.model.failures import PAGE_MAX, FailureGroup, FailureLimits, FailurePage, FailureTotals
 from celeriac._core.model.message import Bury, DeadLetter, ErrorSummary
 from celeriac._core.model.ports import FailureStore
+from celeriac._core.model.stores.failures import PAGE_MAX, FailureGroup, FailureLimits, FailurePage, FailureTotals
 
 TRIM_MAX = 256
 """The most failures that one step deletes."""

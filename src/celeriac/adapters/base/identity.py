@@ -33,7 +33,7 @@ from celeriac._core.model.errors import (
 )
 from celeriac._core.model.ports import AtomicKvStore, Broker, Markers
 from celeriac._core.model.ports.markers import marker_key
-from celeriac._core.model.state_keys import SCOPE_PREFIX
+from celeriac._core.model.stores.state_keys import SCOPE_PREFIX
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
 
 T = TypeVar("T")

@@ -17,9 +17,9 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from celeriac._core.model.chords import SIZE_UNKNOWN, ChordHeader, CompletedHeader, HeaderResult
 from celeriac._core.model.ports import AtomicKvStore, ChordStore, KvStore
 from celeriac._core.model.states import FAILURE
+from celeriac._core.model.workflows.chords import SIZE_UNKNOWN, ChordHeader, CompletedHeader, HeaderResult
 from celeriac._core.wire.chords import decode_saved_group
 from celeriac._core.wire.result_formats import ResultFormats
 from celeriac.adapters.base.chords import header_sort_key, results_ttl_s

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from celeriac._core.model.errors import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
 from celeriac._core.model.ports import Broker, Markers
 from celeriac._core.model.ports.markers import ScopeCheck
-from celeriac._core.model.state_keys import BROKER_SCHEDULES_PREFIX, SCOPE_PREFIX, SHARED_SCHEDULES_PREFIX
+from celeriac._core.model.stores.state_keys import BROKER_SCHEDULES_PREFIX, SCOPE_PREFIX, SHARED_SCHEDULES_PREFIX
 from celeriac.adapters.base.identity import MARKER_REFUSED, BrokerIdentity, BrokerRecord, SharedValue, short_digest
 
 SEARCH_EACH_S = 600.0

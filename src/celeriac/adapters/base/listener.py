@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
 
 from celeriac._core.model.message import Record
-from celeriac._core.model.shield import shield
+from celeriac._core.model.runs.shield import shield
 from celeriac._core.model.states import READY_STATES, SUCCESS
 from celeriac._core.system.fork import after_fork_each
 from celeriac._core.system.sockets import Wakeup, wait_readable

@@ -12,7 +12,7 @@ import math
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
-from celeriac._core.model.tls import find_tls_options
+from celeriac._core.model.stores.tls import find_tls_options
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
 
 DEFAULT_CONNECT_TIMEOUT_S = 4.0

@@ -16,9 +16,9 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any
 
+from celeriac._core.model.advice.tolerance import refuse_or_warn
 from celeriac._core.model.errors import BrokerRejected
 from celeriac._core.model.message import Delivery, Message, Priority
-from celeriac._core.model.tolerance import refuse_or_warn
 from celeriac.adapters.base.errors import StoreMisconfigured
 
 LEVELS = 10

@@ -1,6 +1,6 @@
 """The scope that separates the keys of several brokers in one state store (ADR 84).
 
-`celeriac._core.model.state_keys` says which families of keys belong to a broker. Those keys end with a digest of its
+`celeriac._core.model.stores.state_keys` says which families of keys belong to a broker. Those keys end with a digest of its
 identity, so scans and permissions by prefix still work.
 """
 
@@ -13,7 +13,7 @@ from functools import lru_cache
 from celeriac._core.model.errors import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
 from celeriac._core.model.ports import AtomicKvStore, Broker, StateBackend
 from celeriac._core.model.ports.markers import ScopeCheck
-from celeriac._core.model.state_keys import KEY_FAMILIES, Owner, lasting_prefixes
+from celeriac._core.model.stores.state_keys import KEY_FAMILIES, Owner, lasting_prefixes
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.base.identity import BrokerIdentity, short_digest
 from celeriac.adapters.base.left_behind import LeftBehind, note_lasting

@@ -12,7 +12,6 @@ from collections.abc import Container, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from typing import NamedTuple
 
-from celeriac._core.model.cancel_scope import revocable_ids, scope_of
 from celeriac._core.model.errors import (
     BackendMisconfigured,
     BackendRejected,
@@ -22,6 +21,7 @@ from celeriac._core.model.errors import (
     BrokerUnavailable,
 )
 from celeriac._core.model.ids import is_derived
+from celeriac._core.model.marks.cancel_scope import revocable_ids, scope_of
 from celeriac._core.model.message import Message
 from celeriac._core.model.ports import AtomicKvStore, Broker, OptionalState, SortedStore, StateBackend
 from celeriac._core.model.ports.markers import ForeignState

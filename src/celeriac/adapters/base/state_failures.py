@@ -21,11 +21,11 @@ from typing import NamedTuple, Protocol
 import msgspec
 from msgspec.structs import replace
 
-from celeriac._core.model.cancel_scope import revocable_ids, revoked_among
 from celeriac._core.model.errors import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
-from celeriac._core.model.failures import ARCHIVED_TYPE, PAGE_MAX, FailureGroup, FailureLimits, FailureTotals
+from celeriac._core.model.marks.cancel_scope import revocable_ids, revoked_among
 from celeriac._core.model.message import Ack, Bury, CountLimits, DeadLetter, Message, Receipt, Settlement, Verdict
 from celeriac._core.model.ports import BrokerAdmin, FailureStore
+from celeriac._core.model.stores.failures import ARCHIVED_TYPE, PAGE_MAX, FailureGroup, FailureLimits, FailureTotals
 from celeriac.adapters.base.failures import BaseFailureStore, position_at
 from celeriac.adapters.base.state import BrokerState, StateStore
 

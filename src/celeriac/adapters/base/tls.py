@@ -12,7 +12,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from celeriac._core.model.tls import find_tls_options
+from celeriac._core.model.stores.tls import find_tls_options
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable, TlsError
 from celeriac.adapters.base.options import TLS_SWITCHES, parse_flag
 from celeriac.adapters.base.tls_contexts import shared_context

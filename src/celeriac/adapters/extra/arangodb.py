@@ -8,8 +8,8 @@ from typing import Any
 from arango import ArangoClient, exceptions  # pyright: ignore[reportMissingImports]
 
 from celeriac._core.model.errors import CeleriacError
-from celeriac._core.model.facts import BackendFacts
-from celeriac._core.model.urls import parse_url
+from celeriac._core.model.stores.facts import BackendFacts
+from celeriac._core.model.stores.urls import parse_url
 from celeriac.adapters.base.key_value import AtomicKeyValueBackend, Stored
 from celeriac.adapters.base.options import refuse_tls_options
 from celeriac.adapters.simple.stored_fields import error_of_status, expiry_fields, stored_of, to_json

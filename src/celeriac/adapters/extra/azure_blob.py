@@ -11,7 +11,7 @@ from azure.core.pipeline.transport import RequestsTransport  # pyright: ignore[r
 from azure.storage.blob import ContainerClient  # pyright: ignore[reportMissingImports]
 
 from celeriac._core.model.errors import CeleriacError
-from celeriac._core.model.facts import BackendFacts
+from celeriac._core.model.stores.facts import BackendFacts
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.base.key_value import AtomicKeyValueBackend, Stored
 from celeriac.adapters.simple.azure_clients import REQUEST_LOGGER, classify, find_identity

@@ -23,7 +23,7 @@ from azure.storage.queue import QueueServiceClient  # pyright: ignore[reportMiss
 
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.message import Depth
-from celeriac._core.model.urls import netloc, parse_url
+from celeriac._core.model.stores.urls import netloc, parse_url
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.simple.azure_clients import REQUEST_LOGGER, classify, find_identity
 from celeriac.adapters.simple.broker import SimpleBroker

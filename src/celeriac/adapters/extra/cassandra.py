@@ -23,9 +23,9 @@ from cassandra.cluster import EXEC_PROFILE_DEFAULT, Cluster, ExecutionProfile  #
 from cassandra.query import SimpleStatement  # pyright: ignore[reportMissingImports]
 
 from celeriac._core.model.errors import CeleriacError
-from celeriac._core.model.facts import BackendFacts
 from celeriac._core.model.message import Record
 from celeriac._core.model.states import FAILURE, READY_STATES, SUCCESS
+from celeriac._core.model.stores.facts import BackendFacts
 from celeriac._core.wire.records import COMPRESSED_MARK, SAVED_GROUP, decompress_record, join_fields
 from celeriac._core.wire.serialization.registry import find_serializer
 from celeriac._core.wire.serialization.serializers import JSON

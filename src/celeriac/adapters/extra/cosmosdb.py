@@ -11,8 +11,8 @@ from azure.core import MatchConditions  # pyright: ignore[reportMissingImports]
 from azure.cosmos import CosmosClient, PartitionKey, exceptions  # pyright: ignore[reportMissingImports]
 
 from celeriac._core.model.errors import CeleriacError
-from celeriac._core.model.facts import BackendFacts
-from celeriac._core.model.urls import netloc, parse_url
+from celeriac._core.model.stores.facts import BackendFacts
+from celeriac._core.model.stores.urls import netloc, parse_url
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.base.key_value import AtomicKeyValueBackend, Stored
 from celeriac.adapters.simple.stored_fields import error_of_status, expiry_fields, stored_of, to_json

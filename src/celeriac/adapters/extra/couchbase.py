@@ -20,8 +20,8 @@ from couchbase.cluster import Cluster  # pyright: ignore[reportMissingImports]
 from couchbase.options import ClusterOptions  # pyright: ignore[reportMissingImports]
 
 from celeriac._core.model.errors import CeleriacError
-from celeriac._core.model.facts import BackendFacts
-from celeriac._core.model.urls import parse_url
+from celeriac._core.model.stores.facts import BackendFacts
+from celeriac._core.model.stores.urls import parse_url
 from celeriac._core.system.interpreter import never_free
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.base.key_value import AtomicKeyValueBackend, Stored

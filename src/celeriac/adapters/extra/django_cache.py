@@ -10,7 +10,7 @@ from django.core.cache import caches
 from django.core.exceptions import ImproperlyConfigured
 
 from celeriac._core.model.errors import CeleriacError
-from celeriac._core.model.facts import BackendFacts
+from celeriac._core.model.stores.facts import BackendFacts
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.base.key_value import KeyValueBackend, Stored
 

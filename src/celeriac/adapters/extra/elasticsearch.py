@@ -19,8 +19,8 @@ from urllib.parse import quote
 
 import elastic_transport  # pyright: ignore[reportMissingImports]
 
-from celeriac._core.model.facts import BackendFacts
-from celeriac._core.model.urls import parse_url
+from celeriac._core.model.stores.facts import BackendFacts
+from celeriac._core.model.stores.urls import parse_url
 from celeriac._core.runtime.batches import batched
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.base.key_value import KV_PREFIX, AtomicKeyValueBackend, Stored

@@ -9,7 +9,7 @@ from typing import Any
 from urllib.parse import quote
 
 from celeriac._core.model.message import Depth
-from celeriac._core.model.urls import netloc, parse_url
+from celeriac._core.model.stores.urls import netloc, parse_url
 from celeriac._core.runtime.batches import batched
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.base.options import parse_seconds_option

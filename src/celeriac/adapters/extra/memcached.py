@@ -16,10 +16,10 @@ from pymemcache.client.rendezvous import RendezvousHash
 from pymemcache.exceptions import MemcacheIllegalInputError, MemcacheServerError, MemcacheUnexpectedCloseError
 
 from celeriac._core.model.errors import CeleriacError
-from celeriac._core.model.facts import BackendFacts
 from celeriac._core.model.message import Record
 from celeriac._core.model.states import FAILURE
-from celeriac._core.model.urls import parse_urls
+from celeriac._core.model.stores.facts import BackendFacts
+from celeriac._core.model.stores.urls import parse_urls
 from celeriac._core.runtime.batches import batched
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.key_value import KV_PREFIX, AtomicKeyValueBackend, Stored

@@ -26,10 +26,10 @@ from google.api_core import exceptions, gapic_v1  # pyright: ignore[reportMissin
 from google.auth.exceptions import DefaultCredentialsError  # pyright: ignore[reportMissingImports]
 from google.pubsub_v1 import PublisherClient, PullRequest, SubscriberClient  # pyright: ignore[reportMissingImports]
 
-from celeriac._core.model.entities import Entities
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.message import Depth
-from celeriac._core.model.urls import mask_url, parse_url
+from celeriac._core.model.stores.entities import Entities
+from celeriac._core.model.stores.urls import mask_url, parse_url
 from celeriac._core.runtime.batches import batched, batched_by_size
 from celeriac._core.wire.envelope import decode_envelope
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable

@@ -20,7 +20,7 @@ from urllib.parse import quote
 
 import proton  # pyright: ignore[reportMissingImports]
 
-from celeriac._core.model.urls import Url, parse_urls
+from celeriac._core.model.stores.urls import Url, parse_urls
 from celeriac._core.runtime.batches import batched
 from celeriac._core.system.sockets import wait_readable
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected, StoreUnavailable

@@ -6,8 +6,8 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 from urllib.parse import quote
 
-from celeriac._core.model.facts import BackendFacts
-from celeriac._core.model.urls import netloc, parse_url
+from celeriac._core.model.stores.facts import BackendFacts
+from celeriac._core.model.stores.urls import netloc, parse_url
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.base.key_value import KeyValueBackend, Stored
 from celeriac.adapters.simple.http import HttpClient

@@ -14,7 +14,7 @@ from typing import Any
 from urllib.parse import quote
 
 from celeriac._core.model.message import Depth
-from celeriac._core.model.urls import parse_url
+from celeriac._core.model.stores.urls import parse_url
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.simple.broker import SimpleBroker
 from celeriac.adapters.simple.dead_letters import DEAD_QUEUE, PARKED_QUEUE

@@ -25,11 +25,11 @@ from botocore import exceptions  # pyright: ignore[reportMissingImports]
 from botocore.config import Config  # pyright: ignore[reportMissingImports]
 from msgspec import structs
 
-from celeriac._core.model.attempts import Cause, after
 from celeriac._core.model.errors import CeleriacError
+from celeriac._core.model.marks.attempts import Cause, after
 from celeriac._core.model.message import Bury, Depth, Receipt, Release
-from celeriac._core.model.requirements import BrokerUsage, Requirements, Resource
-from celeriac._core.model.urls import netloc, parse_url
+from celeriac._core.model.stores.requirements import BrokerUsage, Requirements, Resource
+from celeriac._core.model.stores.urls import netloc, parse_url
 from celeriac._core.runtime.batches import batched_by_size
 from celeriac.adapters.base.errors import QueueDenied, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.state_failures import QueueAddresses

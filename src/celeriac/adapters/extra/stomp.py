@@ -21,7 +21,7 @@ from urllib.parse import quote
 
 import stomp  # pyright: ignore[reportMissingImports]
 
-from celeriac._core.model.urls import Url, parse_urls
+from celeriac._core.model.stores.urls import Url, parse_urls
 from celeriac._core.system.sockets import pack_timeout
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.base.options import parse_seconds_option

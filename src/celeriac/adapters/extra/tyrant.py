@@ -9,8 +9,8 @@ from typing import Any
 
 from pymemcache.client.base import PooledClient
 
-from celeriac._core.model.facts import BackendFacts
-from celeriac._core.model.urls import parse_url
+from celeriac._core.model.stores.facts import BackendFacts
+from celeriac._core.model.stores.urls import parse_url
 from celeriac.adapters.base.key_value import KeyValueBackend, Stored
 
 

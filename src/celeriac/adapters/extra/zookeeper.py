@@ -22,7 +22,7 @@ from kazoo.security import make_digest_acl  # pyright: ignore[reportMissingImpor
 
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.message import Depth
-from celeriac._core.model.urls import netloc, parse_urls
+from celeriac._core.model.stores.urls import netloc, parse_urls
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.base.tls import FILE_NAMES, parse_tls_options
 from celeriac.adapters.simple.broker import SimpleBroker

@@ -11,8 +11,8 @@ from collections.abc import Mapping
 from math import inf
 from typing import Any
 
-from celeriac._core.model.clock import Clock, SystemClock
-from celeriac._core.model.urls import parse_url
+from celeriac._core.model.stores.urls import parse_url
+from celeriac._core.model.times.clock import Clock, SystemClock
 from celeriac._core.system.fork import after_fork
 from celeriac.adapters.base.options import DEFAULT_CONNECT_TIMEOUT_S
 from celeriac.adapters.memory.channels import MemoryChannels

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from celeriac._core.model.cancel_scope import revocable_ids
+from celeriac._core.model.marks.cancel_scope import revocable_ids
 from celeriac._core.model.message import CountLimits, DeadLetter, Depth, MessageState, PeekedMessage
 from celeriac._core.model.ports import BrokerAdmin
 from celeriac._core.model.ports.admin import CLAIMED_MAX

@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from celeriac._core.model.facts import BackendFacts
 from celeriac._core.model.message import Record
 from celeriac._core.model.ports import ResultWaits, ResultWatch, StateBackend
 from celeriac._core.model.ports.adapter import Shortage
 from celeriac._core.model.ports.transfer import BackendTransfer
 from celeriac._core.model.states import READY_STATES, REVOKED
+from celeriac._core.model.stores.facts import BackendFacts
 from celeriac._core.runtime.batches import batched
 from celeriac._core.wire.records import SAVED_GROUP
 from celeriac.adapters.base.listener import MailboxWatch

@@ -32,9 +32,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from celeriac._core.model.entities import Entities
 from celeriac._core.model.errors import BrokerUnavailable
-from celeriac._core.model.facts import BrokerFacts
 from celeriac._core.model.message import (
     Claim,
     Delivery,
@@ -47,7 +45,9 @@ from celeriac._core.model.ports import Broker
 from celeriac._core.model.ports.adapter import Shortage
 from celeriac._core.model.ports.broker import WorkTest
 from celeriac._core.model.ports.transfer import BrokerTransfer
-from celeriac._core.model.server_clock import ServerClock
+from celeriac._core.model.stores.entities import Entities
+from celeriac._core.model.stores.facts import BrokerFacts
+from celeriac._core.model.times.server_clock import ServerClock
 from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.base.options import DEFAULT_DEAD_EXPIRES_S, DEFAULT_LEASE_S
 from celeriac.adapters.base.priorities import QueueOrder, ordered_priority

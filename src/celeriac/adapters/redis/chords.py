@@ -15,11 +15,17 @@ from collections.abc import Mapping, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from celeriac._core.model.chords import KEEP_S_DEFAULT, ChordFailures, ChordHeader, CompletedHeader, HeaderResult
-from celeriac._core.model.failures import FailureLimits
 from celeriac._core.model.ports import ChordStore
 from celeriac._core.model.ports.transfer import StoredChord
-from celeriac._core.model.progress import Progress
+from celeriac._core.model.runs.progress import Progress
+from celeriac._core.model.stores.failures import FailureLimits
+from celeriac._core.model.workflows.chords import (
+    KEEP_S_DEFAULT,
+    ChordFailures,
+    ChordHeader,
+    CompletedHeader,
+    HeaderResult,
+)
 from celeriac._core.runtime.batches import batched
 from celeriac.adapters.base.chords import (
     COMPLETED_CHORD_TTL_S,

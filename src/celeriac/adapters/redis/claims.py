@@ -33,8 +33,8 @@ from typing import Any, NamedTuple
 
 from msgspec import Raw
 
-from celeriac._core.model.attempts import after
-from celeriac._core.model.cancel_scope import with_revocations
+from celeriac._core.model.marks.attempts import after
+from celeriac._core.model.marks.cancel_scope import with_revocations
 from celeriac._core.model.message import (
     Ack,
     Bury,

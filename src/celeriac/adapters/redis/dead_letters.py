@@ -9,9 +9,9 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac._core.model.failures import GROUPS_MAX
 from celeriac._core.model.message import Bury, DeadLetter
 from celeriac._core.model.states import SUCCESS
+from celeriac._core.model.stores.failures import GROUPS_MAX
 from celeriac._core.runtime.batches import batched
 from celeriac._core.wire.envelope import decode_envelope
 from celeriac._core.wire.result_formats import JSON_ONLY, ResultFormats

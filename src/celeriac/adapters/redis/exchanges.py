@@ -17,9 +17,9 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from celeriac._core.model.entities import Entities, Exchange, Queue
 from celeriac._core.model.message import Message
 from celeriac._core.model.ports import Topology
+from celeriac._core.model.stores.entities import Entities, Exchange, Queue
 from celeriac._core.wire.bindings import StoredBinding, decode_binding, encode_binding
 from celeriac._core.wire.envelope import encode_envelope
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected

@@ -12,9 +12,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
-from celeriac._core.model.best_effort import is_best_effort
 from celeriac._core.model.ports import AtomicKvStore
-from celeriac._core.model.state_keys import REPORTING_FAMILIES
+from celeriac._core.model.stores.best_effort import is_best_effort
+from celeriac._core.model.stores.state_keys import REPORTING_FAMILIES
 from celeriac._core.runtime.batches import batched
 from celeriac.adapters.base.errors import StoreRejected
 from celeriac.adapters.base.kv import add_to_counter, check_entries, check_entry, check_key, check_swap, check_ttl

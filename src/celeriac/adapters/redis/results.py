@@ -13,8 +13,8 @@ from typing import Any
 
 from msgspec import Struct
 
-from celeriac._core.model.context import get_current_run
 from celeriac._core.model.message import Record
+from celeriac._core.model.runs.context import get_current_run
 from celeriac._core.model.states import SUCCESS
 from celeriac._core.runtime.batches import batched
 from celeriac._core.wire.records import SAVED_GROUP

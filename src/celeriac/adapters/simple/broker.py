@@ -22,10 +22,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from celeriac._core.model.attempts import Cause, after
-from celeriac._core.model.cancel_scope import with_revocations
 from celeriac._core.model.errors import BackendUnavailable
-from celeriac._core.model.facts import BrokerFacts
+from celeriac._core.model.marks.attempts import Cause, after
+from celeriac._core.model.marks.cancel_scope import with_revocations
 from celeriac._core.model.message import (
     Ack,
     Bury,
@@ -38,6 +37,7 @@ from celeriac._core.model.message import (
     Settlement,
     SettleResult,
 )
+from celeriac._core.model.stores.facts import BrokerFacts
 from celeriac._core.runtime.backoff import Backoff
 from celeriac._core.wire.envelope import Envelope, decode_envelope, encode_envelope, with_counters
 from celeriac.adapters.base.denials import Denials, Use

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, Protocol
 
 from celeriac._core.model.message import Depth
-from celeriac._core.model.urls import Url
+from celeriac._core.model.stores.urls import Url
 from celeriac._core.wire.envelope import decode_envelope
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.base.server_order import NoServerError, ServerOrder

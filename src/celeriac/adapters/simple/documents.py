@@ -13,8 +13,8 @@ import uuid
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from celeriac._core.model.facts import Durability
 from celeriac._core.model.message import Depth
+from celeriac._core.model.stores.facts import Durability
 from celeriac.adapters.base.priorities import NORMAL
 from celeriac.adapters.simple.broker import SimpleBroker
 from celeriac.adapters.simple.queues import QueueItem, Received, Traits

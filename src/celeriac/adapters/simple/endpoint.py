@@ -6,7 +6,7 @@ import base64
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from celeriac._core.model.urls import Url, netloc
+from celeriac._core.model.stores.urls import Url, netloc
 from celeriac.adapters.base.tls import CONTEXT_NAMES, TlsOptions, parse_tls_options
 
 

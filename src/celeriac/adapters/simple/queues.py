@@ -8,8 +8,8 @@ import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from celeriac._core.model.facts import Durability
 from celeriac._core.model.message import Depth, Message
+from celeriac._core.model.stores.facts import Durability
 from celeriac._core.wire.envelope import Envelope
 from celeriac.adapters.simple.stateful_broker import BaseBroker
 

@@ -21,10 +21,10 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy import event
 
-from celeriac._core.model.atomic import AtomicCall
 from celeriac._core.model.errors import CeleriacError, TransactionBroken
 from celeriac._core.model.message import Record
-from celeriac._core.model.shield import shielded
+from celeriac._core.model.runs.atomic import AtomicCall
+from celeriac._core.model.runs.shield import shielded
 from celeriac._core.model.states import SUCCESS
 from celeriac._core.runtime.backoff import Backoff
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable

@@ -7,10 +7,10 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-from celeriac._core.model.facts import BackendFacts
 from celeriac._core.model.message import Record
 from celeriac._core.model.ports import StateBackend
 from celeriac._core.model.ports.transfer import BackendTransfer
+from celeriac._core.model.stores.facts import BackendFacts
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreDenied, StoreMisconfigured, StoreRejected
 from celeriac.adapters.base.versions import StoreTooNew
 from celeriac.adapters.registry import broker_factory

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import sqlalchemy as sa
 
-from celeriac._core.model.internal_tasks import INTERNAL_TASKS
+from celeriac._core.model.marks.internal_tasks import INTERNAL_TASKS
 from celeriac._core.model.message import WaitingState
 from celeriac._core.model.ports.backlog import (
     DELAYED_SEARCH_MAX,

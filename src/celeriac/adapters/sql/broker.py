@@ -35,12 +35,12 @@ from typing import Any, NamedTuple
 
 import sqlalchemy as sa
 
-from celeriac._core.model.facts import BrokerFacts
 from celeriac._core.model.ids import random_id
 from celeriac._core.model.message import Ack, Claim, Delivery, Message, Receipt, Release, Settlement, SettleResult
 from celeriac._core.model.ports import Broker
 from celeriac._core.model.ports.transfer import BrokerTransfer
-from celeriac._core.model.server_clock import ServerClock
+from celeriac._core.model.stores.facts import BrokerFacts
+from celeriac._core.model.times.server_clock import ServerClock
 from celeriac._core.system.fork import after_fork_each
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreDenied, StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.lanes import is_retry_in_lane

@@ -1,7 +1,7 @@
 """Finding the cancellations of claimed messages, and removing those that no message names any more.
 
 A message is cancelled through its own id or through one of its *owners*, the calls in whose name it runs
-(`celeriac._core.model.cancel_scope`). The column ``runs_for`` repeats the owners, so that statements can read them. It
+(`celeriac._core.model.marks.cancel_scope`). The column ``runs_for`` repeats the owners, so that statements can read them. It
 has no index, which would slow down every step of every workflow.
 """
 
@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import sqlalchemy as sa
 
-from celeriac._core.model.cancel_scope import scope_of
+from celeriac._core.model.marks.cancel_scope import scope_of
 from celeriac._core.model.message import Message
 from celeriac._core.runtime.batches import batched
 from celeriac.adapters.sql.by_key import delete_some

@@ -22,7 +22,7 @@ from typing import Any
 
 import sqlalchemy as sa
 
-from celeriac._core.model.shield import shielded
+from celeriac._core.model.runs.shield import shielded
 from celeriac._core.system.fork import WORKER_FORK_HOOKS, after_fork_each
 from celeriac.adapters.sql.database import Database, Row
 from celeriac.adapters.sql.messages import CHANNEL, notifications_of

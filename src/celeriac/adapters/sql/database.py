@@ -16,8 +16,8 @@ from sqlalchemy import event
 from sqlalchemy import exc as sa_exc
 from sqlalchemy.engine.default import DefaultDialect
 
-from celeriac._core.model.extras import install_command, pip_command
-from celeriac._core.model.shield import shielded
+from celeriac._core.model.advice.extras import install_command, pip_command
+from celeriac._core.model.runs.shield import shielded
 from celeriac._core.runtime.background import run_within
 from celeriac._core.system.fork import after_fork_each
 from celeriac._core.system.sockets import wait_readable

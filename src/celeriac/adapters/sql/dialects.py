@@ -17,7 +17,7 @@ from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.sql.functions import FunctionElement
 from sqlalchemy.types import TypeEngine
 
-from celeriac._core.model.urls import mask_url
+from celeriac._core.model.stores.urls import mask_url
 from celeriac.adapters.base.errors import (
     StoreDenied,
     StoreLoginRefused,

@@ -23,11 +23,11 @@ from msgspec.structs import replace
 from sqlalchemy import event
 from sqlalchemy import exc as sa_exc
 
-from celeriac._core.model.context import TASK_SCOPED
 from celeriac._core.model.errors import TransactionBroken
 from celeriac._core.model.message import Message
 from celeriac._core.model.ports import PendingChanges, TaskTransaction, Transactions
-from celeriac._core.model.state_keys import SCOPE_PREFIX
+from celeriac._core.model.runs.context import TASK_SCOPED
+from celeriac._core.model.stores.state_keys import SCOPE_PREFIX
 from celeriac._core.runtime.django_tests import is_testing
 from celeriac._core.runtime.event_loop import running_loop
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable

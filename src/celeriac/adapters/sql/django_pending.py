@@ -24,9 +24,9 @@ from typing import Any
 import sqlalchemy as sa
 from django.db import Error as DjangoError
 
-from celeriac._core.model.cancel_scope import REVOKED_ID_S, revocable_ids
 from celeriac._core.model.errors import OperationalError
 from celeriac._core.model.ids import new_id
+from celeriac._core.model.marks.cancel_scope import REVOKED_ID_S, revocable_ids
 from celeriac._core.model.message import Message
 from celeriac._core.model.ports import PendingChange, Transactions
 from celeriac._core.runtime.backoff import Backoff

@@ -12,9 +12,9 @@ from typing import Any
 
 import sqlalchemy as sa
 
-from celeriac._core.model.cancel_scope import revocable_ids, revoked_among
-from celeriac._core.model.failures import GROUPS_MAX, FailureGroup, FailureLimits, FailureTotals
+from celeriac._core.model.marks.cancel_scope import revocable_ids, revoked_among
 from celeriac._core.model.message import Bury, DeadLetter, Message
+from celeriac._core.model.stores.failures import GROUPS_MAX, FailureGroup, FailureLimits, FailureTotals
 from celeriac._core.runtime.batches import batched
 from celeriac.adapters.base import failures as base
 from celeriac.adapters.sql.by_key import delete_matching, delete_rows, lock_matching

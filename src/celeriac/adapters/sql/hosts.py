@@ -15,7 +15,7 @@ from urllib.parse import unquote
 
 import sqlalchemy as sa
 
-from celeriac._core.model.urls import netloc
+from celeriac._core.model.stores.urls import netloc
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.base.server_order import NoServerError, ServerOrder
 

@@ -8,9 +8,9 @@ from typing import Any
 
 import sqlalchemy as sa
 
-from celeriac._core.model.facts import BrokerFacts
 from celeriac._core.model.message import Ack, Claim, Delivery, Message, Receipt, Settlement, SettleResult
 from celeriac._core.model.ports import Broker
+from celeriac._core.model.stores.facts import BrokerFacts
 from celeriac._core.runtime.batches import batched
 from celeriac._core.wire.envelope import decode_envelope
 from celeriac.adapters.base.errors import StoreRejected

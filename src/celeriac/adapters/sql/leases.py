@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import sqlalchemy as sa
 from sqlalchemy.dialects import postgresql
 
-from celeriac._core.model.attempts import Cause
+from celeriac._core.model.marks.attempts import Cause
 from celeriac._core.model.message import Receipt, Release
 from celeriac.adapters.sql import atomic, failures
 from celeriac.adapters.sql.bounds import IsClaimed

@@ -17,9 +17,9 @@ from typing import Any
 import msgspec
 import sqlalchemy as sa
 
-from celeriac._core.model.attempts import after
-from celeriac._core.model.cancel_scope import with_revocations
 from celeriac._core.model.errors import BrokerRejected
+from celeriac._core.model.marks.attempts import after
+from celeriac._core.model.marks.cancel_scope import with_revocations
 from celeriac._core.model.message import (
     LANE_CHARS_MAX,
     Ack,

@@ -11,7 +11,7 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy import event
 
-from celeriac._core.model.tls import is_tls_option
+from celeriac._core.model.stores.tls import is_tls_option
 from celeriac.adapters.base.errors import StoreMisconfigured, TlsError
 from celeriac.adapters.base.options import refuse_tls_options
 from celeriac.adapters.base.tls import CONTEXT_NAMES, FILE_NAMES, OPTION_NAMES, TlsOptions, parse_tls_options, tls_error

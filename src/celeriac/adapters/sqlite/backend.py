@@ -6,11 +6,11 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from celeriac._core.model.errors import BackendUnavailable
-from celeriac._core.model.facts import BackendFacts
 from celeriac._core.model.message import Record
 from celeriac._core.model.ports import ResultWaits, ResultWatch, StateBackend
 from celeriac._core.model.ports.adapter import Shortage
 from celeriac._core.model.ports.transfer import BackendTransfer
+from celeriac._core.model.stores.facts import BackendFacts
 from celeriac.adapters.registry import broker_factory
 from celeriac.adapters.sqlite.chords import SqliteChords
 from celeriac.adapters.sqlite.kv import SqliteKv

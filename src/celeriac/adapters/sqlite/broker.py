@@ -26,11 +26,11 @@ from contextlib import suppress
 from typing import Any
 
 from celeriac._core.model.errors import BrokerUnavailable
-from celeriac._core.model.facts import BrokerFacts
 from celeriac._core.model.message import Claim, Delivery, Message, Receipt, Settlement, SettleResult
 from celeriac._core.model.ports import Broker, SlotTableFile
 from celeriac._core.model.ports.adapter import Shortage
 from celeriac._core.model.ports.transfer import BrokerTransfer
+from celeriac._core.model.stores.facts import BrokerFacts
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
 from celeriac.adapters.base.options import DEFAULT_DEAD_EXPIRES_S, DEFAULT_LEASE_S
 from celeriac.adapters.base.priorities import QueueOrder, ordered_priority

@@ -29,7 +29,7 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from celeriac._core.model.cancel_scope import revocable_ids, with_revocations
+from celeriac._core.model.marks.cancel_scope import revocable_ids, with_revocations
 from celeriac._core.model.message import Claim, Delivery, Receipt
 from celeriac.adapters.base.priorities import QueueOrder
 from celeriac.adapters.sqlite import lanes

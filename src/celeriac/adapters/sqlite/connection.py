@@ -18,9 +18,9 @@ from math import inf
 from pathlib import Path
 from typing import Concatenate, ParamSpec, TypeVar
 
-from celeriac._core.model.clock import Clock
-from celeriac._core.model.shield import shield, shielded
-from celeriac._core.model.urls import mask_url, parse_url
+from celeriac._core.model.runs.shield import shield, shielded
+from celeriac._core.model.stores.urls import mask_url, parse_url
+from celeriac._core.model.times.clock import Clock
 from celeriac._core.runtime.backoff import Backoff
 from celeriac._core.system.files import TRY_EXCLUSIVE, UNLOCK, lock_file, open_or_create
 from celeriac._core.system.machine import network_file_system

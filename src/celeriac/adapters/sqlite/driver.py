@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
-from celeriac._core.model.clock import Clock
+from celeriac._core.model.times.clock import Clock
 from celeriac._core.system import machine
 from celeriac._core.system.interpreter import HAS_REFERENCE_COUNTS
 

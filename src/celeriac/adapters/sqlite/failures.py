@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from celeriac._core.model.cancel_scope import revocable_ids, revoked_among
-from celeriac._core.model.failures import FailureGroup, FailureLimits, FailureTotals
+from celeriac._core.model.marks.cancel_scope import revocable_ids, revoked_among
 from celeriac._core.model.message import DeadLetter, Message
 from celeriac._core.model.ports import FailureStore
+from celeriac._core.model.stores.failures import FailureGroup, FailureLimits, FailureTotals
 from celeriac.adapters.base import failures as base
 from celeriac.adapters.sqlite.admin import read_letters
 from celeriac.adapters.sqlite.driver import ClockedConnection

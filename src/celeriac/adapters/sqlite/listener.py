@@ -18,7 +18,7 @@ from pathlib import Path
 import msgspec
 
 from celeriac._core.model.message import Record
-from celeriac._core.model.shield import shield
+from celeriac._core.model.runs.shield import shield
 from celeriac._core.model.states import READY_STATES, SUCCESS
 from celeriac._core.runtime.backoff import Backoff, PollPacer
 from celeriac._core.system.notifications import DATAGRAMS_ARE_PRIVATE, datagram_receiver, datagram_sender

@@ -11,11 +11,11 @@ from typing import NamedTuple
 
 import msgspec
 
-from celeriac._core.model.attempts import Cause, after
-from celeriac._core.model.cancel_scope import revocable_ids
-from celeriac._core.model.failures import GROUPS_MAX
+from celeriac._core.model.marks.attempts import Cause, after
+from celeriac._core.model.marks.cancel_scope import revocable_ids
 from celeriac._core.model.message import Ack, Bury, Message, Receipt, Verdict
 from celeriac._core.model.ports.transfer import StoredMessage
+from celeriac._core.model.stores.failures import GROUPS_MAX
 from celeriac.adapters.base import failures
 from celeriac.adapters.base.errors import StoreRejected
 from celeriac.adapters.base.lanes import is_retry_in_lane

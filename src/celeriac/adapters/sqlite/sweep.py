@@ -13,7 +13,7 @@ from contextlib import suppress
 from math import inf
 from pathlib import Path
 
-from celeriac._core.model.attempts import Cause
+from celeriac._core.model.marks.attempts import Cause
 from celeriac._core.system.notifications import is_bound
 from celeriac.adapters.sqlite import chords, kv
 from celeriac.adapters.sqlite import messages as messages_sql

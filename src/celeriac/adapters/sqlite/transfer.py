@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from celeriac._core.model.cancel_scope import revocable_ids
+from celeriac._core.model.marks.cancel_scope import revocable_ids
 from celeriac._core.model.message import Bury, Priority, Record
 from celeriac._core.model.ports.transfer import (
     BackendTransfer,

@@ -53,7 +53,7 @@ A revocation is stored and applies even if no node replied. On RabbitMQ, that ne
 
 
 def _run(invocation: Invocation, command: Command, arguments: dict[str, Any], remote: RemoteOptions) -> int:
-    from celeriac.operations.running import not_terminated
+    from celeriac.operations.tasks.running import not_terminated
 
     app = load_app(invocation)
     terminate = command.name == "terminate" or (command.name == "revoke" and arguments.get("terminate", False))
@@ -105,7 +105,7 @@ def _revoke(
     app: Celeriac, terminate: bool, arguments: dict[str, Any], remote: RemoteOptions
 ) -> tuple[NodeReplies, Sequence[str]]:
     """Revoke tasks, also if no node replies. Return the replies, and the ids that could not be terminated."""
-    from celeriac.operations.running import not_terminated
+    from celeriac.operations.tasks.running import not_terminated
 
     try:
         check_reachable(app, remote)

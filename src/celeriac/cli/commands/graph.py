@@ -7,7 +7,7 @@ from itertools import pairwise
 
 import click
 
-from celeriac._core.model.urls import mask_url
+from celeriac._core.model.stores.urls import mask_url
 from celeriac._settings.adapters import backend_url, broker_url
 from celeriac.app.base import Celeriac
 from celeriac.cli.command import CliGroup, OverridableCommand

@@ -17,7 +17,7 @@ from celeriac.cli.invocation import Invocation, load_app, load_tasks, notice
 from celeriac.cli.output import as_data
 
 if TYPE_CHECKING:
-    from celeriac.operations.limits import LimitOperations, LimitStatus, LimitUse
+    from celeriac.operations.waiting.limits import LimitOperations, LimitStatus, LimitUse
 
 _EPILOG = """
 \b

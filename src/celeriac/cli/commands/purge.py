@@ -20,8 +20,8 @@ from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.filters import names_option
 from celeriac.cli.invocation import Invocation, load_app
 from celeriac.cli.output.text import counted, one_line
-from celeriac.operations.clearing import StoreClearing
-from celeriac.operations.durable_messages import may_have_waiting_tasks
+from celeriac.operations.deployment.clearing import StoreClearing
+from celeriac.operations.waiting.durable_messages import may_have_waiting_tasks
 
 _LISTED_MAX = 20
 _NO_CLEAN_UP = (

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from celeriac._core.model.shell import quote
+from celeriac._core.model.advice.shell import quote
 from celeriac.cli import params as cli_params
 from celeriac.cli.admin import open_operations
 from celeriac.cli.bulk import BulkWords, bulk_options, read_selection, run_bulk, warn_of_unreadable

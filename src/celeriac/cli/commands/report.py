@@ -15,7 +15,7 @@ import msgspec
 
 from celeriac import __version__
 from celeriac._core.model.errors import CeleriacError
-from celeriac._core.model.urls import mask_url
+from celeriac._core.model.stores.urls import mask_url
 from celeriac._settings.adapters import broker_url, database_file
 from celeriac.cli.admin import open_operations
 from celeriac.cli.command import CliCommand

@@ -12,7 +12,7 @@ import click
 
 from celeriac._core.model.errors import BackendUnavailable
 from celeriac._core.model.errors import TimeoutError as ResultTimeoutError
-from celeriac._core.model.progress import Progress, progress_of
+from celeriac._core.model.runs.progress import Progress, progress_of
 from celeriac._core.model.states import PENDING, READY_STATES
 from celeriac.cli.admin import open_operations
 from celeriac.cli.command import OverridableCommand, ignored_option

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from celeriac._core.model.iso import moment_at, parse_iso
+from celeriac._core.model.times.iso import moment_at, parse_iso
 from celeriac._core.rules.options import with_reprs
 from celeriac._core.wire.saferepr import saferepr
 from celeriac.beat import EntryInfo, EntryNotFound, InvalidEntry, Schedules

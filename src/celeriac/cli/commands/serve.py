@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 
 from celeriac._core.model.errors import ImproperlyConfigured
-from celeriac._core.model.urls import mask_url
+from celeriac._core.model.stores.urls import mask_url
 from celeriac._core.system.processes import raise_descriptor_limit
 from celeriac._core.system.signals import Signals, set_handler
 from celeriac.adapters.registry import open_server

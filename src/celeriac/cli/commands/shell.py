@@ -12,8 +12,8 @@ import click
 
 import celeriac
 from celeriac import canvas
+from celeriac._core.model.advice.extras import pip_command
 from celeriac._core.model.errors import MissingDependency
-from celeriac._core.model.extras import pip_command
 from celeriac.cli.command import OverridableCommand, ignored_option
 from celeriac.cli.invocation import Invocation, load_app
 

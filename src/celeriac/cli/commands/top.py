@@ -20,8 +20,8 @@ from celeriac.cli.output.text import one_line
 
 if TYPE_CHECKING:
     from celeriac.operations import Outlier, RunStats, TaskStats
-    from celeriac.operations.activity import Period
-    from celeriac.operations.stats import SortOrder
+    from celeriac.operations.monitoring.activity import Period
+    from celeriac.operations.monitoring.stats import SortOrder
 
 _PERIODS = ("5m", "1h", "24h", "7d")
 _ORDERS = ("time", "runs", "failures", "retries", "discarded", "wait-p50", "wait-p95", "p50", "p95", "cpu", "memory")

@@ -8,7 +8,7 @@ from typing import Any
 import click
 from msgspec import to_builtins
 
-from celeriac._core.model.shell import quote
+from celeriac._core.model.advice.shell import quote
 from celeriac.cli.command import CliCommand
 from celeriac.cli.failure import EXIT_FAILED
 from celeriac.cli.find_app import cwd_in_path

@@ -10,7 +10,7 @@ from typing import Any
 import click
 import msgspec
 
-from celeriac._core.model.shell import quote
+from celeriac._core.model.advice.shell import quote
 from celeriac._core.model.states import PENDING
 from celeriac.cli.admin import paging_options, print_history_hint, print_next_page, read_pages
 from celeriac.cli.command import CliCommand

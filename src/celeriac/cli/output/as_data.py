@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import asdict
 
-from celeriac._core.model.iso import moment_at
+from celeriac._core.model.times.iso import moment_at
 
 if TYPE_CHECKING:
     from celeriac.operations import DeadTask, FailureGroup, QueueCounts, QueueKey, QueueStats, WaitingTask

@@ -8,9 +8,9 @@ from collections.abc import Iterable, Sequence
 import click
 from msgspec import Struct
 
-from celeriac._core.model.facts import Durability
-from celeriac._core.model.policy import PoolPolicy
-from celeriac._core.model.urls import mask_url
+from celeriac._core.model.calls.policy import PoolPolicy
+from celeriac._core.model.stores.facts import Durability
+from celeriac._core.model.stores.urls import mask_url
 from celeriac.cli.output.text import counted
 from celeriac.worker.config import WorkerConfig
 

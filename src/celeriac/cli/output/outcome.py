@@ -10,7 +10,7 @@ import click
 from msgspec import Struct
 
 from celeriac._core.model.errors import TimeoutError as ResultTimeoutError
-from celeriac._core.model.progress import Progress
+from celeriac._core.model.runs.progress import Progress
 from celeriac._core.model.states import PENDING, READY_STATES, SUCCESS
 from celeriac.cli.failure import EXIT_FAILED, EXIT_NOT_YET
 from celeriac.cli.invocation import suggest_command

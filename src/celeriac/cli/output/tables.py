@@ -11,13 +11,13 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from celeriac._core.model.requirements import Resource
+from celeriac._core.model.stores.requirements import Resource
 from celeriac.cli.invocation import Invocation
 from celeriac.cli.output.fitting import FittedTable, UncroppedConsole
 from celeriac.cli.output.text import counted, in_clauses, one_line, without_controls
 from celeriac.operations import DeadTask, FailureGroup, QueueCounts, QueueKey, QueueStats, TaskMessage, WaitingTask
-from celeriac.operations.queues import state_of_waiting
 from celeriac.operations.state_words import SCHEDULED, state_word
+from celeriac.operations.waiting.queues import state_of_waiting
 
 _MINUTE_S = 60
 _HOUR_S = 3600

@@ -12,15 +12,15 @@ from msgspec import to_builtins
 from msgspec.structs import asdict
 
 from celeriac._core.logs.format import on_one_line
-from celeriac._core.model.iso import moment_at
-from celeriac._core.model.shell import quote
+from celeriac._core.model.advice.shell import quote
 from celeriac._core.model.states import READY_STATES
+from celeriac._core.model.times.iso import moment_at
 from celeriac.cli.invocation import suggest_command
 from celeriac.cli.output.outcome import format_progress
 from celeriac.cli.output.tables import format_duration
 from celeriac.cli.output.text import counted
 from celeriac.operations.state_words import state_word
-from celeriac.operations.tasks import END_TEXTS
+from celeriac.operations.tasks.details import END_TEXTS
 
 if TYPE_CHECKING:
     from celeriac.operations import (

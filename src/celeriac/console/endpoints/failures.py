@@ -11,8 +11,8 @@ from celeriac.console.bulk import BulkStep, answer_bulk
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Name, Time, action, query
 from celeriac.operations import DeadLetterFilter, FailureFilter, InvalidArgument
-from celeriac.operations.letters import ParkedFilter
-from celeriac.operations.task_list import EXAMINED_MAX
+from celeriac.operations.failed.selection import ParkedFilter
+from celeriac.operations.tasks.listing import EXAMINED_MAX
 
 
 class _Match(Struct, frozen=True, forbid_unknown_fields=True):

@@ -7,7 +7,7 @@ from typing import Any
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import query
 from celeriac.operations import ActivityReport
-from celeriac.operations.activity import Period
+from celeriac.operations.monitoring.activity import Period
 
 
 @query("activity")

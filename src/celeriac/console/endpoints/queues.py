@@ -17,9 +17,9 @@ from celeriac.console.bulk import BulkStep, answer_bulk
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Name, action, query
 from celeriac.operations import BulkAction, WaitingFilter
-from celeriac.operations.activity import Period
-from celeriac.operations.task_list import listed_waiting
-from celeriac.operations.waiting import DELETING_QUEUE, DelayedFilter, InEachQueue
+from celeriac.operations.monitoring.activity import Period
+from celeriac.operations.tasks.listing import listed_waiting
+from celeriac.operations.waiting.actions import DELETING_QUEUE, DelayedFilter, InEachQueue
 
 _COUNTS_SHOWN = 10
 

@@ -7,8 +7,8 @@ from typing import Any
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Name, query
 from celeriac.operations import TaskStats
-from celeriac.operations.activity import Period
-from celeriac.operations.stats import SortOrder
+from celeriac.operations.monitoring.activity import Period
+from celeriac.operations.monitoring.stats import SortOrder
 
 
 @query("stats")

@@ -14,8 +14,8 @@ from celeriac.console.bulk import BulkStep, answer_bulk
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Limit, Name, Time, action, query
 from celeriac.operations import InvalidArgument
-from celeriac.operations.revoking import RevocableTab, RevokeIds, RevokeMatching
-from celeriac.operations.task_list import Tab, TaskFilter
+from celeriac.operations.tasks.listing import Tab, TaskFilter
+from celeriac.operations.tasks.revoking import RevocableTab, RevokeIds, RevokeMatching
 
 _VALUES_SHOWN = 8
 

@@ -11,7 +11,7 @@ from celeriac.console.as_data import progress_to_dict
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Limit, Name, action, query
 from celeriac.operations import TaskAttempt, TaskDetails, TaskStack
-from celeriac.operations.tasks import TEXT_CHARS_MAX
+from celeriac.operations.tasks.details import TEXT_CHARS_MAX
 from celeriac.operations.timeline.frames import application_frames
 from celeriac.operations.timeline.reading import MEMBERS_DEFAULT
 

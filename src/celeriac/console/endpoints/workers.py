@@ -17,8 +17,8 @@ from celeriac.console.as_data import task_to_dict
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Name, action, query
 from celeriac.operations import PoolSlots
-from celeriac.operations.task_list import listed_running
-from celeriac.operations.workers import PROGRESS_READS_MAX
+from celeriac.operations.monitoring.workers import PROGRESS_READS_MAX
+from celeriac.operations.tasks.listing import listed_running
 
 
 @query("workers")

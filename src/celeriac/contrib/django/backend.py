@@ -21,9 +21,9 @@ from django.utils.module_loading import import_string
 
 from celeriac._client.protocols import AppLike
 from celeriac._core.model import states
+from celeriac._core.model.calls.introspection import signature_of
 from celeriac._core.model.errors import BackendError
 from celeriac._core.model.ids import random_id
-from celeriac._core.model.introspection import signature_of
 from celeriac._core.wire.sealing import seal, unseal
 from celeriac._core.wire.serialization.serializers import JSON
 from celeriac._settings.serializers import sealing_of

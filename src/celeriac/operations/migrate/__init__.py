@@ -7,7 +7,7 @@ source with those receipts (ADR 75).
 
 Read `run.py` first, which has the steps of a move. `contents.py` lists the kinds of things that a store holds, and
 `copying.py` copies one kind. A store is listed and filled through the port in `_core/model/ports/transfer.py`, which
-modules such as `adapters/redis/transfer.py` implement. `operations/clearing.py` empties a store through the same
+modules such as `adapters/redis/transfer.py` implement. `operations/deployment/clearing.py` empties a store through the same
 modules.
 
 A program that went on using the source would repeat tasks, or send them where no worker looks. A move therefore leaves

@@ -12,10 +12,10 @@ from msgspec.structs import replace
 from celeriac._client.blobs import BLOB_PREFIX
 from celeriac._core.control.move_marks import MOVE_PREFIX
 from celeriac._core.model.errors import BackendUnavailable
-from celeriac._core.model.failures import ARCHIVED_TYPE, FailureLimits
 from celeriac._core.model.message import Bury, Message
 from celeriac._core.model.ports import Broker, ChordStore, SortedStore, StateBackend
 from celeriac._core.model.ports.transfer import BrokerTransfer, StoredChord, StoredMessage, Transfer
+from celeriac._core.model.stores.failures import ARCHIVED_TYPE, FailureLimits
 from celeriac._core.runtime.batches import batched
 from celeriac._core.wire.serialization.serializers import PickleSerializer
 from celeriac._settings import Settings
@@ -41,7 +41,7 @@ KindName = Literal[
     "waiting tasks",
     "revocations",
 ]
-"""For a new kind, decide whether `celeriac.operations.release` has to check it against new code. A test asks for that."""
+"""For a new kind, decide whether `celeriac.operations.deployment.release` has to check it against new code. A test asks for that."""
 
 
 class Item(NamedTuple):

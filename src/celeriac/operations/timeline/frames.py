@@ -10,7 +10,7 @@ import re
 from functools import lru_cache
 from pathlib import Path
 
-from celeriac._core.model.inspection import StackFrame
+from celeriac._core.model.runs.inspection import StackFrame
 
 _FRAME = re.compile(
     r'^(?P<indent>[ |]*)File "(?P<file>.+)", line (?P<line>\d{1,9}), in (?P<function>.+)\n'

@@ -15,12 +15,12 @@ from contextlib import suppress
 
 from msgspec import Struct
 
-from celeriac._core.model.cancel_scope import scope_of
-from celeriac._core.model.derived_ids import block_of, is_derived
 from celeriac._core.model.errors import DecodeError, JournalLost
-from celeriac._core.model.internal_tasks import UNLISTED_TASKS
+from celeriac._core.model.marks.cancel_scope import scope_of
+from celeriac._core.model.marks.internal_tasks import UNLISTED_TASKS
 from celeriac._core.model.message import DeadLetter, Message
 from celeriac._core.model.states import FAILURE, PENDING, READY_STATES, RETRY, SUCCESS, SUSPENDED
+from celeriac._core.model.workflows.derived_ids import block_of, is_derived
 from celeriac._core.monitoring.history import TaskRun
 from celeriac._core.monitoring.history.steps import successors_of
 from celeriac._core.runtime.batches import batched
@@ -29,11 +29,11 @@ from celeriac._features.durable.journals.store import find_stored, journals_of
 from celeriac._features.durable.journals.views import JournalEntry
 from celeriac._features.durable.rules import Journal, SentCall
 from celeriac.operations.connections import Connections
-from celeriac.operations.failed_steps import failures_since
 from celeriac.operations.messages import describe_message, head_of, request_of
+from celeriac.operations.monitoring.workers import WorkerOperations
 from celeriac.operations.state_words import QUEUED, RUNNING, SCHEDULED
-from celeriac.operations.tasks import result_text
-from celeriac.operations.workers import WorkerOperations
+from celeriac.operations.tasks.details import result_text
+from celeriac.operations.workflows.failed_steps import failures_since
 
 _RESULTS_PER_READ = 500
 _LETTERS_MAX = 100

@@ -7,8 +7,8 @@ from typing import Literal
 
 from msgspec import Struct
 
-from celeriac._core.model.inspection import StackFrame
-from celeriac.operations.tasks import TaskDetails
+from celeriac._core.model.runs.inspection import StackFrame
+from celeriac.operations.tasks.details import TaskDetails
 
 RowKind = Literal["job", "step", "loop", "sleep", "wait_for", "call", "event", "attempt", "task", "folded"]
 """What a row stands for.

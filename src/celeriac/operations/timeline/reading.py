@@ -10,17 +10,17 @@ from celeriac._core.model.errors import InvalidArgument
 from celeriac._core.model.states import FAILURE, IGNORED, READY_STATES, SUCCESS
 from celeriac._features.durable.journals.views import JournalView, find_journal
 from celeriac.operations.connections import Connections
-from celeriac.operations.failures import FailureOperations
-from celeriac.operations.letters import DeadTask
+from celeriac.operations.failed.failures import FailureOperations
+from celeriac.operations.failed.selection import DeadTask
+from celeriac.operations.monitoring.workers import WorkerOperations
 from celeriac.operations.state_words import DEAD, PARKED, RUNNING, count_states
-from celeriac.operations.tasks import TaskDetails, TaskOperations
+from celeriac.operations.tasks.details import TaskDetails, TaskOperations
 from celeriac.operations.timeline import rows
 from celeriac.operations.timeline.causes import CauseFinder
 from celeriac.operations.timeline.members import CallMembers, MemberReader, MemberTask
 from celeriac.operations.timeline.model import Action, Failure, Timeline, TimelineRow
-from celeriac.operations.workers import WorkerOperations
-from celeriac.operations.workflow_graph import FailedStep
-from celeriac.operations.workflows import WorkflowOperations
+from celeriac.operations.workflows.graph import FailedStep
+from celeriac.operations.workflows.listing import WorkflowOperations
 
 MEMBERS_DEFAULT = 10
 MEMBERS_MAX = 1000

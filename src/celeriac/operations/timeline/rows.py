@@ -15,7 +15,7 @@ from celeriac._core.monitoring.history import INTERRUPTED
 from celeriac._features.durable.journals.views import JournalEntry, JournalEvent, JournalView
 from celeriac._features.durable.rules import StepOutcome
 from celeriac.operations.state_words import QUEUED, RUNNING, TIMED_OUT, UNFINISHED, count_states
-from celeriac.operations.tasks import TaskAttempt, TaskDetails
+from celeriac.operations.tasks.details import TaskAttempt, TaskDetails
 from celeriac.operations.timeline.model import Mark, RowKind, TimelineRow
 
 PAGE_ROWS = 100

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, ClassVar, Protocol, cast
 
 from msgspec.structs import replace
 
-from celeriac._core.model.run import Runnable
-from celeriac._core.model.unsupported import MissingAttributeHints
+from celeriac._core.model.advice.unsupported import MissingAttributeHints
+from celeriac._core.model.runs.run import Runnable
 from celeriac._core.runtime.signals import heartbeat_sent
 from celeriac._core.system.processes import resource_usage
 from celeriac.worker.autoreload import Reloader

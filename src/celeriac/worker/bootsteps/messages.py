@@ -16,10 +16,10 @@ from functools import cached_property
 from typing import Any
 
 from celeriac._core.logs.errors import log_server_error
-from celeriac._core.model.entities import queue_of
 from celeriac._core.model.errors import CeleriacError, DecodeError
 from celeriac._core.model.message import Ack, Bury, Delivery, Message, Receipt, Release, Settlement, Verdict, routing_of
 from celeriac._core.model.ports import Broker
+from celeriac._core.model.stores.entities import queue_of
 from celeriac._core.runtime.throttle import LogOnce
 from celeriac._core.wire.headers import decode_mapping
 from celeriac._core.wire.serialization.serializers import load_body

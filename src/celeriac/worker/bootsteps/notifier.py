@@ -17,7 +17,7 @@ from celeriac._core.engine.effects import FinalState
 from celeriac._core.execution.failures import exception_of
 from celeriac._core.model.errors import ImproperlyConfigured, TaskError
 from celeriac._core.model.message import Delivery, Head
-from celeriac._core.model.run import ExceptionInfo, OutcomeSummary, Runnable
+from celeriac._core.model.runs.run import ExceptionInfo, OutcomeSummary, Runnable
 from celeriac._core.model.states import FAILURE, RETRY, REVOKED, SUCCESS
 from celeriac._core.runtime.signals import task_received, task_rejected, task_revoked, task_unknown
 from celeriac._core.system.signals import Signals, signal_number

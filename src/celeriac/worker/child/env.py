@@ -25,16 +25,16 @@ from celeriac._core.execution.coroutine_interrupts import InterruptibleCoroutine
 from celeriac._core.execution.coroutines import CoroutineRunner
 from celeriac._core.execution.step_limits import postponement_s
 from celeriac._core.execution.timer_thread import timer_thread
-from celeriac._core.model.clock import SystemClock
-from celeriac._core.model.context import Run, RunEnvironment
-from celeriac._core.model.durable import OnRecord
 from celeriac._core.model.errors import SoftTimeLimitExceeded
-from celeriac._core.model.inspection import LogTail
+from celeriac._core.model.marks.durable import OnRecord
 from celeriac._core.model.message import Record
 from celeriac._core.model.ports import Clock
-from celeriac._core.model.run import ChordCounter, ResultPolicy, Runnable
-from celeriac._core.model.shield import Guard, shield
-from celeriac._core.model.task_exit import TimeLimitExit
+from celeriac._core.model.runs.context import Run, RunEnvironment
+from celeriac._core.model.runs.inspection import LogTail
+from celeriac._core.model.runs.run import ChordCounter, ResultPolicy, Runnable
+from celeriac._core.model.runs.shield import Guard, shield
+from celeriac._core.model.runs.task_exit import TimeLimitExit
+from celeriac._core.model.times.clock import SystemClock
 from celeriac._core.pools.inspection import Inspector
 from celeriac._core.wire.ipc import JobFrame
 from celeriac._core.wire.serialization.encryption import key_ring_in

@@ -80,11 +80,22 @@ from celeriac._core.execution.workflow import Workflow, fallback_workflow, read_
 from celeriac._core.logs import tasks as log_tasks
 from celeriac._core.logs.redirect import UNFINISHED_LINES, flush_unfinished_lines
 from celeriac._core.model import states
-from celeriac._core.model.attempts import Cause, attempt_of, cause_of
-from celeriac._core.model.blobs import BLOB
-from celeriac._core.model.call import RequestFields
-from celeriac._core.model.chords import UNLOCK_TASK
-from celeriac._core.model.context import (
+from celeriac._core.model.calls.call import RequestFields
+from celeriac._core.model.calls.hidden import hides_all
+from celeriac._core.model.calls.policy import TaskPolicy
+from celeriac._core.model.errors import (
+    BackendError,
+    BackendRejected,
+    BackendUnavailable,
+    CeleriacError,
+    DecodeError,
+    ImproperlyConfigured,
+)
+from celeriac._core.model.ids import new_seed
+from celeriac._core.model.marks.attempts import Cause, attempt_of, cause_of
+from celeriac._core.model.marks.replacements import is_watched
+from celeriac._core.model.message import Bury, Head, Message, Record, Release
+from celeriac._core.model.runs.context import (
     LINKS,
     TASK_SCOPED,
     RequestSource,
@@ -94,22 +105,11 @@ from celeriac._core.model.context import (
     leave_run,
     set_current_run,
 )
-from celeriac._core.model.errors import (
-    BackendError,
-    BackendRejected,
-    BackendUnavailable,
-    CeleriacError,
-    DecodeError,
-    ImproperlyConfigured,
-)
-from celeriac._core.model.hidden import hides_all
-from celeriac._core.model.ids import new_seed
-from celeriac._core.model.message import Bury, Head, Message, Record, Release
-from celeriac._core.model.policy import TaskPolicy
-from celeriac._core.model.replacements import is_watched
-from celeriac._core.model.run import ExceptionInfo, JobResult, Outcome, OutcomeSummary, Runnable
-from celeriac._core.model.shield import Guard
-from celeriac._core.model.task_exit import reported_error
+from celeriac._core.model.runs.run import ExceptionInfo, JobResult, Outcome, OutcomeSummary, Runnable
+from celeriac._core.model.runs.shield import Guard
+from celeriac._core.model.runs.task_exit import reported_error
+from celeriac._core.model.stores.blobs import BLOB
+from celeriac._core.model.workflows.chords import UNLOCK_TASK
 from celeriac._core.pools.hosts import SeriesPerformer
 from celeriac._core.pools.meters import ThreadMeter
 from celeriac._core.rules.workflow.chords import body_as_chain

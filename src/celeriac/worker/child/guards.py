@@ -23,7 +23,7 @@ from celeriac._core.execution.workflow import Workflow, fallback_workflow, read_
 from celeriac._core.model import states
 from celeriac._core.model.errors import DecodeError
 from celeriac._core.model.message import Message, Release
-from celeriac._core.model.run import JobResult, Outcome, OutcomeSummary, Runnable
+from celeriac._core.model.runs.run import JobResult, Outcome, OutcomeSummary, Runnable
 from celeriac.worker.child.env import ExecutionSlot
 from celeriac.worker.child.outcome import ACK, OutcomeBuilder
 
@@ -41,7 +41,7 @@ class DeliveredCall(Struct, frozen=True):
     builder: OutcomeBuilder
     """Holds the run, and collects what is committed at its end."""
     history: int
-    """What has happened to earlier deliveries (`celeriac._core.model.attempts`), or 0 for the first."""
+    """What has happened to earlier deliveries (`celeriac._core.model.marks.attempts`), or 0 for the first."""
 
     def open_workflow(self) -> None:
         """Read the steps that follow a call whose body does not run. Raises BackendUnavailable."""

@@ -11,8 +11,8 @@ from types import FrameType
 from typing import Any
 
 from celeriac._core.execution.coroutine_interrupts import InterruptibleCoroutine
-from celeriac._core.model.context import Run
-from celeriac._core.model.inspection import Stack, StackFrame, TaskStack
+from celeriac._core.model.runs.context import Run
+from celeriac._core.model.runs.inspection import Stack, StackFrame, TaskStack
 from celeriac._core.pools.hosts import Sockets
 from celeriac._core.pools.inspection import Inspector
 from celeriac._core.pools.prefork import SlotRef

@@ -36,15 +36,15 @@ from celeriac._core.execution.chords import DeferredParts
 from celeriac._core.execution.preloads import preloads
 from celeriac._core.logs.capture import capture_logs
 from celeriac._core.logs.setup import level_of, setup_logs
-from celeriac._core.model.context import RunEnvironment
+from celeriac._core.model.calls.policy import GREEN_POOLS, PoolPolicy
 from celeriac._core.model.errors import (
     SoftTimeLimitExceeded,
     WorkerTerminate,
 )
-from celeriac._core.model.policy import GREEN_POOLS, PoolPolicy
 from celeriac._core.model.ports import Clock
-from celeriac._core.model.run import Runnable
-from celeriac._core.model.task_exit import TerminateExit, TimeLimitExit
+from celeriac._core.model.runs.context import RunEnvironment
+from celeriac._core.model.runs.run import Runnable
+from celeriac._core.model.runs.task_exit import TerminateExit, TimeLimitExit
 from celeriac._core.pools.custom import BasePool, PoolRunner, perform_in
 from celeriac._core.pools.executor import MakeRunner
 from celeriac._core.pools.hosts import SOFT_SIGNAL, ChildLimits, Sockets

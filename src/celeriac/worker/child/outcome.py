@@ -44,20 +44,10 @@ from celeriac._core.execution.workflow import Workflow, read_workflow
 from celeriac._core.limits.keys import argument_values, text_of
 from celeriac._core.logs import tasks as log_tasks
 from celeriac._core.model import states
-from celeriac._core.model.attempts import Cause
-from celeriac._core.model.call import RequestFields
-from celeriac._core.model.context import (
-    LINKS,
-    DeferredStart,
-    RequestSource,
-    Run,
-    amend_fields,
-    enter_run,
-    get_current_run,
-    leave_run,
-    set_current_run,
-)
-from celeriac._core.model.durable import Suspended
+from celeriac._core.model.calls.call import RequestFields
+from celeriac._core.model.calls.hidden import ENCRYPTED_TEXT, hides_all
+from celeriac._core.model.calls.policy import KeyArgument, TaskPolicy
+from celeriac._core.model.calls.result_handle import ResultHandle, tuple_if_handle
 from celeriac._core.model.errors import (
     BackendError,
     BackendUnavailable,
@@ -70,14 +60,24 @@ from celeriac._core.model.errors import (
     SoftTimeLimitExceeded,
     WorkerTerminate,
 )
-from celeriac._core.model.handling import call_while_handling
-from celeriac._core.model.hidden import ENCRYPTED_TEXT, hides_all
+from celeriac._core.model.marks.attempts import Cause
+from celeriac._core.model.marks.durable import Suspended
+from celeriac._core.model.marks.unfit import UnfitCall
 from celeriac._core.model.message import Ack, Bury, ErrorSummary, Message, Record, Release, Verdict
-from celeriac._core.model.policy import KeyArgument, TaskPolicy
-from celeriac._core.model.result_handle import ResultHandle, tuple_if_handle
-from celeriac._core.model.run import JobResult, Outcome, OutcomeSummary
-from celeriac._core.model.task_exit import TerminateExit, reported_error
-from celeriac._core.model.unfit import UnfitCall
+from celeriac._core.model.runs.context import (
+    LINKS,
+    DeferredStart,
+    RequestSource,
+    Run,
+    amend_fields,
+    enter_run,
+    get_current_run,
+    leave_run,
+    set_current_run,
+)
+from celeriac._core.model.runs.handling import call_while_handling
+from celeriac._core.model.runs.run import JobResult, Outcome, OutcomeSummary
+from celeriac._core.model.runs.task_exit import TerminateExit, reported_error
 from celeriac._core.rules.durations import duration_in_words, seconds_of
 from celeriac._core.rules.unfit import as_unfit
 from celeriac._core.runtime.off_loop import call_with_queries

@@ -10,13 +10,13 @@ from typing import NamedTuple
 from celeriac._core.engine.effects import FinalState
 from celeriac._core.logs import tasks as log_tasks
 from celeriac._core.model import states
-from celeriac._core.model.best_effort import best_effort_writes
-from celeriac._core.model.durable import COPY_BYTES, TIMER_S_MAX
 from celeriac._core.model.errors import BackendError, BackendUnavailable, DecodeError, ImproperlyConfigured
+from celeriac._core.model.marks.durable import COPY_BYTES, TIMER_S_MAX
+from celeriac._core.model.marks.ticks import TICK_HEADER, ContinuedRun, continued_key, read_tick_headers, waiting_key
 from celeriac._core.model.message import Ack, Message, Release
 from celeriac._core.model.ports import AtomicKvStore, Clock
-from celeriac._core.model.run import JobResult, OutcomeSummary, Runnable
-from celeriac._core.model.ticks import TICK_HEADER, ContinuedRun, continued_key, read_tick_headers, waiting_key
+from celeriac._core.model.runs.run import JobResult, OutcomeSummary, Runnable
+from celeriac._core.model.stores.best_effort import best_effort_writes
 from celeriac._core.wire.ipc import JobFrame
 from celeriac._core.wire.protocol2 import decode_head
 

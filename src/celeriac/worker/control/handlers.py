@@ -30,14 +30,14 @@ from celeriac._core.execution.failures import final_record
 from celeriac._core.limits.definitions import rate_interval_s
 from celeriac._core.logs.errors import log_server_error
 from celeriac._core.logs.setup import level_of
-from celeriac._core.model.cancel_scope import revocable_ids
-from celeriac._core.model.entities import Exchange, Queue
 from celeriac._core.model.errors import CeleriacError
-from celeriac._core.model.inspection import decode_log
+from celeriac._core.model.marks.cancel_scope import revocable_ids
 from celeriac._core.model.message import Head, Message
 from celeriac._core.model.ports import Backend, Broker, BrokerAdmin
-from celeriac._core.model.run import Runnable
+from celeriac._core.model.runs.inspection import decode_log
+from celeriac._core.model.runs.run import Runnable
 from celeriac._core.model.states import REVOKED
+from celeriac._core.model.stores.entities import Exchange, Queue
 from celeriac._core.pools.inspection import InspectedChild
 from celeriac._core.runtime.recent import RecentSet
 from celeriac._core.system.processes import resource_usage

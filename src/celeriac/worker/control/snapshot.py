@@ -15,11 +15,11 @@ from msgspec import Struct
 from celeriac._core.control.messages import SHOWN_MAX
 from celeriac._core.engine.events import Now
 from celeriac._core.engine.state import EngineState, InFlightJob
-from celeriac._core.model.entities import Exchange, Queue
-from celeriac._core.model.iso import moment_at
+from celeriac._core.model.calls.policy import EnginePolicy
 from celeriac._core.model.message import Delivery, Head, Message, PeekedMessage, history_of, routing_of
-from celeriac._core.model.policy import EnginePolicy
-from celeriac._core.model.urls import parse_url
+from celeriac._core.model.stores.entities import Exchange, Queue
+from celeriac._core.model.stores.urls import parse_url
+from celeriac._core.model.times.iso import moment_at
 from celeriac._core.monitoring.queue_age import ready_at
 from celeriac._core.rules.censor import censor_attribute
 

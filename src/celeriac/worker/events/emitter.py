@@ -17,8 +17,8 @@ from typing import Any
 
 from celeriac._core.logs.errors import log_server_error
 from celeriac._core.model.errors import OperationalError
-from celeriac._core.model.logical_clock import LogicalClock
 from celeriac._core.model.ports import Bus, Clock
+from celeriac._core.model.times.logical_clock import LogicalClock
 from celeriac._core.runtime.throttle import LogOnce
 from celeriac._core.system.machine import SYSTEM_NAME, load_average
 from celeriac.events.messages import Event, Origin, encode_events

@@ -10,8 +10,8 @@ import threading
 import time
 from collections.abc import Callable, Collection
 
-from celeriac._core.model.logical_clock import LogicalClock
 from celeriac._core.model.ports import Bus
+from celeriac._core.model.times.logical_clock import LogicalClock
 from celeriac.events.messages import Event
 from celeriac.events.receiver import Receiver
 from celeriac.events.state import State, Worker

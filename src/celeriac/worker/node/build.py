@@ -16,12 +16,12 @@ from msgspec.structs import replace
 from celeriac._core.control.client import ControlChannel
 from celeriac._core.engine.step import new_state
 from celeriac._core.logs.errors import log_server_error
-from celeriac._core.model.clock import SystemClock
+from celeriac._core.model.calls.policy import EnginePolicy, TaskPolicy
 from celeriac._core.model.errors import AccessDenied, ImproperlyConfigured
-from celeriac._core.model.facts import BrokerFacts
-from celeriac._core.model.policy import EnginePolicy, TaskPolicy
 from celeriac._core.model.ports import AtomicKvStore, Backend, Broker, StateBackend
-from celeriac._core.model.run import Runnable
+from celeriac._core.model.runs.run import Runnable
+from celeriac._core.model.stores.facts import BrokerFacts
+from celeriac._core.model.times.clock import SystemClock
 from celeriac._core.monitoring.counts import QueueCounter
 from celeriac._core.monitoring.scope_watch import watching_scope
 from celeriac._core.pools.pool import HostedPool

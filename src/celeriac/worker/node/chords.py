@@ -8,11 +8,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 
-from celeriac._core.model.attempts import Cause
-from celeriac._core.model.chords import HeaderResult
 from celeriac._core.model.errors import BackendError, BackendUnavailable
+from celeriac._core.model.marks.attempts import Cause
 from celeriac._core.model.message import Receipt, Release, Settlement
 from celeriac._core.model.ports import ChordStore
+from celeriac._core.model.workflows.chords import HeaderResult
 
 
 class PendingHeaderResults:

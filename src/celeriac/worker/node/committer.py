@@ -33,7 +33,6 @@ from msgspec.structs import replace
 from celeriac._core.engine.effects import FinalState
 from celeriac._core.engine.settle import failure_of
 from celeriac._core.logs import tasks
-from celeriac._core.model.attempts import Cause
 from celeriac._core.model.errors import (
     AccessDenied,
     BackendRejected,
@@ -42,6 +41,7 @@ from celeriac._core.model.errors import (
     ImproperlyConfigured,
     OperationalError,
 )
+from celeriac._core.model.marks.attempts import Cause
 from celeriac._core.model.message import (
     Ack,
     Bury,
@@ -61,7 +61,7 @@ from celeriac._core.model.ports import (
     Broker,
 )
 from celeriac._core.model.ports.broker import publish_and_clear
-from celeriac._core.model.run import Runnable
+from celeriac._core.model.runs.run import Runnable
 from celeriac._core.model.states import FAILURE, READY_STATES, SUCCESS
 from celeriac.worker.node.chords import PendingHeaderResults
 from celeriac.worker.node.failures import FailureTrimmer

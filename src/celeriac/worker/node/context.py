@@ -15,7 +15,7 @@ from celeriac._core.engine.events import Now
 from celeriac._core.engine.state import EngineState
 from celeriac._core.model.message import Delivery, Receipt
 from celeriac._core.model.ports import Backend, Broker, Clock
-from celeriac._core.model.run import Runnable
+from celeriac._core.model.runs.run import Runnable
 from celeriac._core.monitoring.worker_registry import Holding, WorkerRecord
 from celeriac._core.pools.pool import HostedPool
 from celeriac.worker.config import WorkerConfig

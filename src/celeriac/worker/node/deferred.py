@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Container, Sequence
 
-from celeriac._core.model.facts import BrokerFacts
+from celeriac._core.model.calls.policy import TaskPolicy
 from celeriac._core.model.message import Bury, Delivery, Head, Receipt, Release, Settlement
-from celeriac._core.model.policy import TaskPolicy
+from celeriac._core.model.stores.facts import BrokerFacts
 from celeriac.worker.node.committer import ErrorReporter
 
 _COUNT_MAX = 10_000

@@ -7,8 +7,8 @@ import math
 import threading
 
 from celeriac._core.model.errors import ImproperlyConfigured, OperationalError
-from celeriac._core.model.failures import FailureLimits
 from celeriac._core.model.ports import Clock, FailureStore
+from celeriac._core.model.stores.failures import FailureLimits
 from celeriac._core.runtime.throttle import LogOnce, LogThrottle
 
 log = logging.getLogger("celeriac.worker")

@@ -13,10 +13,10 @@ from celeriac._core.engine.limiter import LimitState
 from celeriac._core.limits.definitions import LIMIT_COSTS_HEADER, LimitCosts, LimitKeys, checked_cost, limit_costs
 from celeriac._core.limits.lanes import LANE_HEADER, ORDER, is_lane_of, rule_lane
 from celeriac._core.limits.table import keys_of_message
-from celeriac._core.model.blobs import BLOB
-from celeriac._core.model.facts import BrokerFacts
+from celeriac._core.model.calls.policy import LaneRule, TaskLimits
 from celeriac._core.model.message import LANE_CHARS_MAX, Message
-from celeriac._core.model.policy import LaneRule, TaskLimits
+from celeriac._core.model.stores.blobs import BLOB
+from celeriac._core.model.stores.facts import BrokerFacts
 from celeriac._core.wire.protocol2 import decode_request
 from celeriac._core.wire.serialization.serializers import RUNS_CODE
 

@@ -13,7 +13,7 @@ from functools import partial
 from celeriac._core.logs.setup import setup_logs
 from celeriac._core.model.errors import ImproperlyConfigured, OperationalError, SchemaTooNew
 from celeriac._core.model.ports import Broker
-from celeriac._core.model.run import Runnable
+from celeriac._core.model.runs.run import Runnable
 from celeriac._core.pools.pool import HostedPool, records_needed
 from celeriac._core.pools.slot_table import RECORD_BYTES, SlotTable
 from celeriac._core.pools.spawner import Spawner

@@ -25,12 +25,12 @@ from celeriac._core.limits.definitions import check_same_definitions
 from celeriac._core.limits.kept_places import lanes_of_holders
 from celeriac._core.limits.table import RECENT_KEYS_MAX, LimitTable, StoredBucket, shown_key
 from celeriac._core.logs.errors import log_server_error
-from celeriac._core.model.best_effort import best_effort_writes
+from celeriac._core.model.calls.policy import TaskLimits, TaskPolicy
 from celeriac._core.model.errors import ImproperlyConfigured
 from celeriac._core.model.ids import new_id
-from celeriac._core.model.policy import TaskLimits, TaskPolicy
 from celeriac._core.model.ports import AtomicKvStore, Clock, StateBackend
-from celeriac._core.model.run import Runnable
+from celeriac._core.model.runs.run import Runnable
+from celeriac._core.model.stores.best_effort import best_effort_writes
 from celeriac._core.runtime.throttle import LogOnce
 from celeriac.worker.config import WorkerApp
 

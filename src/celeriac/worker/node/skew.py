@@ -8,7 +8,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from celeriac._core.model.message import Message
-from celeriac._core.model.server_clock import ServerClock
+from celeriac._core.model.times.server_clock import ServerClock
 from celeriac.worker.node.committer import UNAVAILABLE_ERRORS
 
 _WARN_S = 1.0

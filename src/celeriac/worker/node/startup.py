@@ -9,6 +9,7 @@ from contextlib import closing, suppress
 from typing import TypeVar
 
 from celeriac._core.control.move_marks import refuse_marked
+from celeriac._core.model.calls.policy import EnginePolicy
 from celeriac._core.model.errors import (
     AccessDenied,
     BrokerRejected,
@@ -17,14 +18,13 @@ from celeriac._core.model.errors import (
     OperationalError,
     SchemaTooNew,
 )
-from celeriac._core.model.facts import BrokerFacts
-from celeriac._core.model.policy import EnginePolicy
 from celeriac._core.model.ports import (
     Backend,
     Broker,
 )
 from celeriac._core.model.ports.broker import why_no_failures
-from celeriac._core.model.run import Runnable
+from celeriac._core.model.runs.run import Runnable
+from celeriac._core.model.stores.facts import BrokerFacts
 from celeriac._core.rules.options import require_lanes
 from celeriac._core.runtime.backoff import Backoff
 from celeriac.worker.config import WorkerApp

@@ -11,9 +11,9 @@ from celeriac._core.engine.effects import FinalState, InterruptJob, SettleItem
 from celeriac._core.engine.events import Arrival, StopRequested
 from celeriac._core.engine.settle import SUPERSEDED_FINAL
 from celeriac._core.engine.state import InFlightJob
-from celeriac._core.model.durable import COPY_BYTES
+from celeriac._core.model.marks.durable import COPY_BYTES
 from celeriac._core.model.message import Delivery, Head, Release
-from celeriac._core.model.run import DiscardReason
+from celeriac._core.model.runs.run import DiscardReason
 from celeriac._core.model.states import FAILURE, RETRY, REVOKED, SKIPPED, SUCCESS
 from celeriac._core.pools.pool import ChildExit
 from celeriac._core.runtime.throttle import LogThrottle

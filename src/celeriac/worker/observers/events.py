@@ -7,11 +7,11 @@ from typing import Any
 from celeriac._core.engine.effects import FinalState, InterruptJob, SettleItem
 from celeriac._core.engine.state import InFlightJob
 from celeriac._core.execution.failures import exception_of
-from celeriac._core.model.attempts import Cause
-from celeriac._core.model.iso import utc_iso
+from celeriac._core.model.marks.attempts import Cause
 from celeriac._core.model.message import Bury, Delivery, Head, Release
-from celeriac._core.model.run import OutcomeSummary
+from celeriac._core.model.runs.run import OutcomeSummary
 from celeriac._core.model.states import FAILURE, RETRY, REVOKED, SUCCESS
+from celeriac._core.model.times.iso import utc_iso
 from celeriac._core.system.signals import signal_number
 from celeriac._core.wire.ipc import DoneFrame
 from celeriac._core.wire.saferepr import saferepr

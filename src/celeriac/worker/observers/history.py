@@ -21,15 +21,15 @@ from celeriac._core.engine.effects import FinalState, SettleItem
 from celeriac._core.engine.state import InFlightJob
 from celeriac._core.execution.failures import exception_of
 from celeriac._core.logs.errors import log_server_error
-from celeriac._core.model.call import RequestFields
-from celeriac._core.model.derived_ids import is_derived
-from celeriac._core.model.durable import COPY_BYTES
+from celeriac._core.model.calls.call import RequestFields
 from celeriac._core.model.errors import CeleriacError, ImproperlyConfigured
-from celeriac._core.model.inspection import decode_log
+from celeriac._core.model.marks.durable import COPY_BYTES
 from celeriac._core.model.message import Bury, Delivery, Head, Message, Release
 from celeriac._core.model.ports import StateBackend
-from celeriac._core.model.run import OutcomeSummary, Runnable, Usage
+from celeriac._core.model.runs.inspection import decode_log
+from celeriac._core.model.runs.run import OutcomeSummary, Runnable, Usage
 from celeriac._core.model.states import FAILURE, RECEIVED, SUCCESS
+from celeriac._core.model.workflows.derived_ids import is_derived
 from celeriac._core.monitoring.history.runs import CAUSE_TEXTS, INTERRUPTED, TaskRun, WorkflowStep
 from celeriac._core.monitoring.history.search import as_history_store
 from celeriac._core.monitoring.history.steps import KnownPlaces, following_steps, place_of

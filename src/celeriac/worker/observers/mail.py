@@ -22,7 +22,7 @@ from celeriac._core.engine.state import InFlightJob
 from celeriac._core.execution.failures import exception_of
 from celeriac._core.logs.format import on_one_line
 from celeriac._core.model.message import Bury, Delivery, Head, Release
-from celeriac._core.model.run import OutcomeSummary, Runnable
+from celeriac._core.model.runs.run import OutcomeSummary, Runnable
 from celeriac._core.model.states import FAILURE
 from celeriac._core.runtime.mail import failure_mail_options, send_mail
 from celeriac._core.runtime.throttle import LogThrottle

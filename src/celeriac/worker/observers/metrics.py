@@ -10,7 +10,7 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, gene
 from celeriac._core.engine.effects import FinalState
 from celeriac._core.engine.state import EngineState, InFlightJob
 from celeriac._core.model.message import Delivery, Head
-from celeriac._core.model.run import DiscardReason
+from celeriac._core.model.runs.run import DiscardReason
 from celeriac._core.model.states import FAILURE, RETRY, SUCCESS
 from celeriac._core.monitoring.counts import QueueCounts, ReadyAge
 from celeriac._core.monitoring.metrics import CONTENT_TYPE, queue_families, render

@@ -16,10 +16,10 @@ from msgspec import Struct, field
 
 from celeriac._core.engine.state import InFlightJob
 from celeriac._core.logs.errors import log_server_error
+from celeriac._core.model.calls.policy import key_label
 from celeriac._core.model.errors import CeleriacError, ImproperlyConfigured
-from celeriac._core.model.policy import key_label
 from celeriac._core.model.ports import StateBackend
-from celeriac._core.model.run import DiscardReason, Runnable, Usage
+from celeriac._core.model.runs.run import DiscardReason, Runnable, Usage
 from celeriac._core.model.states import FAILURE, RETRY, SKIPPED, SUCCESS
 from celeriac._core.monitoring.history.stats import StatsWriter
 from celeriac._core.monitoring.queue_age import wait_of

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from celeriac._core.model.shield import shield
+from celeriac._core.model.runs.shield import shield
 from celeriac.adapters.amqp.client.channel import (
     AmqpChannel,
     AmqpQueueCounts,

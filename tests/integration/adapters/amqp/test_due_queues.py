@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from celeriac import Celeriac, Queue
-from celeriac._core.model.entities import Entities
 from celeriac._core.model.errors import BrokerUnavailable
 from celeriac._core.model.message import Message
+from celeriac._core.model.stores.entities import Entities
 from celeriac.adapters.amqp import delays
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.amqp.dead_letters import PARKED

@@ -11,8 +11,8 @@ import time
 import pytest
 from msgspec.structs import replace
 
-from celeriac._core.model.attempts import attempt_of
 from celeriac._core.model.errors import BrokerUnavailable
+from celeriac._core.model.marks.attempts import attempt_of
 from celeriac._core.model.message import Ack, Bury, Message, Release, Settlement
 from celeriac.adapters.amqp import delays
 from celeriac.adapters.amqp.browse import QueueBrowser

@@ -9,9 +9,9 @@ from contextlib import closing, suppress
 
 import pytest
 
-from celeriac._core.model.entities import Entities
 from celeriac._core.model.errors import BrokerUnavailable
 from celeriac._core.model.message import Message
+from celeriac._core.model.stores.entities import Entities
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.amqp.client.declaring import DeclarationLock
 from celeriac.adapters.amqp.client.probe import PROBE_QUEUE

@@ -7,10 +7,10 @@ from collections import Counter
 
 import pytest
 
-from celeriac._core.model.clock import SystemClock
-from celeriac._core.model.entities import Entities, Exchange, Queue
 from celeriac._core.model.errors import BrokerUnavailable
 from celeriac._core.model.message import Ack, Message, Release, Settlement
+from celeriac._core.model.stores.entities import Entities, Exchange, Queue
+from celeriac._core.model.times.clock import SystemClock
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.redis.backend import RedisBackend
 from celeriac.adapters.sqlite.backend import SqliteBackend

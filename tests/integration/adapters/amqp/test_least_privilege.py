@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from celeriac import Celeriac, chord
-from celeriac._core.model.entities import Broadcast, Exchange, Queue
+from celeriac._core.model.stores.entities import Broadcast, Exchange, Queue
 from celeriac.exceptions import AccessDenied, BrokerRejected, BrokerUnavailable, CeleriacError
 from celeriac.operations import FailureFilter
 from support.reruns import never_rerun

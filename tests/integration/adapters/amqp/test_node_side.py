@@ -7,8 +7,8 @@ from functools import partial
 
 import pytest
 
-from celeriac._core.model.attempts import Cause, after
 from celeriac._core.model.errors import BrokerUnavailable
+from celeriac._core.model.marks.attempts import Cause, after
 from celeriac._core.model.message import Ack, Bury, Message, Release, Settlement
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection

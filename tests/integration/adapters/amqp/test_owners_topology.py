@@ -8,9 +8,9 @@ import time
 import pytest
 
 from celeriac import Celeriac
-from celeriac._core.model.entities import Broadcast, Entities, Exchange, Queue
 from celeriac._core.model.errors import BrokerMisconfigured
 from celeriac._core.model.message import Ack, Bury, Message, Release, Routing, Settlement
+from celeriac._core.model.stores.entities import Broadcast, Entities, Exchange, Queue
 from celeriac.adapters.redis.backend import RedisBackend
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from support.servers.ports import free_port

@@ -16,9 +16,9 @@ from typing import Any
 import pytest
 
 from celeriac import Celeriac
-from celeriac._core.model.context import RunEnvironment
 from celeriac._core.model.errors import BackendMisconfigured, BackendUnavailable, Ignore
 from celeriac._core.model.message import Record
+from celeriac._core.model.runs.context import RunEnvironment
 from celeriac._core.wire.records import RecordHead, encode_success
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.amqp.rpc import listener as rpc_listener

@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from celeriac import Binding, Broadcast, Exchange, Queue
-from celeriac._core.model.entities import Entities
 from celeriac._core.model.message import Message
+from celeriac._core.model.stores.entities import Entities
 from celeriac.adapters.amqp.celery_delays import DELAY_S_MAX, delay_key, level_declarations, queue_bindings
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Outgoing
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from celeriac import Celeriac, Queue
-from celeriac._core.model.call import Call
-from celeriac._core.model.entities import Entities
+from celeriac._core.model.calls.call import Call
 from celeriac._core.model.message import Ack, Delivery, Message, Settlement
+from celeriac._core.model.stores.entities import Entities
 from celeriac._core.wire.protocol2 import decode_head, encode_call
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.exceptions import BrokerRejected

@@ -17,11 +17,11 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from celeriac._core.model import attempts
-from celeriac._core.model.call import Call
-from celeriac._core.model.clock import SystemClock
+from celeriac._core.model.calls.call import Call
 from celeriac._core.model.errors import BrokerUnavailable
+from celeriac._core.model.marks import attempts
 from celeriac._core.model.message import Ack, Claim, Delivery, Message, Record, Release, Settlement
+from celeriac._core.model.times.clock import SystemClock
 from celeriac._core.wire.protocol2 import decode_head, encode_call
 from celeriac._core.wire.records import RecordHead, encode_state, encode_success
 from celeriac.adapters.redis import broker as redis_broker

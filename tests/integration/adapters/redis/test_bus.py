@@ -14,8 +14,8 @@ import redis
 
 from celeriac._core.control.client import ControlChannel, request_replies, send_request
 from celeriac._core.control.messages import CONTROL_TOPIC, Reply, Request, decode_request, encode_reply, reply_topic
-from celeriac._core.model.clock import SystemClock
-from celeriac._core.model.logical_clock import LogicalClock
+from celeriac._core.model.times.clock import SystemClock
+from celeriac._core.model.times.logical_clock import LogicalClock
 from celeriac._core.wire.broadcast import encode_broadcast_envelope
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.redis.broker import RedisBroker

@@ -11,10 +11,10 @@ import pytest
 from celeriac import Celeriac, chord
 from celeriac._core.engine.effects import FinalState
 from celeriac._core.execution import chords
-from celeriac._core.model.chords import ChordHeader, HeaderResult
-from celeriac._core.model.context import RunEnvironment
 from celeriac._core.model.errors import BackendUnavailable, ChordError
 from celeriac._core.model.message import Ack, Release
+from celeriac._core.model.runs.context import RunEnvironment
+from celeriac._core.model.workflows.chords import ChordHeader, HeaderResult
 from celeriac._core.wire.chords import encode_part
 from celeriac._core.wire.protocol2 import decode_request
 from celeriac._core.wire.serialization.serializers import JSON

@@ -8,9 +8,9 @@ import time
 
 import pytest
 
-from celeriac._core.model.chords import HeaderResult
 from celeriac._core.model.errors import BrokerMisconfigured, BrokerRejected, ImproperlyConfigured, OperationalError
 from celeriac._core.model.message import Ack, Bury, Claim, Message, Release, Settlement
+from celeriac._core.model.workflows.chords import HeaderResult
 from celeriac._core.wire.envelope import encode_envelope
 from celeriac.adapters.base.errors import StoreRejected
 from celeriac.adapters.redis import diagnostics

@@ -12,10 +12,10 @@ import pytest
 from msgspec.structs import replace
 
 from celeriac import Exchange, Queue
-from celeriac._core.model.entities import Entities
 from celeriac._core.model.errors import BrokerRejected, BrokerUnavailable
 from celeriac._core.model.message import Ack, Bury, Claim, Delivery, Message, Release, Settlement, Verdict
 from celeriac._core.model.ports.backlog import Change
+from celeriac._core.model.stores.entities import Entities
 from celeriac._core.wire.envelope import decode_envelope, encode_envelope
 from celeriac.adapters.redis import consumer
 from celeriac.adapters.redis.broker import RedisBroker

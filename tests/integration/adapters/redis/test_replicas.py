@@ -14,11 +14,11 @@ import pytest
 
 from celeriac import Celeriac, Limit, chord
 from celeriac._core.limits.table import LimitTable
-from celeriac._core.model.best_effort import best_effort_writes
-from celeriac._core.model.chords import ChordHeader, HeaderResult
+from celeriac._core.model.calls.policy import SharedLimit
 from celeriac._core.model.errors import BackendUnavailable, BrokerUnavailable, ImproperlyConfigured, OperationalError
 from celeriac._core.model.message import Ack, Message, Record, Settlement
-from celeriac._core.model.policy import SharedLimit
+from celeriac._core.model.stores.best_effort import best_effort_writes
+from celeriac._core.model.workflows.chords import ChordHeader, HeaderResult
 from celeriac._features.durable.journals.store import find_stored
 from celeriac.adapters.redis.backend import RedisBackend
 from celeriac.beat.catalog import EntryNotFound

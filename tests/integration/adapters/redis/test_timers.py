@@ -8,8 +8,8 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from celeriac._core.model.clock import SystemClock
 from celeriac._core.model.message import Ack, Message, Settlement
+from celeriac._core.model.times.clock import SystemClock
 from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.worker.node.committer import Committer
 from celeriac.worker.node.consumer import BrokerConsumer

@@ -9,9 +9,9 @@ from contextlib import suppress
 
 import pytest
 
-from celeriac._core.model.chords import ChordHeader, HeaderResult
 from celeriac._core.model.errors import BackendUnavailable, BrokerUnavailable
 from celeriac._core.model.message import Ack, Message, Settlement
+from celeriac._core.model.workflows.chords import ChordHeader, HeaderResult
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.redis.backend import RedisBackend
 from celeriac.adapters.redis.broker import RedisBroker

@@ -9,8 +9,8 @@ from contextlib import closing
 import pytest
 import sqlalchemy as sa
 
-from celeriac._core.model.chords import ChordHeader, HeaderResult
 from celeriac._core.model.message import Ack, Bury, Claim, Message, Record, Settlement
+from celeriac._core.model.workflows.chords import ChordHeader, HeaderResult
 from celeriac.adapters.sql import schema
 from celeriac.adapters.sql.backend import SqlBackend
 from celeriac.exceptions import BrokerMisconfigured, BrokerRejected, BrokerUnavailable

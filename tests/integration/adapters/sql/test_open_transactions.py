@@ -6,9 +6,9 @@ import pytest
 from msgspec.structs import replace
 
 from celeriac import group
-from celeriac._core.model.failures import FailureLimits
 from celeriac._core.model.message import Ack, Bury, Message, Release, Settlement
 from celeriac._core.model.ports.backlog import Change
+from celeriac._core.model.stores.failures import FailureLimits
 from celeriac.adapters.sql import atomic, kv
 from celeriac.adapters.sql.backend import SqlBackend
 from celeriac.adapters.sql.broker import SqlBroker

@@ -9,9 +9,9 @@ import pytest
 from msgspec.structs import replace
 
 from celeriac import Celeriac
-from celeriac._core.model.chords import ChordHeader, HeaderResult
 from celeriac._core.model.ids import random_id
 from celeriac._core.model.message import Ack, Claim, Record, Settlement
+from celeriac._core.model.workflows.chords import ChordHeader, HeaderResult
 from celeriac.adapters.sql.backend import SqlBackend
 from celeriac.adapters.sql.results import result_channel
 from celeriac.adapters.sql.statements import LISTENER_LOCK

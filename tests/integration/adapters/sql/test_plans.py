@@ -8,9 +8,9 @@ import pytest
 import sqlalchemy as sa
 from msgspec.structs import replace
 
-from celeriac._core.model.chords import ChordHeader, HeaderResult
 from celeriac._core.model.ids import random_id
 from celeriac._core.model.message import Claim, Release, Settlement
+from celeriac._core.model.workflows.chords import ChordHeader, HeaderResult
 from celeriac.adapters.sql import schema
 from celeriac.adapters.sql.backend import SqlBackend
 from celeriac.adapters.sql.database import BATCH_ROWS

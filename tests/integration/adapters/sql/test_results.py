@@ -8,9 +8,9 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.dialects import oracle
 
-from celeriac._core.model.chords import ChordHeader, HeaderResult
-from celeriac._core.model.context import Context
 from celeriac._core.model.message import Record
+from celeriac._core.model.runs.context import Context
+from celeriac._core.model.workflows.chords import ChordHeader, HeaderResult
 from celeriac.adapters.sql import chords, kv, results, schema
 from celeriac.adapters.sql.database import Database
 from celeriac.exceptions import BackendRejected, ContentDisallowed

@@ -7,8 +7,8 @@ import pytest
 import sqlalchemy as sa
 
 from celeriac import chord
-from celeriac._core.model.chords import ChordHeader
 from celeriac._core.model.message import Message
+from celeriac._core.model.workflows.chords import ChordHeader
 from celeriac.adapters.sql import schema
 from celeriac.adapters.sql.backend import SqlBackend
 from celeriac.adapters.sql.broker import SqlBroker

@@ -8,10 +8,10 @@ import runpy
 import pytest
 from msgspec.structs import replace
 
-from celeriac._core.model.call import Call
-from celeriac._core.model.context import Context
+from celeriac._core.model.calls.call import Call
+from celeriac._core.model.calls.options import HEADER_OPTIONS
 from celeriac._core.model.errors import SignatureError
-from celeriac._core.model.options import HEADER_OPTIONS
+from celeriac._core.model.runs.context import Context
 from celeriac._core.wire.headers import STANDARD_HEADERS
 from celeriac._core.wire.protocol2 import decode_request, encode_call
 from celeriac._core.wire.serialization.signed_headers import (

@@ -9,8 +9,8 @@ import pytest
 import sqlalchemy as sa
 
 from celeriac import Celeriac, chord, xstarmap
-from celeriac._core.model.atomic import AtomicCall
 from celeriac._core.model.message import Receipt, Record
+from celeriac._core.model.runs.atomic import AtomicCall
 from celeriac.adapters.sql import atomic
 from celeriac.exceptions import BrokerUnavailable
 from integration.features.atomic.bank import Bank, signal_all

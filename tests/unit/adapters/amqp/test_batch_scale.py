@@ -2,7 +2,7 @@
 
 import pytest
 
-from celeriac._core.model.policy import EnginePolicy
+from celeriac._core.model.calls.policy import EnginePolicy
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.worker.node.build import policy_for_broker
 

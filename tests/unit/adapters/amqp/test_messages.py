@@ -10,7 +10,7 @@ from decimal import Decimal
 import pytest
 from msgspec.structs import replace
 
-from celeriac._core.model.call import Call
+from celeriac._core.model.calls.call import Call
 from celeriac._core.model.errors import BrokerRejected, DecodeError
 from celeriac._core.model.message import Message
 from celeriac._core.wire import protocol1, protocol2

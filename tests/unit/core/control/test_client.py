@@ -15,7 +15,7 @@ from celeriac._core.control.client import request_replies as ask_by
 from celeriac._core.control.client import send_request as tell_by
 from celeriac._core.control.messages import CONTROL_TOPIC, Reply, Request, decode_request, encode_reply
 from celeriac._core.model.errors import EncodeError
-from celeriac._core.model.logical_clock import LogicalClock
+from celeriac._core.model.times.logical_clock import LogicalClock
 from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.adapters.sqlite.bus import SqliteBus
 

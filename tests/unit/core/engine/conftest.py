@@ -7,8 +7,8 @@ import pytest
 from celeriac._core.engine.effects import RequestMessages, RunJobs, Settle
 from celeriac._core.engine.events import Arrival, ChildReady, Delivered, JobFinished, JobStarted, Now, Tick
 from celeriac._core.engine.step import new_state, start, step, wake_at
+from celeriac._core.model.calls.policy import Batching, EnginePolicy, PoolPolicy, TaskPolicy
 from celeriac._core.model.message import Ack, Delivery, Head, Message, Receipt, Record
-from celeriac._core.model.policy import Batching, EnginePolicy, PoolPolicy, TaskPolicy
 
 TASKS = {
     policy.name: policy

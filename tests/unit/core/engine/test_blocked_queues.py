@@ -4,8 +4,8 @@ import pytest
 
 from celeriac._core.engine.effects import RequestMessages
 from celeriac._core.engine.events import JobWaiting, PausesChanged, StopRequested
+from celeriac._core.model.calls.policy import PoolPolicy
 from celeriac._core.model.message import Release
-from celeriac._core.model.policy import PoolPolicy
 
 POOLS = (PoolPolicy("prefork", 1, 1), PoolPolicy("asyncio", 1, 100, kills=False, on_demand=True))
 NONE = frozenset()

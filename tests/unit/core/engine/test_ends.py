@@ -17,9 +17,9 @@ from celeriac._core.engine.events import (
     TasksCancelled,
 )
 from celeriac._core.engine.state import FAILURE_PATH_TRIES_MAX
-from celeriac._core.model.attempts import Cause
+from celeriac._core.model.calls.policy import PoolPolicy
+from celeriac._core.model.marks.attempts import Cause
 from celeriac._core.model.message import Ack, Bury, ErrorSummary, Receipt, Release
-from celeriac._core.model.policy import PoolPolicy
 from celeriac._core.model.states import FAILURE, RETRY, REVOKED, SUCCESS
 
 KILLED = "signal 9 (SIGKILL)"

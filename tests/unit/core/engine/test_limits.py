@@ -32,8 +32,8 @@ from celeriac._core.engine.events import (
 )
 from celeriac._core.limits.definitions import NO_KEY
 from celeriac._core.limits.keys import key_of
+from celeriac._core.model.calls.policy import KeyArgument, PoolPolicy, SharedLimit, TaskLimits, TaskPolicy
 from celeriac._core.model.message import Ack, Release
-from celeriac._core.model.policy import KeyArgument, PoolPolicy, SharedLimit, TaskLimits, TaskPolicy
 
 GLOBAL = SharedLimit("global", interval_s=0.5)
 TWO = SharedLimit("two", concurrency_max=2)

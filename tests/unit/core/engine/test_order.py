@@ -9,8 +9,8 @@ import pytest
 
 from celeriac._core.engine.effects import RecallJobs
 from celeriac._core.engine.events import Delivered, JobFinished, JobsReturned, Tick
+from celeriac._core.model.calls.policy import PoolPolicy
 from celeriac._core.model.message import Ack, Release
-from celeriac._core.model.policy import PoolPolicy
 
 BACKLOG = 150
 PREFORK = PoolPolicy("prefork", 1, 1, kills=True)

@@ -6,9 +6,9 @@ from msgspec.structs import replace
 
 from celeriac._core.engine.effects import ReleasePermits, RequestPermits
 from celeriac._core.engine.events import BucketAnswer, Delivered, PausesChanged, PermitsAnswered, TasksCancelled
-from celeriac._core.model.equal_calls import WAITING_PROPERTY
-from celeriac._core.model.internal_tasks import ACCUMULATE_TASK, ServedTask
-from celeriac._core.model.policy import PoolPolicy, SharedLimit, TaskLimits, TaskPolicy, Uniqueness
+from celeriac._core.model.calls.policy import PoolPolicy, SharedLimit, TaskLimits, TaskPolicy, Uniqueness
+from celeriac._core.model.marks.equal_calls import WAITING_PROPERTY
+from celeriac._core.model.marks.internal_tasks import ACCUMULATE_TASK, ServedTask
 
 POOLS = (PoolPolicy("prefork", 1, 1), PoolPolicy("asyncio", 1, 10, kills=False), PoolPolicy("batch:store", 1, 10))
 PREFORK_CHILD, ASYNCIO_CHILD, BATCH_CHILD = 1, 2, 3

@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from celeriac._core.engine.events import Arrival, Delivered
 from celeriac._core.engine.plain import PLAIN_OPTIONS, is_plain_task
+from celeriac._core.model.calls.policy import TaskPolicy
 from celeriac._core.model.message import Delivery, Head
-from celeriac._core.model.policy import TaskPolicy
 
 UNUSUAL = {
     Head: {"linked": True, "has_special_headers": True, "expires_at": 2e9},

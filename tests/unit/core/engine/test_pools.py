@@ -16,9 +16,9 @@ from celeriac._core.engine.events import (
     StopRequested,
 )
 from celeriac._core.engine.step import wake_at
-from celeriac._core.model.attempts import Cause, after
+from celeriac._core.model.calls.policy import PoolPolicy
+from celeriac._core.model.marks.attempts import Cause, after
 from celeriac._core.model.message import Receipt, Release
-from celeriac._core.model.policy import PoolPolicy
 
 BOTH = (PoolPolicy("prefork", 2), PoolPolicy("asyncio", 1, 20, kills=False))
 ON_DEMAND = (PoolPolicy("prefork"), PoolPolicy("asyncio", 1, 20, kills=False, on_demand=True))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from celeriac._core.engine.effects import LogMessage, OutcomeDropped
 from celeriac._core.engine.events import ChildDied, LeaseLost
-from celeriac._core.model.attempts import Cause
+from celeriac._core.model.marks.attempts import Cause
 from celeriac._core.model.message import Release
 
 

@@ -25,7 +25,7 @@ from celeriac._core.engine.events import (
     TimeLimitsChanged,
 )
 from celeriac._core.engine.step import wake_at
-from celeriac._core.model.attempts import Cause
+from celeriac._core.model.marks.attempts import Cause
 from celeriac._core.model.message import Ack, Receipt, Release
 from celeriac._core.model.states import FAILURE, REVOKED
 

@@ -7,7 +7,7 @@ import pytest
 from celeriac._core.engine.effects import ExitNode, InterruptJob, KillChild, LogMessage, RecallJobs, SpawnChild
 from celeriac._core.engine.events import ChildDied, Confirmed, JobsReturned, StopRequested
 from celeriac._core.engine.state import EXIT_WAIT_S, FAILURE_PATH_TRIES_MAX, UNWIND_WAIT_S
-from celeriac._core.model.attempts import Cause
+from celeriac._core.model.marks.attempts import Cause
 from celeriac._core.model.message import Ack, Receipt, Release
 from celeriac._core.model.states import FAILURE, RETRY, SUCCESS
 

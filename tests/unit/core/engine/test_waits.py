@@ -14,7 +14,7 @@ from celeriac._core.engine.events import (
     ResizeRequested,
     StopRequested,
 )
-from celeriac._core.model.policy import PoolPolicy
+from celeriac._core.model.calls.policy import PoolPolicy
 
 
 @pytest.fixture

@@ -10,9 +10,9 @@ import pytest
 
 from celeriac._core.execution.body import TRACEBACK_CHARS_MAX, execute, release
 from celeriac._core.model import states
-from celeriac._core.model.context import Context, Run, get_current_run
 from celeriac._core.model.errors import Ignore, Reject, Retry, SoftTimeLimitExceeded
-from celeriac._core.model.run import Outcome
+from celeriac._core.model.runs.context import Context, Run, get_current_run
+from celeriac._core.model.runs.run import Outcome
 from celeriac._core.system.interpreter import HAS_REFERENCE_COUNTS
 from support.clock import ManualClock
 from support.sample_task import SampleTask

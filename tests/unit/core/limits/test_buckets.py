@@ -3,7 +3,7 @@
 import pytest
 
 from celeriac._core.limits.buckets import Asker, BucketRecord, Waiter, decide, with_hold
-from celeriac._core.model.policy import SharedLimit
+from celeriac._core.model.calls.policy import SharedLimit
 
 NOW = 1000.0
 ASKER = Asker(node="node", line="", now=NOW, ahead_s=1.0, catch_up_s=0.0)

@@ -15,9 +15,9 @@ from celeriac._core.logs.format import ColorFormatter, JsonFormatter
 from celeriac._core.logs.redirect import RedirectedStream, original_stream
 from celeriac._core.logs.setup import LogOptions, file_name_of, level_of, setup_logs, wants_color, write_info
 from celeriac._core.logs.tasks import message_unreadable, task_received
-from celeriac._core.model.context import Context, Run, enter_run, leave_run
 from celeriac._core.model.errors import ImproperlyConfigured
 from celeriac._core.model.message import Head
+from celeriac._core.model.runs.context import Context, Run, enter_run, leave_run
 from celeriac.utils.log import TaskFormatter, get_logger, get_task_logger
 from support.sample_task import SampleTask
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from celeriac import Celeriac
-from celeriac._core.model.attempts import Cause, after, attempt_of, cause_of
+from celeriac._core.model.marks.attempts import Cause, after, attempt_of, cause_of
 from celeriac._core.model.message import Delivery, Message, Receipt, history_of
 from celeriac.testing import Sandbox
 

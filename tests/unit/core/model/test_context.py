@@ -6,8 +6,9 @@ from datetime import datetime, timezone
 
 import pytest
 
-from celeriac._core.model.call import RequestFields
-from celeriac._core.model.context import (
+from celeriac._core.model.calls.call import RequestFields
+from celeriac._core.model.calls.policy import TaskPolicy
+from celeriac._core.model.runs.context import (
     Context,
     Run,
     RunEnvironment,
@@ -18,7 +19,6 @@ from celeriac._core.model.context import (
     get_worker_run,
     leave_run,
 )
-from celeriac._core.model.policy import TaskPolicy
 from support.sample_task import SampleTask
 
 ATTRIBUTES = [

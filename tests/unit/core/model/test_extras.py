@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from celeriac._core.model.extras import install_command
+from celeriac._core.model.advice.extras import install_command
 from celeriac.cli.failure import to_command_error
 from celeriac.exceptions import ImproperlyConfigured, MissingDependency
 

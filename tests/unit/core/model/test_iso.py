@@ -2,7 +2,7 @@
 
 from datetime import datetime, timezone
 
-from celeriac._core.model import iso
+from celeriac._core.model.times import iso
 
 
 class ReplacedDatetime(datetime):

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from celeriac._core.model.logical_clock import VALUE_MAX, LogicalClock
+from celeriac._core.model.times.logical_clock import VALUE_MAX, LogicalClock
 
 
 def test_each_event_that_is_sent_has_the_next_number():

@@ -2,7 +2,7 @@ import time
 
 import pytest
 
-from celeriac._core.model.server_clock import ServerClock
+from celeriac._core.model.times.server_clock import ServerClock
 
 
 def test_the_offset_is_measured_again_only_after_a_minute_or_when_the_local_clock_is_set(monkeypatch):

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from celeriac._core.execution.thread_interrupts import ThreadGuard
-from celeriac._core.model.shield import Guard, InterruptPhase, shield
+from celeriac._core.model.runs.shield import Guard, InterruptPhase, shield
 from celeriac._core.system.interpreter import IS_PYPY
 
 

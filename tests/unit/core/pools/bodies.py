@@ -20,8 +20,8 @@ from types import FrameType
 from typing import Any
 
 from celeriac import Celeriac, Task
-from celeriac._core.model.context import get_current_run
-from celeriac._core.model.shield import shield
+from celeriac._core.model.runs.context import get_current_run
+from celeriac._core.model.runs.shield import shield
 from celeriac.exceptions import SoftTimeLimitExceeded
 
 app = Celeriac("bodies", broker="memory://bodies", set_as_current=False)

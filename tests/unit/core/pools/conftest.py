@@ -19,8 +19,8 @@ import pytest
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac._core.model.call import Call
-from celeriac._core.model.policy import PoolPolicy
+from celeriac._core.model.calls.call import Call
+from celeriac._core.model.calls.policy import PoolPolicy
 from celeriac._core.pools.hosts import Sockets
 from celeriac._core.pools.pool import ChildExit, HostedPool
 from celeriac._core.pools.slot_table import RECORD_BYTES, SlotTable

@@ -12,8 +12,8 @@ import time
 
 import pytest
 
+from celeriac._core.model.calls.policy import ISOLATED_CHILDREN_MAX, PoolPolicy
 from celeriac._core.model.message import Ack, Message
-from celeriac._core.model.policy import ISOLATED_CHILDREN_MAX, PoolPolicy
 from celeriac._core.pools.hosts import SOFT_SIGNAL
 from celeriac._core.pools.pool import ChildInfo, HostedPool, facts_of, records_needed, records_of
 from celeriac._core.pools.slot_table import RECORD_BYTES, SUCCESS_RECORDS, SUCCESSES_MAX, SlotTable

@@ -14,7 +14,7 @@ from msgspec import Struct
 from celeriac._core.execution import thread_interrupts
 from celeriac._core.execution.coroutine_interrupts import InterruptibleCoroutine
 from celeriac._core.execution.thread_interrupts import ThreadGuard
-from celeriac._core.model.shield import Guard, InterruptPhase
+from celeriac._core.model.runs.shield import Guard, InterruptPhase
 from celeriac._core.pools.asyncio import AsyncioHost
 from celeriac._core.pools.blocked_jobs import BlockedJobs
 from celeriac._core.pools.channel import NodeChannel

@@ -9,7 +9,7 @@ import pytest
 
 from celeriac._core.model.errors import EncodeError, TaskError, WorkerLostError
 from celeriac._core.model.message import Ack, Bury, Message
-from celeriac._core.model.run import JobResult
+from celeriac._core.model.runs.run import JobResult
 from celeriac._core.pools.hosts import pack_done
 from celeriac._core.wire.ipc import DoneFrame, FrameReader, JobFrame, RecordFrame, ResumedFrame, WaitingFrame
 from unit.core.pools.bodies import CLEANED, GO, HOOKS, LEFT, app, board

@@ -6,7 +6,7 @@ from itertools import count
 import pytest
 
 from celeriac import Celeriac, Exchange, Queue
-from celeriac._core.model.canvas import Chain, Chord, Group, Leaf
+from celeriac._core.model.workflows.canvas import Chain, Chord, Group, Leaf
 from celeriac._core.rules.workflow.build import split_chord
 from celeriac._core.rules.workflow.start import freeze, part_ids
 from support.memory_app import app, peek, plain_environment

@@ -4,7 +4,7 @@ from itertools import count
 
 import pytest
 
-from celeriac._core.model.canvas import Chain, Chord, Group, Leaf
+from celeriac._core.model.workflows.canvas import Chain, Chord, Group, Leaf
 from celeriac._core.rules.workflow.start import BeginChord, freeze, part_ids, starts, streamed_starts
 
 

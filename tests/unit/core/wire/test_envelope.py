@@ -9,7 +9,7 @@ from base64 import b64encode
 import pytest
 from msgspec.structs import replace
 
-from celeriac._core.model.call import Call
+from celeriac._core.model.calls.call import Call
 from celeriac._core.model.errors import BrokerRejected, DecodeError
 from celeriac._core.model.message import Message
 from celeriac._core.wire import protocol1, protocol2

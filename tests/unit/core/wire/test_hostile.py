@@ -7,7 +7,7 @@ import zlib
 import pytest
 from msgspec.structs import replace
 
-from celeriac._core.model.call import Call
+from celeriac._core.model.calls.call import Call
 from celeriac._core.model.errors import DecodeError, EncodeError
 from celeriac._core.model.message import Record
 from celeriac._core.wire.protocol2 import HEADERS_BYTES_MAX, decode_head, decode_request, encode_call

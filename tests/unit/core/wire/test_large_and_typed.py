@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from celeriac._core.model.call import Call
+from celeriac._core.model.calls.call import Call
 from celeriac._core.model.errors import EncodeError
 from celeriac._core.wire.envelope import decode_envelope, encode_envelope
 from celeriac._core.wire.protocol2 import NO_LINKS, decode_head, decode_request, encode_call

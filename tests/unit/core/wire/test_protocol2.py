@@ -15,10 +15,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from celeriac._core.model.call import Call
-from celeriac._core.model.canvas import Leaf
+from celeriac._core.model.calls.call import Call
 from celeriac._core.model.errors import ContentDisallowed, DecodeError, EncodeError
 from celeriac._core.model.message import Message
+from celeriac._core.model.workflows.canvas import Leaf
 from celeriac._core.wire import protocol1, protocol2
 from celeriac._core.wire.headers import aware
 from celeriac._core.wire.serialization.serializers import SERIALIZERS

@@ -8,7 +8,8 @@ from datetime import datetime, timedelta, timezone
 import pytest
 
 from celeriac import chord, durable, group, signature
-from celeriac.operations import FailureFilter, letter_actions
+from celeriac.operations import FailureFilter
+from celeriac.operations.failed import actions as letter_actions
 
 ALL = FailureFilter()
 CHARGES = FailureFilter(task="charge")

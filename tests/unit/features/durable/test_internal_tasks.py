@@ -3,7 +3,7 @@
 import pytest
 
 from celeriac import chord, durable, group
-from celeriac._core.model.internal_tasks import INTERNAL_TASKS, SERVED_HEADER, served_by
+from celeriac._core.model.marks.internal_tasks import INTERNAL_TASKS, SERVED_HEADER, served_by
 
 SCHEDULING = {"queue": "chat", "priority": "high"}
 BODIES = {

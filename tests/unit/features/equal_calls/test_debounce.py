@@ -11,7 +11,7 @@ from datetime import timedelta
 import pytest
 
 from celeriac import Celeriac, Task, chain, chord, group
-from celeriac._core.model.ticks import TICK_HEADER
+from celeriac._core.model.marks.ticks import TICK_HEADER
 from celeriac.cli import main
 from celeriac.exceptions import BackendUnavailable, ImproperlyConfigured, TaskRevokedError
 from celeriac.operations import FailureFilter

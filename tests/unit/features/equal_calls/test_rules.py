@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from celeriac._core.model.equal_calls import SendStamp
-from celeriac._core.model.policy import Debounce, Uniqueness
+from celeriac._core.model.calls.policy import Debounce, Uniqueness
+from celeriac._core.model.marks.equal_calls import SendStamp
 from celeriac._features.equal_calls.rules import Burst, ComparedCall, KeyHistory, owners_for, with_debounced, with_owner
 
 DEBOUNCE = Debounce(wait_s=10, max_s=25)

@@ -13,9 +13,8 @@ import msgspec
 import pytest
 
 from celeriac._core.engine.effects import FinalState
-from celeriac._core.model.attempts import Cause
-from celeriac._core.model.call import Call
-from celeriac._core.model.context import get_current_run
+from celeriac._core.model.calls.call import Call
+from celeriac._core.model.calls.result_handle import ResultHandle
 from celeriac._core.model.errors import (
     ContentDisallowed,
     DecodeError,
@@ -28,8 +27,9 @@ from celeriac._core.model.errors import (
     TaskRevokedError,
     WorkerLostError,
 )
+from celeriac._core.model.marks.attempts import Cause
 from celeriac._core.model.message import Ack, Bury, ErrorSummary, Message, Release
-from celeriac._core.model.result_handle import ResultHandle
+from celeriac._core.model.runs.context import get_current_run
 from celeriac._core.wire.protocol2 import decode_request
 from celeriac._core.wire.records import decode_record
 from celeriac.worker.child.execute import perform

@@ -20,7 +20,7 @@ from celeriac._core.control.client import ControlChannel
 from celeriac._core.control.messages import Request, control_topic, decode_reply, encode_request
 from celeriac._core.engine.events import Now, TasksCancelled, TimeLimitsChanged
 from celeriac._core.engine.state import EngineState
-from celeriac._core.model.clock import SystemClock
+from celeriac._core.model.times.clock import SystemClock
 from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.worker.control.handlers import CommandHandlers, ControlTargets
 from celeriac.worker.control.responder import ControlRequest, ControlResponder

@@ -11,9 +11,9 @@ from celeriac._core.control.messages import SHOWN_MAX
 from celeriac._core.engine.events import Arrival, ChildReady, Delivered, Event, JobStarted, Now
 from celeriac._core.engine.state import EngineState
 from celeriac._core.engine.step import new_state, start, step
-from celeriac._core.model.entities import Exchange, Queue
+from celeriac._core.model.calls.policy import EnginePolicy, PoolPolicy, TaskPolicy
 from celeriac._core.model.message import Delivery, Head, Message, Receipt
-from celeriac._core.model.policy import EnginePolicy, PoolPolicy, TaskPolicy
+from celeriac._core.model.stores.entities import Exchange, Queue
 from celeriac._core.system.processes import resource_usage
 from celeriac.worker.control.snapshot import (
     NodeSnapshot,

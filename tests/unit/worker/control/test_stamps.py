@@ -10,8 +10,8 @@ import pytest
 from celeriac._core.control.revocation import REVOKED_MAX
 from celeriac._core.engine.events import TasksCancelled
 from celeriac._core.engine.state import EngineState
+from celeriac._core.model.calls.policy import EnginePolicy
 from celeriac._core.model.message import Delivery, Message, Receipt
-from celeriac._core.model.policy import EnginePolicy
 from celeriac.worker.control.revoked import STAMPS_MAX, RevokedStamps, RevokedTasks, StampsRevoked, stamps_of
 
 

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from celeriac._core.model.clock import SystemClock
 from celeriac._core.model.errors import BrokerUnavailable
-from celeriac._core.model.logical_clock import LogicalClock
+from celeriac._core.model.times.clock import SystemClock
+from celeriac._core.model.times.logical_clock import LogicalClock
 from celeriac.events.messages import Event, decode_events
 from celeriac.worker.config import EventOptions
 from celeriac.worker.events.emitter import WAITING_MAX, EventEmitter

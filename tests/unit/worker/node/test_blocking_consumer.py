@@ -9,10 +9,10 @@ import time
 
 import pytest
 
-from celeriac._core.model.clock import SystemClock
 from celeriac._core.model.errors import BrokerUnavailable
 from celeriac._core.model.message import Ack, Message, Settlement
 from celeriac._core.model.ports import Broker, Wakeups
+from celeriac._core.model.times.clock import SystemClock
 from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.worker.node.blocking_consumer import BlockingConsumer, WakeupAdapter
 from celeriac.worker.node.committer import Committer

@@ -16,7 +16,6 @@ An optional capability is a *part*: an attribute such as `Broker.admin` or `Back
 port, or None. A small variation is a *hook*: a method with a default. The guide "Write a broker" has a table of the parts.
 """
 
-from celeriac._core.model.clock import Clock
 from celeriac._core.model.ports.adapter import StoreAdapter
 from celeriac._core.model.ports.admin import BrokerAdmin
 from celeriac._core.model.ports.backend import Backend, ResultWaits, ResultWatch, StateBackend
@@ -39,6 +38,7 @@ from celeriac._core.model.ports.transactions import (
     Transactions,
 )
 from celeriac._core.model.ports.wakeups import Wakeups
+from celeriac._core.model.times.clock import Clock
 
 __all__ = [
     "AtomicKvStore",

@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from typing import ClassVar
 
-from celeriac._core.model.cancel_scope import revocable_ids
+from celeriac._core.model.marks.cancel_scope import revocable_ids
 from celeriac._core.model.message import CountLimits, DeadLetter, Depth, MessageState, PeekedMessage
 
 CLAIMED_MAX = 10_000

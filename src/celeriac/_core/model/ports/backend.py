@@ -19,7 +19,6 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-from celeriac._core.model.facts import BackendFacts
 from celeriac._core.model.message import Record
 from celeriac._core.model.ports.adapter import Shortage, StoreAdapter
 from celeriac._core.model.ports.broker import Broker
@@ -27,6 +26,7 @@ from celeriac._core.model.ports.chords import ChordStore
 from celeriac._core.model.ports.stores import AtomicKvStore, KvStore, SortedStore
 from celeriac._core.model.ports.transfer import BackendTransfer
 from celeriac._core.model.states import READY_STATES
+from celeriac._core.model.stores.facts import BackendFacts
 
 PROBE_KEY = "warnings-probe"
 PROBE_KEEP_S = 60.0

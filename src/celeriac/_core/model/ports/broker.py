@@ -27,7 +27,6 @@ from collections.abc import Callable, Sequence
 from typing import ClassVar, NamedTuple
 
 from celeriac._core.model.errors import BrokerRejected
-from celeriac._core.model.facts import BrokerFacts
 from celeriac._core.model.message import (
     Claim,
     Delivery,
@@ -49,8 +48,9 @@ from celeriac._core.model.ports.topology import Topology
 from celeriac._core.model.ports.transactions import Transactions
 from celeriac._core.model.ports.transfer import BrokerTransfer
 from celeriac._core.model.ports.wakeups import Wakeups
-from celeriac._core.model.requirements import BrokerUsage, Requirements
-from celeriac._core.model.server_clock import ServerClock
+from celeriac._core.model.stores.facts import BrokerFacts
+from celeriac._core.model.stores.requirements import BrokerUsage, Requirements
+from celeriac._core.model.times.server_clock import ServerClock
 
 WorkTest = Callable[[Sequence[PeekedMessage]], bool]
 """Returns whether a worker is needed for one of some waiting messages."""

@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from typing import Protocol
 
-from celeriac._core.model.server_clock import ServerClock
+from celeriac._core.model.times.server_clock import ServerClock
 
 
 class Bus(ABC):

@@ -6,8 +6,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from typing import ClassVar
 
-from celeriac._core.model.failures import FailureGroup, FailureLimits, FailurePage, FailureTotals
 from celeriac._core.model.message import DeadLetter, Message, Settlement
+from celeriac._core.model.stores.failures import FailureGroup, FailureLimits, FailurePage, FailureTotals
 
 
 class FailureStore(ABC):

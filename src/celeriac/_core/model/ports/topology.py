@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from typing import ClassVar
 
-from celeriac._core.model.entities import Exchange, Queue
+from celeriac._core.model.stores.entities import Exchange, Queue
 
 
 class Topology(ABC):

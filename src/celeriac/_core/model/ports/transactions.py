@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable, Hashable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, NamedTuple, Protocol, TypeVar
 
-from celeriac._core.model.atomic import AtomicCall
 from celeriac._core.model.message import Message, Record
+from celeriac._core.model.runs.atomic import AtomicCall
 
 T = TypeVar("T")
 

@@ -9,9 +9,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Literal, NamedTuple
 
-from celeriac._core.model.chords import ChordHeader, HeaderResult
 from celeriac._core.model.message import Bury, Message, Priority, Record
 from celeriac._core.model.ports.backlog import ScannedMessage
+from celeriac._core.model.workflows.chords import ChordHeader, HeaderResult
 
 Role = Literal["broker", "result store", "state store"]
 """What an app uses a store for."""

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from msgspec import Struct, field
 
-from celeriac._core.model.attempts import Cause
-from celeriac._core.model.inspection import LogLine
+from celeriac._core.model.marks.attempts import Cause
+from celeriac._core.model.runs.inspection import LogLine
 
 INTERRUPTED = "INTERRUPTED"
 """The state of a run that ended without an outcome, after which its message went back to the queue."""
@@ -56,7 +56,7 @@ class TaskRun(Struct, frozen=True, gc=False, array_like=True):
     traceback: str | None = None
     retries: int = 0
     starts: int = 0
-    """Earlier starts of the same message that had no outcome (see `celeriac._core.model.attempts`)."""
+    """Earlier starts of the same message that had no outcome (see `celeriac._core.model.marks.attempts`)."""
     root_id: str | None = None
     parent_id: str | None = None
     group_id: str | None = None

@@ -11,9 +11,9 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from celeriac._core.model.calls.hidden import HiddenArguments
 from celeriac._core.model.errors import ImproperlyConfigured
-from celeriac._core.model.hidden import HiddenArguments
-from celeriac._core.model.internal_tasks import UNLISTED_TASKS
+from celeriac._core.model.marks.internal_tasks import UNLISTED_TASKS
 from celeriac._core.model.ports import SortedStore, StateBackend
 from celeriac._core.monitoring.history.layout import (
     ACTIVITY_KEPT_S,

@@ -8,12 +8,12 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from celeriac._core.model.call import RequestFields
-from celeriac._core.model.canvas import Chain, Chord, Group, Leaf, Node, is_empty, parts_of
-from celeriac._core.model.derived_ids import SEED_PROPERTY, block_of, in_same_block, is_derived, position_of
-from celeriac._core.model.durable import NOTIFY_TASK, Caller, caller_of
+from celeriac._core.model.calls.call import RequestFields
 from celeriac._core.model.errors import DecodeError
+from celeriac._core.model.marks.durable import NOTIFY_TASK, Caller, caller_of
 from celeriac._core.model.message import Head, Message
+from celeriac._core.model.workflows.canvas import Chain, Chord, Group, Leaf, Node, is_empty, parts_of
+from celeriac._core.model.workflows.derived_ids import SEED_PROPERTY, block_of, in_same_block, is_derived, position_of
 from celeriac._core.monitoring.history.runs import WorkflowStep
 from celeriac._core.monitoring.history.workflows import WorkflowPlace
 from celeriac._core.wire.signatures import iter_task_ids, node_of

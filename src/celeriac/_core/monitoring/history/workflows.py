@@ -19,9 +19,9 @@ from typing import Literal
 import msgspec
 from msgspec import Struct
 
-from celeriac._core.model.derived_ids import block_of, is_derived, is_from_seed, position_of
 from celeriac._core.model.ports import AtomicKvStore, SortedStore
 from celeriac._core.model.states import FAILURE, IGNORED, PROPAGATE_STATES, REVOKED, SUCCESS
+from celeriac._core.model.workflows.derived_ids import block_of, is_derived, is_from_seed, position_of
 from celeriac._core.monitoring.history.layout import key_at
 
 WorkflowState = Literal["open", "failed"]

@@ -14,7 +14,7 @@ from functools import lru_cache
 
 from msgspec import Struct
 
-from celeriac._core.model.tolerance import warn_no_effect
+from celeriac._core.model.advice.tolerance import warn_no_effect
 
 _WEEKDAYS = ("sun", "mon", "tue", "wed", "thu", "fri", "sat")
 _MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")

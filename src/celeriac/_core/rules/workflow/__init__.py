@@ -11,6 +11,6 @@ The ids of a workflow
 ---------------------
 
 The sender needs the results of all steps in advance, so `start.py` assigns every id before anything is sent. Whoever
-knows an id can read that result, so one id must not reveal another. `_core/model/derived_ids.py` therefore derives them
+knows an id can read that result, so one id must not reveal another. `_core/model/workflows/derived_ids.py` therefore derives them
 from a seed, which cannot be computed from the ids (ADR 65).
 """

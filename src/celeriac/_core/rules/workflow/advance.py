@@ -17,7 +17,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from celeriac._core.model.canvas import Chain, FollowingSteps, Group, Node
+from celeriac._core.model.workflows.canvas import Chain, FollowingSteps, Group, Node
 from celeriac._core.rules.workflow.start import Handle, NewId, StartAction, freeze, handle_of, starts
 
 

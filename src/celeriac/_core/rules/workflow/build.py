@@ -7,7 +7,9 @@ from typing import Any, overload
 
 from msgspec.structs import replace
 
-from celeriac._core.model.canvas import (
+from celeriac._core.model.advice.tolerance import follows_celery
+from celeriac._core.model.errors import EncodeError
+from celeriac._core.model.workflows.canvas import (
     E_NESTED,
     Chain,
     Chord,
@@ -18,8 +20,6 @@ from celeriac._core.model.canvas import (
     is_empty,
     set_immutable,
 )
-from celeriac._core.model.errors import EncodeError
-from celeriac._core.model.tolerance import follows_celery
 
 _OF_THE_END = frozenset({"task_id", "group_id", "group_index", "chord"})
 """The options of a chain or chord that belong to its last task. All others belong to its first tasks."""

@@ -14,7 +14,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from celeriac._core.model.canvas import (
+from celeriac._core.model.workflows.canvas import (
     Chain,
     Chord,
     Group,

@@ -13,9 +13,9 @@ from typing import Any
 
 from msgspec import Struct
 
-from celeriac._core.model.canvas import Chain, Chord, FollowingSteps, Leaf, Node, parts_of
 from celeriac._core.model.errors import ChordError, DecodeError
 from celeriac._core.model.states import PROPAGATE_STATES
+from celeriac._core.model.workflows.canvas import Chain, Chord, FollowingSteps, Leaf, Node, parts_of
 from celeriac._core.rules.workflow.start import NewId, StartAction, freeze, starts
 
 

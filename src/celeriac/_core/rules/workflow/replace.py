@@ -8,8 +8,16 @@ from typing import Any
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from celeriac._core.model.canvas import FollowingSteps, Leaf, Node, add_error_link, add_link, is_empty, with_tasks
-from celeriac._core.model.internal_tasks import ACCUMULATE_TASK
+from celeriac._core.model.marks.internal_tasks import ACCUMULATE_TASK
+from celeriac._core.model.workflows.canvas import (
+    FollowingSteps,
+    Leaf,
+    Node,
+    add_error_link,
+    add_link,
+    is_empty,
+    with_tasks,
+)
 from celeriac._core.rules.workflow.build import concatenate, ends_in_group
 from celeriac._core.rules.workflow.start import NewId, StartAction, as_part, freeze, starts
 

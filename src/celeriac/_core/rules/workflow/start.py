@@ -9,9 +9,18 @@ from typing import Any, Union
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac._core.model.canvas import Chain, Chord, FollowingSteps, Group, Leaf, Node, apply_partial, is_empty
-from celeriac._core.model.chords import SIZE_UNKNOWN
-from celeriac._core.model.durable import NOTIFY_TASK
+from celeriac._core.model.marks.durable import NOTIFY_TASK
+from celeriac._core.model.workflows.canvas import (
+    Chain,
+    Chord,
+    FollowingSteps,
+    Group,
+    Leaf,
+    Node,
+    apply_partial,
+    is_empty,
+)
+from celeriac._core.model.workflows.chords import SIZE_UNKNOWN
 from celeriac._core.rules.workflow.build import (
     chain_of,
     delay_of,

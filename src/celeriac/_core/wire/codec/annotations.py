@@ -13,7 +13,7 @@ from functools import lru_cache
 from pathlib import PurePath
 from typing import Any
 
-from celeriac._core.model.introspection import resolved_hints
+from celeriac._core.model.calls.introspection import resolved_hints
 from celeriac._core.wire.serialization.models import is_model
 
 _NESTED_MAX = 10

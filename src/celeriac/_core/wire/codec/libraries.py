@@ -14,9 +14,9 @@ from typing import Any
 
 import msgspec
 
+from celeriac._core.model.advice.extras import install_command
+from celeriac._core.model.calls.introspection import resolved_hints
 from celeriac._core.model.errors import MissingDependency
-from celeriac._core.model.extras import install_command
-from celeriac._core.model.introspection import resolved_hints
 from celeriac._core.wire.codec.annotations import is_alias, models_in, parts_of, unwrapped
 from celeriac._core.wire.serialization.models import is_model, is_pydantic, pydantic_from_plain
 

@@ -14,8 +14,8 @@ from typing import Any, Protocol
 
 from msgspec import Struct
 
+from celeriac._core.model.advice.extras import install_command
 from celeriac._core.model.errors import DecodeError, EncodeError, MissingDependency
-from celeriac._core.model.extras import install_command
 
 DECOMPRESSED_BYTES_MAX = 32 * 1024 * 1024
 """Maximum size of a decompressed body. Without a limit, a few kilobytes could exhaust memory."""

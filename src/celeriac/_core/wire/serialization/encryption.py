@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import Any
 
+from celeriac._core.model.advice.extras import install_command
 from celeriac._core.model.errors import DecodeError, EncodeError, ImproperlyConfigured, MissingDependency
-from celeriac._core.model.extras import install_command
 from celeriac._core.wire.serialization.json import JsonSerializer
 
 ENCRYPTED = "application/x-celeriac-encrypted"

@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import Any
 
 from celeriac._core.model.errors import UnpickleableExceptionWrapper
-from celeriac._core.model.exception_groups import members_of
+from celeriac._core.model.runs.exception_groups import members_of
 from celeriac._core.wire.exception_classes import SCALARS, attributes_of, origin_of, placeholder_class
 from celeriac._core.wire.exceptions import (
     CARRIED_RECORD,

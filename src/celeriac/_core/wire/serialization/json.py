@@ -24,7 +24,7 @@ from typing import Any
 import msgspec
 
 from celeriac._core.model.errors import DecodeError, EncodeError
-from celeriac._core.model.iso import format_iso, parse_iso
+from celeriac._core.model.times.iso import format_iso, parse_iso
 from celeriac._core.wire.serialization.diagnose import describe_encode_error
 from celeriac._core.wire.serialization.models import is_model, is_same, plain_model
 

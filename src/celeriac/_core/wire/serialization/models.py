@@ -21,8 +21,8 @@ from uuid import UUID
 
 import msgspec
 
-from celeriac._core.model.dumped import UNSET_KEY
-from celeriac._core.model.hidden import MASK
+from celeriac._core.model.calls.dumped import UNSET_KEY
+from celeriac._core.model.calls.hidden import MASK
 from celeriac._core.wire.serialization.unset import without_marks
 
 _PASSTHROUGH_TYPES = (datetime, date, time, Decimal, UUID, bytes)

@@ -12,8 +12,8 @@ from typing import Any
 
 import msgspec
 
+from celeriac._core.model.advice.extras import install_command
 from celeriac._core.model.errors import ContentDisallowed, DecodeError, EncodeError, MissingDependency
-from celeriac._core.model.extras import install_command
 from celeriac._core.model.ports import Serializer
 from celeriac._core.wire.serialization.compression import decompress
 from celeriac._core.wire.serialization.diagnose import describe_encode_error

@@ -12,9 +12,9 @@ from typing import Any, Union
 
 from msgspec.structs import replace
 
-from celeriac._core.model.call import Call, RequestFields
+from celeriac._core.model.calls.call import Call, RequestFields
+from celeriac._core.model.calls.options import HEADER_OPTIONS
 from celeriac._core.model.errors import DecodeError, EncodeError, SignatureError
-from celeriac._core.model.options import HEADER_OPTIONS
 from celeriac._core.wire.headers import STANDARD_HEADERS, aware
 from celeriac._core.wire.serialization.json import decode, encode_text
 

@@ -16,6 +16,7 @@ from typing import Any
 
 from msgspec import Struct
 
+from celeriac._core.model.advice.extras import install_command
 from celeriac._core.model.errors import (
     CeleriacWarning,
     CertificateExpired,
@@ -24,7 +25,6 @@ from celeriac._core.model.errors import (
     SecurityError,
     SignatureError,
 )
-from celeriac._core.model.extras import install_command
 from celeriac._core.wire.serialization.registry import SERIALIZERS, serializer_named
 from celeriac._core.wire.serialization.serializers import load_body
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from celeriac._core.model.dumped import UNSET_KEY
+from celeriac._core.model.calls.dumped import UNSET_KEY
 
 _CONTAINERS = frozenset({dict, list, tuple})
 UNSET_BYTES = UNSET_KEY.encode("ascii")

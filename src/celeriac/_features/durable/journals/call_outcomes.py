@@ -28,8 +28,8 @@ import msgspec
 from msgspec import Struct
 
 from celeriac._client.protocols import AppLike
-from celeriac._core.model.durable import Caller
 from celeriac._core.model.errors import BackendError, DecodeError, EncodeError, JournalLost, TaskRevokedError
+from celeriac._core.model.marks.durable import Caller
 from celeriac._core.model.message import Message, Record, Verdict
 from celeriac._core.model.ports import AtomicKvStore
 from celeriac._core.model.states import REVOKED

@@ -24,13 +24,13 @@ from celeriac._client.blobs import make_blobs
 from celeriac._client.calls import make_call
 from celeriac._client.options import resolve_options_by_name
 from celeriac._client.protocols import AppLike
-from celeriac._core.model.blobs import BLOB
-from celeriac._core.model.context import is_in_dry_run
-from celeriac._core.model.durable import NOTIFY_TASK, Recipient
 from celeriac._core.model.errors import BackendUnavailable, CeleriacError, EncodeError, JournalLost
 from celeriac._core.model.ids import new_id
-from celeriac._core.model.internal_tasks import ServedTask
+from celeriac._core.model.marks.durable import NOTIFY_TASK, Recipient
+from celeriac._core.model.marks.internal_tasks import ServedTask
 from celeriac._core.model.message import Message
+from celeriac._core.model.runs.context import is_in_dry_run
+from celeriac._core.model.stores.blobs import BLOB
 from celeriac._core.wire.codec.codec import mark_models
 from celeriac._core.wire.protocol2 import decode_request
 from celeriac._core.wire.sealing import seal, unseal

@@ -12,8 +12,8 @@ from contextlib import suppress
 from typing import TypeVar
 
 from celeriac._client.protocols import AppLike
-from celeriac._core.model.durable import COPY_BYTES, COPY_PROPERTY, SENT_PROPERTY, TICKET_HEADER
 from celeriac._core.model.errors import CeleriacError, DecodeError
+from celeriac._core.model.marks.durable import COPY_BYTES, COPY_PROPERTY, SENT_PROPERTY, TICKET_HEADER
 from celeriac._core.model.message import Message, PeekedMessage
 from celeriac._core.wire.headers import decode_mapping
 from celeriac._features.durable import rules

@@ -36,9 +36,7 @@ from celeriac._client.options import resolve_options_by_name
 from celeriac._client.protocols import AppLike
 from celeriac._client.sealed_kv import warn_of_refusal
 from celeriac._core.execution.failures import require_fit
-from celeriac._core.model.cancel_scope import revocable_ids
-from celeriac._core.model.dumped import DumpResult
-from celeriac._core.model.durable import COPY_PROPERTY
+from celeriac._core.model.calls.dumped import DumpResult
 from celeriac._core.model.errors import (
     BackendError,
     BackendUnavailable,
@@ -47,9 +45,11 @@ from celeriac._core.model.errors import (
     JournalLost,
 )
 from celeriac._core.model.ids import new_id
+from celeriac._core.model.marks.cancel_scope import revocable_ids
+from celeriac._core.model.marks.durable import COPY_PROPERTY
 from celeriac._core.model.message import Message
 from celeriac._core.model.ports import AtomicKvStore, Serializer
-from celeriac._core.model.shield import shielded
+from celeriac._core.model.runs.shield import shielded
 from celeriac._core.runtime.batches import batched
 from celeriac._core.wire import sealing
 from celeriac._core.wire.codec.codec import Dump

@@ -10,11 +10,11 @@ from msgspec import Struct
 
 from celeriac._client.hidden import hidden_of
 from celeriac._client.protocols import AppLike
+from celeriac._core.model.calls.hidden import ALL_HIDDEN, ENCRYPTED_TEXT, HiddenArguments
+from celeriac._core.model.calls.introspection import signature_of
 from celeriac._core.model.errors import CeleriacError, JournalLost
-from celeriac._core.model.hidden import ALL_HIDDEN, ENCRYPTED_TEXT, HiddenArguments
-from celeriac._core.model.introspection import signature_of
-from celeriac._core.model.iso import moment_at
 from celeriac._core.model.message import Message
+from celeriac._core.model.times.iso import moment_at
 from celeriac._core.wire.saferepr import saferepr
 from celeriac._core.wire.serialization.serializers import load_body
 from celeriac._features.durable import rules

@@ -11,7 +11,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 
-from celeriac._core.model.shield import shielded
+from celeriac._core.model.runs.shield import shielded
 from celeriac._core.system.fork import after_fork_each
 from celeriac.adapters.amqp.client.channel import (
     AmqpChannel,

@@ -9,7 +9,7 @@ from contextlib import suppress
 from importlib import import_module
 from math import inf
 
-from celeriac._core.model.shield import shielded
+from celeriac._core.model.runs.shield import shielded
 from celeriac._core.system.fork import after_fork_each
 from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEnded, ChannelEvent
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Outgoing, describe_destination

@@ -14,7 +14,7 @@ from typing import Any, cast
 from msgspec import Struct
 
 from celeriac._core.model.errors import ImproperlyConfigured
-from celeriac._core.model.urls import Url, mask_url, parse_urls
+from celeriac._core.model.stores.urls import Url, mask_url, parse_urls
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.base.options import load_credential_provider, parse_seconds_option, reject_misspelled_options
 from celeriac.adapters.base.tls import OPTION_NAMES, TlsOptions, parse_tls_options

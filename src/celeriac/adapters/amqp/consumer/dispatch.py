@@ -57,9 +57,9 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from celeriac._core.model.attempts import CAUSES, Cause, after
-from celeriac._core.model.entities import NAME_BYTES_MAX
+from celeriac._core.model.marks.attempts import CAUSES, Cause, after
 from celeriac._core.model.message import Message, Routing
+from celeriac._core.model.stores.entities import NAME_BYTES_MAX
 from celeriac.adapters.amqp import delays
 from celeriac.adapters.amqp.celery_delays import PREFIX, key_before_delay
 from celeriac.adapters.amqp.client.channel import ChannelEnded

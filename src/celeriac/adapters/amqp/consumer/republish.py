@@ -35,11 +35,11 @@ from itertools import repeat
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac._core.model.attempts import Cause, after, attempt_of, cause_of
+from celeriac._core.model.advice.tolerance import get_converter, refuse_or_warn
 from celeriac._core.model.errors import BrokerRejected, DecodeError, EncodeError
+from celeriac._core.model.marks.attempts import Cause, after, attempt_of, cause_of
+from celeriac._core.model.marks.ticks import read_tick_headers
 from celeriac._core.model.message import DeadLetter, Message
-from celeriac._core.model.ticks import read_tick_headers
-from celeriac._core.model.tolerance import get_converter, refuse_or_warn
 from celeriac.adapters.amqp import delays
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Nacked, Outgoing, Unroutable
 from celeriac.adapters.amqp.client.unconfirmed import UnconfirmedPublisher

@@ -16,8 +16,8 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from celeriac._core.model.attempts import after
 from celeriac._core.model.errors import BackendUnavailable, BrokerUnavailable
+from celeriac._core.model.marks.attempts import after
 from celeriac._core.model.message import Ack, Bury, Receipt, Release, Settlement, SettleResult, Verdict
 from celeriac.adapters.amqp.client.errors import ChannelRefused, is_not_permitted
 from celeriac.adapters.amqp.client.publisher import Unroutable

@@ -356,7 +356,7 @@ class UnackedDelivery(Struct, gc=False, eq=False):
     is_fetched: bool = False
     """Whether the delivery came from a front queue."""
     history: int = 0
-    """Earlier starts of its task (see `celeriac._core.model.attempts`)."""
+    """Earlier starts of its task (see `celeriac._core.model.marks.attempts`)."""
     needs_copy: bool = False
     """Whether the task was started here without an outcome. Only a copy can carry that back to the server."""
     is_forwarded: bool = False

@@ -18,7 +18,7 @@ from typing import Any
 import msgspec
 
 from celeriac._core.model.errors import DecodeError, EncodeError
-from celeriac._core.model.iso import parse_iso
+from celeriac._core.model.times.iso import parse_iso
 from celeriac._core.wire.serialization.json import TYPE_MARK
 from celeriac.adapters.amqp.codec.fields import encode_table
 

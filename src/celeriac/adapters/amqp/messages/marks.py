@@ -38,7 +38,7 @@ class DeliveryMarks(Struct, frozen=True, gc=False):
     suspect: bool = False
     """Whether the message may have crashed a previous consumer and has not run to completion since."""
     history: int = 0
-    """Earlier starts of its task (see `celeriac._core.model.attempts`)."""
+    """Earlier starts of its task (see `celeriac._core.model.marks.attempts`)."""
 
 
 NO_MARKS = DeliveryMarks()

@@ -15,14 +15,14 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct
 
-from celeriac._core.model.entities import NAME_BYTES_MAX
 from celeriac._core.model.errors import BackendUnavailable
-from celeriac._core.model.facts import BackendFacts
 from celeriac._core.model.message import Record
 from celeriac._core.model.ports import Backend, ResultWaits, ResultWatch
 from celeriac._core.model.states import READY_STATES, SUCCESS
-from celeriac._core.model.tls import find_tls_options
-from celeriac._core.model.urls import mask_url, parse_url
+from celeriac._core.model.stores.entities import NAME_BYTES_MAX
+from celeriac._core.model.stores.facts import BackendFacts
+from celeriac._core.model.stores.tls import find_tls_options
+from celeriac._core.model.stores.urls import mask_url, parse_url
 from celeriac._core.wire.result_formats import JSON_ONLY, ResultFormats
 from celeriac.adapters.amqp.client import publisher
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Nacked, Outgoing

@@ -21,7 +21,7 @@ from typing import NamedTuple
 from celeriac._core.model.errors import BackendRejected
 from celeriac._core.model.ids import random_id
 from celeriac._core.model.message import Record
-from celeriac._core.model.shield import shielded
+from celeriac._core.model.runs.shield import shielded
 from celeriac._core.model.states import SUCCESS
 from celeriac._core.runtime.backoff import Backoff
 from celeriac._core.runtime.throttle import LogThrottle

@@ -11,8 +11,8 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from celeriac._core.model.facts import BackendFacts
-from celeriac._core.model.urls import parse_url
+from celeriac._core.model.stores.facts import BackendFacts
+from celeriac._core.model.stores.urls import parse_url
 from celeriac.adapters.base.key_value import AtomicKeyValueBackend, Stored
 from celeriac.adapters.extra.consul.client import VALUE_BYTES_MAX, ConsulClient, Pair
 

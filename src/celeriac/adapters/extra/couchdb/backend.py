@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from celeriac._core.model.facts import BackendFacts
+from celeriac._core.model.stores.facts import BackendFacts
 from celeriac.adapters.base.key_value import AtomicKeyValueBackend, Stored
 from celeriac.adapters.extra.couchdb.client import VALUE_BYTES_MAX, CouchDatabase, deletion
 from celeriac.adapters.simple.stored_fields import expiry_fields, stored_of, to_json

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from celeriac._core.model.errors import CeleriacError
-from celeriac._core.model.facts import BackendFacts
-from celeriac._core.model.urls import parse_url
+from celeriac._core.model.stores.facts import BackendFacts
+from celeriac._core.model.stores.urls import parse_url
 from celeriac._core.runtime.backoff import Backoff
 from celeriac._core.system.files import TRY_EXCLUSIVE, UNLOCK, lock_file, retry_if_in_use
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable

@@ -19,7 +19,7 @@ from typing import Any
 from urllib.parse import unquote
 
 from celeriac._core.model.errors import CeleriacError
-from celeriac._core.model.urls import parse_url
+from celeriac._core.model.stores.urls import parse_url
 from celeriac._core.system.files import TRY_SHARED, lock_file
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.extra.filesystem.backend import FileBackend

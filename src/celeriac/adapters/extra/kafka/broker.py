@@ -19,7 +19,7 @@ from confluent_kafka import KafkaError, KafkaException, TopicPartition  # pyrigh
 
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.message import Depth, Receipt
-from celeriac._core.model.requirements import BrokerUsage, Requirements, Resource
+from celeriac._core.model.stores.requirements import BrokerUsage, Requirements, Resource
 from celeriac._core.system.interpreter import never_free
 from celeriac._core.wire.envelope import decode_envelope
 from celeriac.adapters.base.errors import QueueDenied, StoreMisconfigured, StoreRejected, StoreUnavailable

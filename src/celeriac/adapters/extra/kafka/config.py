@@ -6,7 +6,7 @@ import re
 from collections.abc import Container, Mapping
 from typing import Any
 
-from celeriac._core.model.urls import netloc, parse_urls
+from celeriac._core.model.stores.urls import netloc, parse_urls
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.base.options import parse_flag, parse_seconds_option, refuse_tls_options
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterable, Sequence
 
-from celeriac._core.model.requirements import Requirements, Resource
+from celeriac._core.model.stores.requirements import Requirements, Resource
 from celeriac.adapters.base.errors import QueueDenied
 from celeriac.adapters.extra.kafka.config import DELAYED_SUFFIX, NO_EXPIRY, SIZE_SETTING, KafkaConfig
 from celeriac.adapters.simple.dead_letters import DEAD_QUEUE, PARKED_QUEUE

@@ -12,10 +12,10 @@ import pymongo  # pyright: ignore[reportMissingImports]
 from bson import ObjectId  # pyright: ignore[reportMissingImports]
 
 from celeriac._core.model.errors import CeleriacError
-from celeriac._core.model.facts import BackendFacts
 from celeriac._core.model.message import Record
 from celeriac._core.model.states import SUCCESS
-from celeriac._core.model.urls import parse_url
+from celeriac._core.model.stores.facts import BackendFacts
+from celeriac._core.model.stores.urls import parse_url
 from celeriac._core.wire.records import SAVED_GROUP
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.base.key_value import AtomicKeyValueBackend, Stored

@@ -17,7 +17,7 @@ from bson import ObjectId  # pyright: ignore[reportMissingImports]
 
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.message import Depth
-from celeriac._core.model.urls import parse_url
+from celeriac._core.model.stores.urls import parse_url
 from celeriac._core.runtime.batches import batched
 from celeriac.adapters.extra.mongodb.backend import MongoBackend
 from celeriac.adapters.extra.mongodb.client import (

@@ -10,8 +10,8 @@ import pymongo  # pyright: ignore[reportMissingImports]
 from pymongo.read_concern import ReadConcern  # pyright: ignore[reportMissingImports]
 
 from celeriac._core.model.errors import CeleriacError
-from celeriac._core.model.tls import find_tls_options, is_tls_option
-from celeriac._core.model.urls import mask_url, parse_url
+from celeriac._core.model.stores.tls import find_tls_options, is_tls_option
+from celeriac._core.model.stores.urls import mask_url, parse_url
 from celeriac.adapters.base.errors import StoreLoginRefused, StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.tls import FILE_NAMES, parse_tls_options
 

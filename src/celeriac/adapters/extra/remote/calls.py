@@ -24,7 +24,7 @@ from celeriac._core.model.ports import (
     ChordStore,
     Lanes,
 )
-from celeriac._core.model.urls import mask_url, netloc, parse_url
+from celeriac._core.model.stores.urls import mask_url, netloc, parse_url
 from celeriac.adapters.base.errors import StoreMisconfigured
 
 VERSION = 1

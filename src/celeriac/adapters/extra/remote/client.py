@@ -12,8 +12,6 @@ from typing import Any, ClassVar, TypeVar, cast
 import msgspec
 from msgspec.structs import replace
 
-from celeriac._core.model.chords import ChordFailures, ChordHeader, CompletedHeader, HeaderResult
-from celeriac._core.model.facts import BackendFacts, BrokerFacts
 from celeriac._core.model.message import (
     Bury,
     Claim,
@@ -32,7 +30,9 @@ from celeriac._core.model.message import (
 )
 from celeriac._core.model.ports import AtomicKvStore, Broker, BrokerAdmin, Bus, ChordStore, Lanes, StateBackend
 from celeriac._core.model.ports.lanes import Lane, LaneCounts
-from celeriac._core.model.urls import mask_url
+from celeriac._core.model.stores.facts import BackendFacts, BrokerFacts
+from celeriac._core.model.stores.urls import mask_url
+from celeriac._core.model.workflows.chords import ChordFailures, ChordHeader, CompletedHeader, HeaderResult
 from celeriac.adapters.base.adapter import BaseAdapter
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.kv import check_entry, check_swap

@@ -18,7 +18,7 @@ import msgspec
 
 from celeriac._core.model.errors import BackendRejected, BrokerRejected, ImproperlyConfigured, OperationalError
 from celeriac._core.model.ports import Subscription
-from celeriac._core.model.urls import parse_url
+from celeriac._core.model.stores.urls import parse_url
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected
 from celeriac.adapters.extra.remote import calls
 from celeriac.adapters.registry import open_served_store

@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from celeriac._core.model.shield import shielded
+from celeriac._core.model.runs.shield import shielded
 from celeriac._core.system.fork import after_fork_each
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.base.locks import ConnectionLock

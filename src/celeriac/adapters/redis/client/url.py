@@ -15,7 +15,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac._core.model.errors import ImproperlyConfigured
-from celeriac._core.model.urls import Url, mask_url, parse_urls
+from celeriac._core.model.stores.urls import Url, mask_url, parse_urls
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.base.options import (
     DEFAULT_CONNECT_TIMEOUT_S,

@@ -1,4 +1,4 @@
--- Return the ids of the calls in whose name a message runs. celeriac._core.model.cancel_scope describes the header.
+-- Return the ids of the calls in whose name a message runs. celeriac._core.model.marks.cancel_scope describes the header.
 local function owners_of(raw)
   local owners = {}
   local _, name_end = string.find(raw, '"cancel_scope":', 1, true)

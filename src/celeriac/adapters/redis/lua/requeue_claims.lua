@@ -93,7 +93,7 @@ for place = 1, math.min(#claims, limit) do
     if running[key] then
       crashes = crashes + 1
     end
-    -- One more start, with the cause WORKER_LOST or HELD_BY_LOST_WORKER (see celeriac._core.model.attempts).
+    -- One more start, with the cause WORKER_LOST or HELD_BY_LOST_WORKER (see celeriac._core.model.marks.attempts).
     history = (math.floor(history / 16) + 1) * 16 + (running[key] and 1 or 2)
     raw = with_marker(raw, eta, deliveries + 1, crashes, history)
     local list = list_key(prefix, sep, queue, step)

@@ -18,7 +18,7 @@ from celeriac._core.model.errors import (
     BrokerUnavailable,
     CeleriacError,
 )
-from celeriac._core.model.urls import mask_url
+from celeriac._core.model.stores.urls import mask_url
 from celeriac._core.rules.options import ADDRESS, nearest, override_route
 from celeriac._settings.adapters import backend_url, broker_url, is_same_server
 from celeriac._settings.default_broker import URL_PARTS, is_used_part

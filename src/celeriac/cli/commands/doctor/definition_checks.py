@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from celeriac._core.model.errors import CeleriacError
-from celeriac._core.model.urls import mask_url
+from celeriac._core.model.stores.urls import mask_url
 from celeriac._settings.adapters import broker_url
 from celeriac.app.base import Celeriac
 from celeriac.app.review import review_app
@@ -28,7 +28,7 @@ for name in ("ROOT_URLCONF", "WSGI_APPLICATION"):
     if path := getattr(settings, name, None):
         __import__(path if name == "ROOT_URLCONF" else path.rpartition(".")[0])
 from celeriac._state import get_current_app
-from celeriac._core.model.urls import mask_url
+from celeriac._core.model.stores.urls import mask_url
 from celeriac._settings.adapters import broker_url
 print("\\n{_MARK}" + mask_url(broker_url(get_current_app().conf, for_writing=True)))
 """

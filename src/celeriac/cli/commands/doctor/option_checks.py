@@ -8,10 +8,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
+from celeriac._core.model.advice.tolerance import get_converter
+from celeriac._core.model.calls.introspection import is_plain_data
+from celeriac._core.model.calls.options import OPTIONS, TASK_OPTIONS
 from celeriac._core.model.errors import CeleriacError
-from celeriac._core.model.introspection import is_plain_data
-from celeriac._core.model.options import OPTIONS, TASK_OPTIONS
-from celeriac._core.model.tolerance import get_converter
 from celeriac._core.rules.options import advice_on_name, nearest_option
 from celeriac._settings.adapters import find_ineffective_options, make_entities
 from celeriac._settings.harmless import is_harmless

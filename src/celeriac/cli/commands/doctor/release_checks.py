@@ -12,7 +12,7 @@ from celeriac._features.durable.dry_run import find_replay_problem
 from celeriac.app.base import Celeriac
 from celeriac.cli.commands.doctor.source_checks import Finding, Source
 from celeriac.cli.output.text import counted, one_line
-from celeriac.operations.release import StrandedCalls, oldest_journals
+from celeriac.operations.deployment.release import StrandedCalls, oldest_journals
 
 _LINE_CHARS_MAX = 2000
 _REPLAY_S_MAX = 300.0

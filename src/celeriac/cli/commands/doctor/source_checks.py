@@ -14,7 +14,7 @@ from typing import Any, Literal
 
 from msgspec import Struct
 
-from celeriac._core.model.options import CALL_OPTIONS, TASK_OPTIONS
+from celeriac._core.model.calls.options import CALL_OPTIONS, TASK_OPTIONS
 from celeriac._core.rules.options import advice_on_call_option, nearest
 from celeriac._settings.defaults import OLD_NAMES, SETTINGS
 

@@ -6,9 +6,9 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-from celeriac._core.model.entities import Entities
+from celeriac._core.model.calls.policy import TaskPolicy
 from celeriac._core.model.errors import CeleriacError
-from celeriac._core.model.policy import TaskPolicy
+from celeriac._core.model.stores.entities import Entities
 from celeriac._settings.adapters import backend_url, broker_url, make_entities, make_state
 from celeriac.app.base import Celeriac
 from celeriac.cli.commands.doctor.source_checks import Finding, Level, Source

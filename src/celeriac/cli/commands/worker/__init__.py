@@ -20,7 +20,7 @@ import click
 from msgspec import structs
 
 from celeriac import __version__
-from celeriac._core.model.policy import GREEN_POOLS, MAIN_POOLS
+from celeriac._core.model.calls.policy import GREEN_POOLS, MAIN_POOLS
 from celeriac._core.runtime.patching import maybe_patch_concurrency, patch_suspended
 from celeriac._core.runtime.restart import remember_launch, restart_process, was_restarted
 from celeriac._core.system.interpreter import freeze_objects

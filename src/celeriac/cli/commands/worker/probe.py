@@ -17,8 +17,8 @@ import msgspec
 from msgspec import Struct
 
 from celeriac._core.model.errors import BackendUnavailable, BrokerUnavailable, CeleriacError, LoginRefused
-from celeriac._core.model.facts import Durability
 from celeriac._core.model.ports import Broker
+from celeriac._core.model.stores.facts import Durability
 from celeriac._core.system.daemons import unpatched_fork
 from celeriac._core.system.processes import CAN_FORK, exit_code, reap, send_signal
 from celeriac._core.system.signals import Signals

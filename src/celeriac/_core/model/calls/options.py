@@ -1,0 +1,208 @@
+"""The table of the options of calls and tasks. Every list of option names derives from it.
+
+A new option needs a row here, and its types: a field of `Call` and `RequestFields` if it travels, and an entry in
+`celeriac._core.model.calls.call_options` or `celeriac.app.task_options`. The tests take each row along every path.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from msgspec import Struct
+
+CALL = frozenset({"call"})
+"""An option of `apply_async`, and so of signatures, retries, routes and periodic entries."""
+TASK = frozenset({"task"})
+"""An option of a task: in its decorator, its class or `task_annotations`, or assigned to it."""
+BOTH = CALL | TASK
+ENGINE: frozenset[str] = frozenset()
+"""A call option that only retries and workflows set."""
+
+
+class Option(Struct, frozen=True):
+    """What the engine knows about one option."""
+
+    name: str
+    places: frozenset[str]
+    kind: str = ""
+    """The kind of value, which selects a check in `celeriac._core.rules.options` or `celeriac._client.declaration`."""
+    field: str = ""
+    """The field of `Call` that it sets, if that depends on no other option."""
+    is_header: bool = False
+    """Whether `field` travels unchanged, as the header of that name. A retry keeps it, and `task.request` shows it."""
+    empty: Any = None
+    """The value of `field` if the header is missing."""
+    is_signed: bool = True
+    """Whether the signature of a message covers the header."""
+    is_property: bool = False
+    """Whether it travels as a property of the message."""
+    is_call_default: bool = False
+    """Whether the task's value is the default of its calls."""
+    setting: str = ""
+    """The setting that applies to a task without a value."""
+    is_added: bool = False
+    """Whether Celery's tasks lack it, so that a program for Celery may use the name for something else."""
+    is_keyword: bool = False
+    """Whether it must be passed, because a class attribute of that name is usually the application's own."""
+    needs: str = ""
+    """The task option without which it has no effect."""
+    advice: str = ""
+    """What to do instead, for a call option of Celery's that has no effect here."""
+
+
+_ROWS = (
+    # Identity and place in a workflow
+    Option("task_id", CALL, "text", field="id"),
+    Option("root_id", CALL, "text", field="root_id", is_header=True),
+    Option("parent_id", CALL, "text", field="parent_id", is_header=True),
+    Option("group_id", CALL, "text", field="group", is_header=True),
+    Option("group_index", CALL, "count", field="group_index", is_header=True),
+    Option("retries", ENGINE, "count", field="retries", is_header=True, empty=0),
+    Option("replaced_task_nesting", CALL, "count", field="replaced_task_nesting", is_header=True, empty=0),
+    Option("cancel_scope", ENGINE, "text", field="cancel_scope", is_header=True),
+    Option("link", CALL, "signatures", field="callbacks"),
+    Option("link_error", CALL, "signatures", field="errbacks"),
+    Option("chain", CALL, "signatures", field="chain"),
+    Option("chord", CALL, "signatures", field="chord"),
+    Option("stamped_headers", CALL, "names"),
+    Option("add_to_parent", CALL),
+    Option("trail", TASK),
+    # Display
+    Option("shadow", CALL, "text", field="shadow", is_header=True),
+    Option("argsrepr", CALL, "text", field="argsrepr", is_header=True, empty="", is_signed=False),
+    Option("kwargsrepr", CALL, "text", field="kwargsrepr", is_header=True, empty="", is_signed=False),
+    Option("resultrepr_maxsize", TASK),
+    Option("send_events", TASK),
+    Option("send_error_emails", TASK, "flag", is_added=True),
+    Option("stats_by", TASK, "parameters", is_added=True),
+    # Time
+    Option("countdown", CALL, "countdown"),
+    Option("eta", CALL, "moment"),
+    Option("expires", BOTH, "expiry", is_call_default=True),
+    Option("time_limit", BOTH, "time_limit", field="time_limit_s", is_call_default=True),
+    Option("soft_time_limit", BOTH, "time_limit", field="soft_time_limit_s", is_call_default=True),
+    Option("schedule", TASK, is_added=True, is_keyword=True),
+    # Routing
+    Option("queue", BOTH, "queue", is_call_default=True),
+    Option("exchange", BOTH, "exchange", is_call_default=True),
+    Option("exchange_type", CALL, "text"),
+    Option("routing_key", BOTH, is_call_default=True),
+    Option("route_name", CALL),
+    Option("priority", BOTH, "priority", is_call_default=True, setting="task_default_priority"),
+    # The message
+    Option("serializer", BOTH, "serializer", field="serializer", is_call_default=True, setting="task_serializer"),
+    Option("compression", BOTH, "text", field="compression", is_call_default=True, setting="task_compression"),
+    Option("headers", CALL, "mapping", field="headers"),
+    Option("delivery_mode", BOTH, "delivery_mode", is_property=True, is_call_default=True),
+    Option("mandatory", BOTH, is_property=True),
+    Option("correlation_id", CALL, is_property=True),
+    Option("message_id", CALL, is_property=True),
+    Option("user_id", CALL, is_property=True),
+    # Publishing
+    Option("retry", CALL),
+    Option("retry_policy", CALL, "mapping"),
+    Option("confirm_publish", CALL, "flag", field="confirm_publish"),
+    Option("transaction", CALL),
+    Option("connection", CALL),
+    Option("producer", CALL),
+    Option("publisher", CALL),
+    # Results
+    Option("ignore_result", BOTH, field="ignore_result", is_header=True, setting="task_ignore_result"),
+    Option("reply_to", CALL, "text", field="reply_to"),
+    Option("track_started", TASK, setting="task_track_started"),
+    Option("store_eager_result", TASK, setting="task_store_eager_result"),
+    Option("store_errors_even_if_ignored", TASK, setting="task_store_errors_even_if_ignored"),
+    Option("backend", TASK),
+    # Acknowledgement and failures
+    Option("acks_late", TASK, setting="task_acks_late"),
+    Option("acks_on_failure", TASK, setting="task_acks_on_failure"),
+    Option("acks_on_timeout", TASK, setting="task_acks_on_timeout"),
+    Option("acks_on_failure_or_timeout", TASK, setting="task_acks_on_failure_or_timeout"),
+    Option("reject_on_worker_lost", TASK, setting="task_reject_on_worker_lost"),
+    Option("keep_failures", TASK, "flag", setting="task_keep_failures", is_added=True),
+    Option("throws", TASK),
+    # Retries
+    Option("max_retries", TASK),
+    Option("default_retry_delay", TASK),
+    Option("autoretry_for", TASK),
+    Option("dont_autoretry_for", TASK),
+    Option("retry_kwargs", TASK, needs="autoretry_for"),
+    Option("retry_backoff", TASK, needs="autoretry_for"),
+    Option("retry_backoff_max", TASK),
+    Option("retry_jitter", TASK),
+    # Limits and lanes
+    Option("rate_limit", TASK, setting="task_default_rate_limit"),
+    Option("rate_scope", TASK, "scope", is_added=True),
+    Option("max_concurrency", TASK, "concurrency", is_added=True),
+    Option("limit_by", TASK, "parameters", is_added=True),
+    Option("limits", TASK, "limits", is_added=True),
+    Option("fair_by", TASK, "parameters", is_added=True),
+    Option("ordered_by", TASK, "parameters", is_added=True),
+    Option("fair_key", CALL, "key"),
+    Option("order_key", CALL, "key"),
+    # Equal calls
+    Option("unique_for", TASK, "duration", is_added=True),
+    Option("unique_by", TASK, "parameters", is_added=True, needs="unique_for"),
+    Option("unique_until", TASK, "unique_until", is_added=True, needs="unique_for"),
+    Option("debounce", TASK, "positive_duration", is_added=True),
+    Option("debounce_by", TASK, "parameters", is_added=True, needs="debounce"),
+    Option("debounce_max", TASK, "duration", is_added=True, needs="debounce"),
+    # How the body runs
+    Option("pool", TASK, "pool", is_added=True),
+    Option("preload", TASK, is_added=True, is_keyword=True),
+    Option("durable", TASK, "flag", is_added=True),
+    Option("atomic", TASK, "flag", is_added=True),
+    # Arguments
+    Option("typing", TASK),
+    Option("pydantic", TASK),
+    Option("pydantic_strict", TASK, needs="pydantic"),
+    Option("pydantic_context", TASK, needs="pydantic"),
+    Option("pydantic_dump_kwargs", TASK, needs="pydantic"),
+    # Registration
+    Option("name", TASK),
+    Option("base", TASK),
+    Option("bind", TASK),
+    Option("abstract", TASK),
+    Option("app", TASK),
+    Option("filter", TASK),
+    Option("lazy", TASK),
+    Option("shared", TASK),
+    # Accepted without an effect
+    Option(
+        "timeout",
+        CALL,
+        advice="to limit the run, use time_limit; broker_connection_timeout limits the wait for the broker",
+    ),
+    Option("confirm_timeout", CALL, advice="on RabbitMQ, set confirm_timeout in broker_transport_options"),
+    Option("expiration", CALL, advice="use expires, which also revokes the result"),
+    Option(
+        "immediate",
+        BOTH,
+        is_property=True,
+        advice="a message waits in its queue until a worker is free; to limit the wait, use expires",
+    ),
+    Option("declare", CALL, advice="the queue of a call is always declared; list further queues in task_queues"),
+    Option("router", CALL, advice="add the router to task_routes"),
+)
+
+OPTIONS: Mapping[str, Option] = {option.name: option for option in _ROWS}
+
+CALL_OPTIONS = frozenset(option.name for option in _ROWS if "call" in option.places)
+"""The options of `apply_async`. Any other name becomes a message property."""
+TASK_OPTIONS = frozenset(option.name for option in _ROWS if "task" in option.places)
+"""The options of a task. Any other name in its decorator becomes an attribute of the task."""
+ADDED_OPTIONS = frozenset(option.name for option in _ROWS if option.is_added)
+"""The task options that Celery lacks."""
+CALL_DEFAULTS = tuple(option.name for option in _ROWS if option.is_call_default)
+"""The task options that are defaults of its calls."""
+HEADER_OPTIONS = tuple(option for option in _ROWS if option.is_header)
+
+
+def header_values(headers: object) -> dict[str, Any]:
+    """Return the fields of `HEADER_OPTIONS` by name, given the decoded standard headers."""
+    values = {}
+    for option in HEADER_OPTIONS:
+        value = getattr(headers, option.field)
+        values[option.field] = option.empty if value is None else value
+    return values

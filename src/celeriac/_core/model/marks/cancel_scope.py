@@ -1,0 +1,176 @@
+"""Which revocations apply to a message (ADR 92).
+
+A revocation ends one call and the work that runs in its name, but all that it stores is the id of that call and a time.
+A message therefore has a *cancel scope*, in the header ``cancel_scope``, which says two things:
+
+- Its *owners* are the ids of the calls in whose name it runs: its workflow, a task that it replaces, or a durable task
+  that has called it. It is revoked if its own id or one of these is.
+- The time of its call tells a revoked call from a later one with the same id.
+
+A single call with a generated id needs neither, and has no such header.
+
+The header is a text of words that are separated by spaces, so that scripts in a server can read it. The first word is
+the time in POSIX milliseconds, or ``-`` if that is unknown. For a periodic run, ``due:`` precedes it. The other words
+are the percent-encoded owners, the outermost first. The word ``!`` may follow them; see `is_interruptible`.
+Last come the ids in `CancelScope.watched`, each directly after an ``@``. They have no part in revocations.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from functools import lru_cache
+from urllib.parse import quote, unquote
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from celeriac._core.model.calls.call import RequestFields
+from celeriac._core.model.message import Delivery, Message
+
+REVOKED_ID_S = 86400.0
+"""For how long a revocation also applies to new calls with its id. It may have overtaken the call that it is meant for."""
+_HEADER_BYTES = b'"cancel_scope"'
+_DUE = "due:"
+_UNKNOWN_TIME = "-"
+_INTERRUPTS = "!"
+_WATCHED = "@"
+
+_is_time = re.compile(r"[0-9]{1,15}").fullmatch
+
+
+class CancelScope(Struct, frozen=True, gc=False):
+    """The decoded header ``cancel_scope``."""
+
+    sent_at: float | None = None
+    """When the outermost call was made or, for a periodic run, when it became due. In POSIX seconds."""
+    owners: tuple[str, ...] = ()
+    """The ids of the calls in whose name the message runs, the outermost first."""
+    is_periodic: bool = False
+    is_interruptible: bool = False
+    """Whether a revocation also stops the running task, because it is a member of an interruptible call."""
+    watched: tuple[str, ...] = ()
+    """The replaced calls whose end others wait for, and which do not end before this message has."""
+
+    def encode(self) -> str:
+        """Return the text of the header."""
+        time = _UNKNOWN_TIME if self.sent_at is None else str(int(self.sent_at * 1000))
+        words = [quote(owner, safe="", errors="replace") for owner in self.owners]
+        if self.is_interruptible:
+            words.append(_INTERRUPTS)
+        words += [_WATCHED + quote(task_id, safe="", errors="replace") for task_id in self.watched]
+        return " ".join((_DUE + time if self.is_periodic else time, *words))
+
+    def within(self, owner: str) -> CancelScope:
+        """Return the scope of work that also runs in the name of `owner`."""
+        return self if self.owners[-1:] == (owner,) else replace(self, owners=(*self.owners, owner))
+
+    def is_covered_by(self, revoked_at: float) -> bool:
+        """Return whether a revocation at this POSIX time is meant for this call, and not only for an earlier one."""
+        if self.sent_at is None:
+            return True
+        return self.sent_at <= revoked_at + (0.0 if self.is_periodic else REVOKED_ID_S)
+
+
+_NO_SCOPE = CancelScope()
+
+
+class _Headers(Struct, gc=False):
+    cancel_scope: str | None = None
+
+
+_decode_headers = msgspec.json.Decoder(_Headers).decode
+
+
+@lru_cache(maxsize=256)  # all messages of a workflow have the same text
+def decode_scope(text: str | None) -> CancelScope:
+    """Decode the text of the header. Never raises: a malformed time counts as unknown."""
+    if not text:
+        return _NO_SCOPE
+    first, *words = text.split(" ")
+    time = first.removeprefix(_DUE)
+    return CancelScope(
+        sent_at=int(time) / 1000 if _is_time(time) else None,
+        owners=tuple([unquote(word) for word in words if not word.startswith((_INTERRUPTS, _WATCHED))]),
+        is_periodic=time != first,
+        is_interruptible=_INTERRUPTS in words,
+        watched=tuple([unquote(word[1:]) for word in words if word.startswith(_WATCHED)]),
+    )
+
+
+def names_watched_call(text: str | None) -> bool:
+    """Return whether the text of the header has `CancelScope.watched`, without the cost of decoding it."""
+    return text is not None and _WATCHED in text  # the character is percent-encoded in ids
+
+
+def scope_of(message: Message) -> CancelScope:
+    """Return the cancel scope of a message. It is empty if the headers cannot be read, which a node reports."""
+    if message.headers.find(_HEADER_BYTES) < 0:
+        return _NO_SCOPE
+    try:
+        return decode_scope(_decode_headers(message.headers).cancel_scope)
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        return _NO_SCOPE
+
+
+def scope_of_next_step(fields: RequestFields) -> str | None:
+    """Return the header for the step that follows a task, or None if it names no call.
+
+    The last task of a replacement has the id of the replaced task. The steps after it no longer run in that name.
+    """
+    text = fields.cancel_scope
+    if text and fields.replaced_task_nesting:
+        scope = decode_scope(text)
+        if scope.owners[-1:] == (fields.id,):
+            scope = replace(scope, owners=scope.owners[:-1])
+            text = scope.encode()
+        if scope.watched[-1:] == (fields.id,):
+            text = replace(scope, watched=scope.watched[:-1]).encode()
+    return text if text and " " in text else None
+
+
+def revocable_ids(*messages: Message) -> Sequence[str]:
+    """Return the ids whose revocation may apply to some messages.
+
+    Args:
+        *messages: The messages, such as those that a broker is about to deliver.
+
+    Returns:
+        Their task ids, followed by the ids of the workflows and the tasks in whose name they run.
+    """
+    scopes = [scope_of(message) for message in messages if message.headers.find(_HEADER_BYTES) >= 0]
+    return [*[message.id for message in messages], *{owner for scope in scopes for owner in scope.owners}]
+
+
+def revoked_among(messages: Sequence[Message], revoked_at: Mapping[str, float]) -> frozenset[str]:
+    """Return the task ids of the messages that `with_revocations` would cancel."""
+    return frozenset(message.id for message in messages if _revocations_of(message.id, scope_of(message), revoked_at))
+
+
+def _revocations_of(own_id: str, scope: CancelScope, revoked_at: Mapping[str, float]) -> dict[str, float]:
+    return {
+        task_id: revoked_at[task_id]
+        for task_id in (own_id, *scope.owners)
+        if task_id in revoked_at and scope.is_covered_by(revoked_at[task_id])
+    }
+
+
+def with_revocations(delivery: Delivery, revoked_at: Mapping[str, float]) -> Delivery:
+    """Return a delivery as cancelled if one of some revocations applies to it, and otherwise unchanged.
+
+    Args:
+        delivery: The delivery.
+        revoked_at: The POSIX time of each revocation, by id. Ids that are not among the message's `revocable_ids`
+            have no effect.
+    """
+    scope = scope_of(delivery.message)
+    times = _revocations_of(delivery.message.id, scope, revoked_at)
+    if not times:
+        return delivery
+    return replace(
+        delivery,
+        cancelled=True,
+        revoked_owners=tuple(owner for owner in scope.owners if owner in times),
+        reuses_revoked_id=scope.sent_at is not None and scope.sent_at > max(times.values()),
+    )

@@ -1,0 +1,38 @@
+"""The tasks that are over and kept, so that an operator can retry or delete them.
+
+A *letter* is any message that is kept in this way. It is a *failure* if its task has raised an exception, a *dead letter*
+if a worker has given it up, and *parked* if no worker knows its task. `failures.py` and `dead_letters.py` are the two
+entry points. Both select letters through `selection.py`, and change them through `actions.py`.
+
+Keeping a failure
+-----------------
+
+A task that has finally failed can be retried only if its message still exists. The message is therefore kept as a dead
+letter that is counted apart from the others (ADR 42). `worker/child/outcome.py` proposes that verdict, and
+`_core/engine/settle.py` decides. Each store indexes its failures in a module such as `adapters/redis/failures.py`, and
+`worker/node/failures.py` applies the limits on how many are kept.
+
+RabbitMQ and the subclasses of `SimpleBroker` have no such index. They use that of their state store
+(`adapters/base/state_failures.py`, ADR 76).
+
+Retrying a failure
+------------------
+
+An operator may retry thousands of failures at once, so `actions.py` works in the steps of bounded size that
+`operations/bulk.py` defines (ADR 43). `_core/monitoring/search.py` matches the search words that select them, and
+`not_kept.py` explains why an id cannot be retried.
+
+On some brokers, a retry publishes the message and then removes the failure. If it is killed in between, the next retry
+would send the task again unnoticed. `actions.py` therefore marks what it is sending, and finds the marks of a killed
+retry.
+
+The failure of a task has also failed the rest of its workflow. Before the broker requeues the message, `resume.py`
+therefore withdraws the failure from the task's chords, and makes the later steps PENDING again (ADR 44).
+
+A task that a durable task has called may have been repeated, replaced or undone since it failed. `called_tasks.py`
+decides whether a filter may still retry it, and finds the failed callers and members that resume with it.
+`retry_from_step.py` makes a durable task forget some of its steps before it is retried.
+
+`AsyncResult.get` can raise before every failed member of a workflow is committed, or recorded in the history. So that a
+retry which follows at once misses none of them, operations wait for those commits in `uncommitted.py`.
+"""

@@ -1,0 +1,499 @@
+"""Retrying and deleting of failures, dead letters and parked messages."""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from abc import abstractmethod
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import Union
+
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from celeriac._core.model.errors import BackendError, BackendUnavailable, ImproperlyConfigured
+from celeriac._core.model.ids import random_id
+from celeriac._core.model.marks.retry_rounds import GRANT_KEEP_S, grant_for, grant_key
+from celeriac._core.model.marks.ticks import read_tick_headers
+from celeriac._core.model.message import DeadLetter
+from celeriac._core.model.ports import AtomicKvStore
+from celeriac._core.runtime.backoff import Backoff
+from celeriac._core.runtime.batches import batched
+from celeriac._features.durable.journals.store import journals_of
+from celeriac._features.equal_calls.rules import BACKLOG_S
+from celeriac._features.equal_calls.superseded import superseded_among
+from celeriac._features.equal_calls.unique import update_state
+from celeriac.operations.bulk import (
+    STEP_SIZE,
+    BulkAction,
+    BulkReport,
+    decode_cursor,
+    digest_of,
+    distinct_ids,
+    encode_cursor,
+)
+from celeriac.operations.connections import Connections
+from celeriac.operations.failed.called_tasks import CalledTasks, Objection, RetryPlan
+from celeriac.operations.failed.not_kept import why_not_kept
+from celeriac.operations.failed.resume import Resumption, prepare_resume, preview_resume
+from celeriac.operations.failed.selection import (
+    DeadLetterFilter,
+    LetterKey,
+    LetterQuery,
+    find_letters,
+    key_of,
+    newest_at,
+)
+from celeriac.operations.failed.uncommitted import await_commits, await_results
+from celeriac.operations.messages import head_of
+from celeriac.operations.tasks.details import TaskOperations
+from celeriac.operations.waiting.ending import PICKLED, CallEnder
+from celeriac.operations.waiting.selection import UNREADABLE
+
+Selection = Union[str, Iterable[str], DeadLetterFilter]
+"""A task id, several ids, or a filter."""
+
+_ERRBACKS_RAN = "error callbacks have already run, and a retry does not undo what they did"
+_OTHER_MEMBERS = (
+    "other members of the chord have failed and are not selected; its body runs only once they have been retried too, "
+    "and never if one of them is not kept"
+)
+_SAME_JOB = (
+    "not selected, but retried too, because a durable task and the tasks that have failed its call resume together"
+)
+_EXPIRED = "not retried, because the sender's `expires` has passed and a worker would discard the task"
+_REVOKED = "not retried, because it was cancelled and a worker would discard it; send the task again instead"
+_SUPERSEDED = "not retried, because a later call has superseded it (debounce), whose work a retry could undo"
+_MAY_BE_SUPERSEDED = "debounced and over a day old, so it is not known whether a retry undoes the work of a later call"
+
+_ALL_GROUPS = "*"
+_UNGROUPED = "~"
+_UNGROUPED_STEPS = 8
+
+_CHORDS_MAX = 10_000
+"""The most chords in a cursor, which has to fit in a request of the console."""
+
+_LOCK_KEY = "operations:retry"
+_LOCK_S = 10.0
+"""For how long a process that is killed during a step holds up the next one."""
+_LOCK_WAIT_S = 60.0
+
+
+_Chords = dict[str, tuple[int, int]]
+"""By a digest of each chord's id: its failures that no step has selected yet, and the number of selected tasks."""
+
+log = logging.getLogger("celeriac.operations")
+
+MAY_BE_SENT = "an interrupted retry may have sent it already, so it may run twice"
+
+_MARKS_KEY = "operations:retry:sending"
+_MARKS_KEEP_S = 366 * 86400.0
+_MARKS_MAX = 20 * STEP_SIZE
+
+
+class _Position(Struct, frozen=True, array_like=True):
+    until_at: float
+    group: str = ""
+    """The id of the only group that can match, or `_ALL_GROUPS`; later `_UNGROUPED`. Empty before the first step."""
+    offset: int | None = None
+    """The cursor within that group, or the index of the next id."""
+    chords: _Chords | None = {}
+    """None once there were too many to follow."""
+    done: frozenset[int] = frozenset()
+    """The indexes of the later ids that have been retried already, as parts of the job of an earlier one."""
+
+
+class _StepState(Struct):
+    """What one step collects while it changes its letters."""
+
+    until_at: float
+    chords: _Chords
+    warnings: Counter[str] = field(default_factory=Counter[str])
+    retried_ids: set[str] = field(default_factory=set[str])
+    member_ids: set[str] = field(default_factory=set[str])
+    """The tasks that are retried with their caller. No failure of their chords is left out."""
+
+
+class LetterAction(BulkAction):
+    """An action on the letters of a selection. Raises InvalidArgument."""
+
+    def __init__(self, connections: Connections, tasks: TaskOperations, selection: Selection) -> None:
+        self._connections = connections
+        self._tasks = tasks
+        self._query = LetterQuery(connections, selection) if isinstance(selection, DeadLetterFilter) else None
+        self._ids = [] if isinstance(selection, DeadLetterFilter) else sorted(distinct_ids(selection))
+        """Sorted, because the ids that Celeriac generates then are in sending order."""
+
+    def start(self) -> str:
+        """Return the cursor of the first step. It covers every failure that `get` has already raised."""
+        named = set(self._ids)
+        await_commits(self._connections, (lambda message: message.id in named) if self._query is None else None)
+        return encode_cursor(_Position(newest_at(self._connections)))
+
+    def step(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
+        """Carry out one step."""
+        at = decode_cursor(cursor, _Position)
+        skipped: dict[str, str] = {}
+        unreadable = 0
+        if self._query is not None:
+            self._query.unreadable = 0
+            letters, following = self._next_matching(self._query, at)
+            is_read_again = at.group == _UNGROUPED and at.offset is not None
+            unreadable = 0 if is_read_again else self._query.unreadable
+        else:
+            letters, following, skipped = self._next_named(at)
+        chords = dict(at.chords or {})
+        state = _StepState(at.until_at, chords)
+        report = self._apply(letters, state, dry_run) if letters else BulkReport()
+        if unreadable:
+            report = replace(report, warnings={**report.warnings, UNREADABLE: unreadable})
+        skipped = {} if self._query is not None else {**skipped, **report.skipped}
+        is_followed = at.chords is not None and len(chords) <= _CHORDS_MAX
+        if following is not None:
+            done = self._done_from(following, at.done, state.retried_ids)
+            after = encode_cursor(replace(following, chords=chords if is_followed else None, done=done))
+            return replace(report, cursor=after, skipped=skipped)
+        # The members of a chord may be in any step, so only the last one knows which were left out.
+        count = sum(tasks for _, tasks in chords.values()) if is_followed else 0
+        return replace(
+            report, warnings={**report.warnings, **({_OTHER_MEMBERS: count} if count else {})}, skipped=skipped
+        )
+
+    @abstractmethod
+    def _apply(self, letters: Sequence[DeadLetter], state: _StepState, dry_run: bool) -> BulkReport:
+        """Change the letters of one step, and update `state`."""
+
+    def _done_from(self, following: _Position, done: frozenset[int], retried_ids: set[str]) -> frozenset[int]:
+        later = range(following.offset or 0, len(self._ids))
+        return frozenset(index for index in later if index in done or self._ids[index] in retried_ids)
+
+    def _next_matching(self, query: LetterQuery, at: _Position) -> tuple[Sequence[DeadLetter], _Position | None]:
+        store = self._connections.broker().failures
+        groups = [] if store is None or at.group == _UNGROUPED else query.groups(store)
+        if store is None or not groups:
+            return _next_ungrouped(query, at)
+        # Not group by group, because the failures of an ordered lane have to return to it in their order.
+        name = at.group or (groups[0].id if len(groups) == 1 else _ALL_GROUPS)
+        page = store.page(
+            None if name == _ALL_GROUPS else name,
+            limit=STEP_SIZE,
+            since_at=max(query.since_at, min(group.first_at for group in groups)),
+            until_at=min(at.until_at, query.until_at, max(group.last_at for group in groups)),
+            cursor=at.offset,
+            oldest_first=True,
+        )
+        following = _Position(at.until_at, _UNGROUPED if page.cursor is None else name, page.cursor)
+        return [letter for letter in page.letters if query.matches(letter)], following
+
+    def _next_named(self, at: _Position) -> tuple[Sequence[DeadLetter], _Position | None, dict[str, str]]:
+        start = max(at.offset or 0, 0)
+        # A broker without an index reads all its dead letters for any number of ids.
+        end = len(self._ids) if self._connections.broker().failures is None else start + STEP_SIZE
+        ids = [task_id for index, task_id in enumerate(self._ids[start:end], start) if index not in at.done]
+        letters = find_letters(self._connections, ids)
+        found = {letter.message.id for letter in letters}
+        skipped = why_not_kept(self._connections, self._tasks, [task_id for task_id in ids if task_id not in found])
+        for letter in letters:
+            if letter.buried_at > at.until_at:
+                skipped[letter.message.id] = "it has failed since this action began"
+        following = _Position(at.until_at, offset=end) if end < len(self._ids) else None
+        return [letter for letter in reversed(letters) if letter.message.id not in skipped], following, skipped
+
+
+class DeleteLetters(LetterAction):
+    """Deletes letters permanently. Their results stay, and a parked call, which has none yet, ends like a deleted one."""
+
+    def _apply(self, letters: Sequence[DeadLetter], state: _StepState, dry_run: bool) -> BulkReport:
+        ender = CallEnder(self._connections, self._tasks)
+        unreadable = [letter for letter in letters if letter.parked and not ender.can_read(letter.message)]
+        refused = dict.fromkeys(_ids_of(unreadable), PICKLED)
+        warnings = dict(Counter(refused.values() if self._query is not None else ()))
+        letters = [letter for letter in letters if letter.message.id not in refused]
+        if dry_run:
+            return BulkReport(len(letters), None, warnings, refused)
+        # Dropping comes last, so that the next attempt completes an interrupted one.
+        for parked in batched([letter.message for letter in letters if letter.parked], STEP_SIZE):
+            ender.end(parked, "dropped while it was parked")
+        admin = self._connections.admin()
+        count = sum(admin.drop(ids, until_at=state.until_at) for ids in batched(_ids_of(letters), STEP_SIZE))
+        return BulkReport(count, None, warnings, refused)
+
+
+class RetryLetters(LetterAction):
+    """Returns letters to their queues unchanged, so that a signature stays valid, and makes their tasks PENDING again."""
+
+    def _apply(self, letters: Sequence[DeadLetter], state: _StepState, dry_run: bool) -> BulkReport:
+        warnings = state.warnings
+        refused = self._refused(letters)
+        warnings.update(refused.values() if self._query is not None else ())
+        letters = [letter for letter in letters if letter.message.id not in refused]
+
+        called = CalledTasks(self._connections, state.until_at, self._refused)
+        letters = _without(letters, map(key_of, called.earlier_attempts(letters)))
+        plan = self._plan_retry(called, letters)
+        warnings.update(map(self._describe_objection, plan.objections.values()))
+        if self._query is not None:
+            letters = _without(letters, plan.objections)
+        warnings.update(_MAY_BE_SUPERSEDED for letter in letters if self._may_be_superseded(letter))
+        warnings.update(MAY_BE_SENT for _ in self._marks().find(letters))
+
+        planned = [letter for job in plan.jobs for letter in job]
+        state.member_ids.update(letter.message.id for job in plan.jobs for letter in job[:-1])
+        unselected = self._unselected(_without(planned, map(key_of, letters)))
+        if dry_run:
+            self._preview(letters, plan, unselected, state)
+            count = len(letters)
+        else:
+            count = sum(self._retry(some, called, unselected, state) for some in batched(planned, STEP_SIZE))
+        return BulkReport(count, None, dict(warnings), refused)
+
+    def _plan_retry(self, called: CalledTasks, letters: Sequence[DeadLetter]) -> RetryPlan:
+        return called.plan(letters, are_named=self._query is None)
+
+    def _describe_objection(self, objection: Objection) -> str:
+        if self._query is None:
+            return f"retried because its id was given, although {objection.reason}"
+        return f"not retried, because {objection.reason}; {objection.remedy}"
+
+    def _unselected(self, letters: Sequence[DeadLetter]) -> set[LetterKey]:
+        """Return the letters that no step of this action selects."""
+        if self._query is not None:
+            return set(map(key_of, letters)) - set(map(key_of, self._query.selected_among(letters)))
+
+        named = set(self._ids)
+        return {key_of(letter) for letter in letters if letter.message.id not in named}
+
+    def _preview(
+        self, letters: Sequence[DeadLetter], plan: RetryPlan, unselected: set[LetterKey], state: _StepState
+    ) -> None:
+        """Collect the warnings about the letters of a step, and about the unselected parts of their jobs."""
+        own = set(map(key_of, letters))
+        added: list[DeadLetter] = []
+        for job in plan.jobs:
+            # A job may have selected letters in several steps, and only one of these may report the rest.
+            if min(set(map(key_of, job)) - unselected) in own:
+                added += [letter for letter in job if key_of(letter) in unselected]
+
+        state.warnings.update(_SAME_JOB for _ in added)
+        for some in batched([*letters, *added], STEP_SIZE):
+            state.warnings.update(_warnings(some, preview_resume(self._connections, some), state))
+
+    def _marks(self) -> RetryMarks:
+        is_atomic = not self._connections.broker().needs_state
+        return RetryMarks(None if is_atomic else _state_store(self._connections))
+
+    def _may_be_superseded(self, letter: DeadLetter) -> bool:
+        app = self._connections.app
+        if app._celeriac.times.wall() - letter.buried_at < BACKLOG_S:
+            return False
+        task = app._celeriac.load_tasks().get(letter.message.task)
+        return task is not None and task._celeriac.policy.debounce is not None
+
+    def _refused(self, letters: Sequence[DeadLetter]) -> dict[str, str]:
+        """Return the tasks that a worker would discard or that must not run again, each with the reason."""
+        # A parked task has no outcome yet, and gets one from the worker that discards it.
+        ended = [each for each in letters if not each.parked]
+        store = self._connections.broker().failures
+        now = time.time()
+        expired = [each for each in ended if (head_of(each.message).expires_at or math.inf) <= now]
+        revoked = () if store is None else sorted(store.cancelled([each.message for each in ended]))
+        refused = dict.fromkeys(_ids_of(expired), _EXPIRED) | dict.fromkeys(revoked, _REVOKED)
+        refused |= dict.fromkeys(superseded_among(self._connections.app, _ids_of(ended)), _SUPERSEDED)
+        for stored in journals_of(self._connections.app, [*refused], unreadable=set()):
+            if stored.journal.owner is not None and not stored.journal.is_over:  # it goes on, or cleans up
+                refused.pop(stored.task_id, None)
+        return refused
+
+    def _retry(
+        self, letters: Sequence[DeadLetter], called: CalledTasks, unselected: set[LetterKey], state: _StepState
+    ) -> int:
+        """Retry a batch of letters, and return how many of them were selected."""
+        admin = self._connections.admin()
+        await_results(self._connections, letters)
+        with _exclusively(self._connections) as renew:
+            # Another operator may have retried some of them since they were read, and they may have ended again.
+            letters = find_letters(self._connections, _ids_of(letters))[::-1]  # the oldest first
+            left_ids = {letter.message.id for letter in letters if letter.buried_at > state.until_at}
+            if self._query is not None:
+                objections = called.take_over([each for each in letters if each.message.id not in left_ids], renew)
+                state.warnings.update(map(self._describe_objection, objections.values()))
+                left_ids.update(task_id for task_id, _ in objections)
+            letters = [letter for letter in letters if letter.message.id not in left_ids]
+
+            # The broker requeues all letters of an id.
+            earlier_attempts = called.earlier_attempts(letters)
+            for letter in earlier_attempts:
+                admin.drop([letter.message.id], until_at=letter.buried_at)
+                renew()
+            letters = _without(letters, map(key_of, earlier_attempts))
+
+            # Requeuing comes last: what is interrupted before it is still kept, and the next attempt repeats it.
+            self._before_requeue(letters)
+            state.warnings.update(_warnings(letters, prepare_resume(self._connections, letters, renew), state))
+            self._mark_as_started(letters)
+            self._grant_retries(letters)
+            renew()
+            with self._marks().sending(letters):
+                count = admin.revive(_ids_of(letters), until_at=state.until_at)
+
+        added = unselected.intersection(map(key_of, letters))
+        state.warnings.update(_SAME_JOB for _ in added)
+        state.retried_ids.update(_ids_of(letters))
+        return max(0, count - len(added))
+
+    def _before_requeue(self, letters: Sequence[DeadLetter]) -> None:
+        """Change the tasks that are about to be requeued, while no other process can retry them."""
+
+    def _grant_retries(self, letters: Sequence[DeadLetter]) -> None:
+        """Let the tasks that have used up their retries have them again. A full store does not prevent the retry."""
+        failed = [letter.message for letter in letters if not letter.parked]
+        grants = {grant_key(message.id): grant for message in failed if (grant := grant_for(message))}
+        if grants:
+            update_state(
+                self._connections.app,
+                lambda store: store.set_many([*grants.items()], GRANT_KEEP_S),
+                "the tasks do not get their retries again",
+            )
+
+    def _mark_as_started(self, letters: Sequence[DeadLetter]) -> None:
+        """Make runs of periodic tasks wait for a run that they would overlap, instead of being skipped."""
+        for letter in letters:
+            mark = read_tick_headers(letter.message.headers).mark
+            if mark is not None and mark.overlap_key:
+                with suppress(ImproperlyConfigured):  # without a state store no run is skipped
+                    store = self._connections.app._celeriac.state_store.open("periodic tasks")
+                    store.set(mark.started_key, mark.copy.encode(), mark.keep_s)
+
+
+def _next_ungrouped(query: LetterQuery, at: _Position) -> tuple[Sequence[DeadLetter], _Position | None]:
+    """Return the oldest of the letters that have no index. Each step reads them all, so it takes a share of them."""
+    letters = [letter for letter in reversed(query.ungrouped()) if letter.buried_at <= at.until_at]
+    size = max(STEP_SIZE, len(letters) // _UNGROUPED_STEPS)
+    if at.group == _UNGROUPED and at.offset is not None:
+        letters = [letter for letter in letters if _microsecond(letter) > at.offset]
+    if len(letters) <= size:
+        return letters, None
+    last = sorted(map(_microsecond, letters))[size - 1]
+    return [letter for letter in letters if _microsecond(letter) <= last], _Position(at.until_at, _UNGROUPED, last)
+
+
+def _microsecond(letter: DeadLetter) -> int:
+    return round(letter.buried_at * 1e6)
+
+
+def _warnings(letters: Sequence[DeadLetter], resumptions: Sequence[Resumption], state: _StepState) -> Iterator[str]:
+    """Yield each warning once for each task that it applies to, and count the tasks in `state.chords`."""
+    chords = state.chords
+    for letter, each in zip(letters, resumptions, strict=True):
+        if each.has_run_errbacks or (letter.error is not None and letter.error.errbacks_ran):
+            yield _ERRBACKS_RAN
+        if each.obstacle is not None:
+            yield each.obstacle
+        if each.task_id in state.member_ids:
+            continue
+        for group_id, (own, total) in each.chords.items():
+            key = digest_of(group_id)
+            missing, tasks = chords.pop(key, (total, 0))
+            if missing > own:
+                chords[key] = missing - own, tasks + 1
+
+
+def _ids_of(letters: Sequence[DeadLetter]) -> list[str]:
+    return list(dict.fromkeys(letter.message.id for letter in letters))
+
+
+def _without(letters: Sequence[DeadLetter], keys: Iterable[LetterKey]) -> list[DeadLetter]:
+    left_out = set(keys)
+    return [letter for letter in letters if key_of(letter) not in left_out]
+
+
+def _state_store(connections: Connections) -> AtomicKvStore | None:
+    try:
+        return connections.app._celeriac.state_store.open("retries")
+    except BackendUnavailable:
+        raise
+    except ImproperlyConfigured:
+        return None
+
+
+@contextmanager
+def _exclusively(connections: Connections) -> Iterator[Callable[[], None]]:
+    """Hold the lock that lets one process at a time retry, if there is a state store. Yield a function that renews it.
+
+    Without it, a process could delete the result, or reopen the chord, of a task that another has just retried.
+    """
+    store = _state_store(connections)
+    if store is None:
+        yield lambda: None
+        return
+    token = random_id().encode()
+    backoff = Backoff(0.002, 0.05)
+    deadline = time.monotonic() + _LOCK_WAIT_S
+
+    def renew() -> None:
+        if not store.compare_and_set(_LOCK_KEY, token, token, _LOCK_S):
+            raise BackendUnavailable(f"a step of the retry took more than {_LOCK_S:.0f} s; repeat it for the rest")
+
+    try:
+        while not store.add_if_absent(_LOCK_KEY, token, _LOCK_S):
+            if time.monotonic() > deadline:
+                raise BackendUnavailable("another process is retrying tasks; repeat this when it has finished")
+            time.sleep(backoff.next_delay())
+        yield renew
+    finally:
+        with suppress(BackendError):  # it expires
+            store.compare_and_set(_LOCK_KEY, token, None, None)
+
+
+class RetryMarks:
+    """Marks on the letters that a retry is sending, for brokers on which it publishes a letter and then removes it.
+
+    They are kept in the state store. Without one, nothing is marked.
+
+    A retry that is killed in between leaves letters whose tasks have been sent. The next one finds their marks, and
+    says so.
+    """
+
+    def __init__(self, store: AtomicKvStore | None) -> None:
+        self._store = store
+
+    def find(self, letters: Sequence[DeadLetter]) -> list[DeadLetter]:
+        """Return those of the letters that an earlier retry may have sent."""
+        marks = set(self._read())
+        return [letter for letter in letters if _mark_of(letter) in marks] if marks else []
+
+    @contextmanager
+    def sending(self, letters: Sequence[DeadLetter]) -> Iterator[None]:
+        """Mark letters until the block ends without an error, and log those that were marked. Needs the retry's lock."""
+        for letter in self.find(letters):
+            message = letter.message
+            log.warning("Task %s[%s]: %s", message.task, message.id, MAY_BE_SENT, extra={"action": "retry_repeated"})
+        marks = set(map(_mark_of, letters))
+        self._replace(marks, marks)
+        yield
+        self._replace(marks, set())
+
+    def _read(self) -> list[bytes]:
+        value = None if self._store is None else self._store.get_many([_MARKS_KEY])[0]
+        return (value or b"").split()
+
+    def _replace(self, removed: set[bytes], added: set[bytes]) -> None:
+        if self._store is None:
+            return
+        old_marks = self._read()
+        new_marks = [mark for mark in old_marks if mark not in removed] + sorted(added)
+        # Not `set`, which a full Redis refuses.
+        self._store.compare_and_set(
+            _MARKS_KEY, _encode_marks(old_marks), _encode_marks(new_marks[-_MARKS_MAX:]), _MARKS_KEEP_S
+        )
+
+
+def _encode_marks(marks: Sequence[bytes]) -> bytes | None:
+    return b" ".join(marks) or None
+
+
+def _mark_of(letter: DeadLetter) -> bytes:
+    return digest_of(f"{letter.message.id}:{letter.buried_at}").encode()

@@ -1,0 +1,170 @@
+"""The tasks that have failed and are kept: `app.operations.failures`."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Sequence
+from itertools import islice
+from operator import attrgetter
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from celeriac._core.model.ports import FailureStore
+from celeriac._core.model.ports.broker import why_no_failures
+from celeriac._core.model.stores.failures import PAGE_MAX, FailureGroup, FailureTotals
+from celeriac.operations.bulk import BulkAction, BulkReport
+from celeriac.operations.connections import Connections
+from celeriac.operations.failed.actions import DeleteLetters, RetryLetters, Selection
+from celeriac.operations.failed.selection import (
+    DeadTask,
+    FailureFilter,
+    LetterQuery,
+    describe_letter,
+    find_letters,
+    group_by_task,
+)
+from celeriac.operations.failed.uncommitted import await_commits
+from celeriac.operations.messages import listing_limit
+from celeriac.operations.tasks.details import TaskOperations
+
+ALL = FailureFilter()
+SCANNED_MAX = 1000
+"""How many failures a search reads by default, so that its cost does not grow with the number that are kept."""
+
+
+class FailureSummary(Struct, frozen=True):
+    """The groups of a selection."""
+
+    groups: Sequence[FailureGroup]
+    """The largest first. Counts, times and examples cover only the selected tasks."""
+    partial: Sequence[str]
+    """The ids of the groups that were searched only in part, and may have more matches than were counted."""
+    totals: FailureTotals
+    """Of all failures, whatever the selection. `dropped` counts those that the limits on count and bytes have deleted."""
+    unreadable: int = 0
+    """How many more tasks may match, but have arguments that are too long, hidden or encrypted."""
+
+
+class FailureList(Struct, frozen=True):
+    """One page of failures."""
+
+    tasks: Sequence[DeadTask]
+    """Newest first."""
+    next_until: float | None
+    """The filter's `until` for the next page, or None if this is the last. A page may be short and still have one."""
+    unreadable: int = 0
+    """As in `FailureSummary`, among the failures that were read for this page."""
+
+
+class FailureOperations:
+    """The tasks that have failed and are kept, together with the dead letters.
+
+    `groups` and `list` raise `NotImplementedError` on a broker that keeps no failures. The actions then find only dead
+    letters. Every method raises `InvalidArgument` for an invalid selection.
+    """
+
+    def __init__(self, connections: Connections, tasks: TaskOperations) -> None:
+        self._connections = connections
+        self._tasks = tasks
+
+    def groups(self, selection: FailureFilter = ALL, *, scanned_max: int | None = SCANNED_MAX) -> FailureSummary:
+        """Group the failures by task, exception and raising line.
+
+        Args:
+            selection: Which ones to count. By default, all.
+            scanned_max: The most failures to read for `search`, `queue`, or a time that divides a group. None for all.
+        """
+        query = LetterQuery(self._connections, selection)
+        store = self._store()
+        await_commits(self._connections)
+        found = [] if store.is_in_broker else group_by_task(query.ungrouped())
+        partial: list[str] = []
+        groups = query.groups(store)[::-1]  # the smallest first, so that a large one cannot hide a rare error
+        for index, group in enumerate(groups):
+            if query.covers(group):
+                found.append(group)
+                continue
+            share = None if scanned_max is None else max(1, scanned_max // (len(groups) - index))
+            letters = query.read(store, group.id, PAGE_MAX if share is None else share + 1)
+            counted = replace(group, count=0)
+            for letter in islice(letters, share):
+                scanned_max = scanned_max and scanned_max - 1
+                if not query.matches(letter):
+                    continue
+                if not counted.count:
+                    example = {"example_id": letter.message.id, "error": letter.error or group.error}
+                    counted = replace(counted, task=letter.message.task, last_at=letter.buried_at, **example)
+                counted = replace(counted, count=counted.count + 1, first_at=letter.buried_at)
+            partial += [group.id for _ in islice(letters, 1)]
+            found += [counted] if counted.count else []
+        return FailureSummary(
+            sorted(found, key=attrgetter("count", "last_at"), reverse=True), partial, store.totals(), query.unreadable
+        )
+
+    def list(
+        self, selection: FailureFilter = ALL, *, limit: int | None = 50, scanned_max: int | None = SCANNED_MAX
+    ) -> FailureList:
+        """List the newest failures that match.
+
+        Args:
+            selection: Which ones to list. By default, all.
+            limit: The most to list, or None for all, up to a million.
+            scanned_max: End the page after this many that do not match. None to search all.
+        """
+        query = LetterQuery(self._connections, selection)
+        store = self._store()
+        limit = listing_limit(limit)
+        await_commits(self._connections)
+        is_by_group = (selection.task, selection.error, selection.group) != (None, None, None)
+        names = [group.id for group in query.groups(store)] if is_by_group else [None]
+        page_size = PAGE_MAX if query.calls and len(names) == 1 else limit + 1
+        streams = [query.read(store, name, page_size) for name in names]
+        if not store.is_in_broker:
+            streams.append(iter(query.ungrouped()))
+        found: list[DeadTask] = []
+        for index, letter in enumerate(heapq.merge(*streams, key=attrgetter("buried_at"), reverse=True)):
+            if len(found) == limit or (scanned_max is not None and index - len(found) > scanned_max):
+                return FailureList(found, letter.buried_at, query.unreadable)
+            if query.matches(letter):
+                found.append(describe_letter(self._connections.app, letter))
+        return FailureList(found, None, query.unreadable)
+
+    def find(self, task_id: str) -> DeadTask | None:
+        """Return the failure, dead letter or parked message of a task, or None if it is not kept."""
+        return next(iter(self.find_many([task_id])), None)
+
+    def find_many(self, ids: Sequence[str]) -> Sequence[DeadTask]:
+        """Return what `find` finds for these task ids, newest first."""
+        wanted = set(ids)
+        await_commits(self._connections, lambda message: message.id in wanted)
+        return [describe_letter(self._connections.app, letter) for letter in find_letters(self._connections, ids)]
+
+    def retrying(self, selection: Selection) -> BulkAction:
+        """Return the action that retries a task id, several ids, or what a filter matches.
+
+        Each task runs again with its id and its message. It is PENDING until then, and its workflow resumes. A task
+        that has used up its retries gets them again.
+
+        A filter skips a task of `durable.call` whose caller no longer waits for it, and counts it in a warning. A
+        caller that has failed at that call is retried too, with the other failures of the call.
+        """
+        return RetryLetters(self._connections, self._tasks, selection)
+
+    def deleting(self, selection: Selection) -> BulkAction:
+        """Return the action that permanently deletes a task id, several ids, or what a filter matches."""
+        return DeleteLetters(self._connections, self._tasks, selection)
+
+    def retry(self, selection: Selection) -> BulkReport:
+        """Run `retrying` without a preview."""
+        return self.retrying(selection).run()
+
+    def delete(self, selection: Selection) -> BulkReport:
+        """Run `deleting` without a preview."""
+        return self.deleting(selection).run()
+
+    def _store(self) -> FailureStore:
+        store = self._connections.broker().failures
+        if store is None:
+            raise NotImplementedError(why_no_failures(self._connections.broker()))
+        return store

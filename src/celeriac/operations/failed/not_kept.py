@@ -1,0 +1,103 @@
+"""The reasons why a task cannot be retried."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+
+from msgspec import Struct
+
+from celeriac._core.model.errors import CeleriacError
+from celeriac._core.model.ids import created_at
+from celeriac._core.model.message import Record
+from celeriac._core.model.ports.broker import why_no_failures
+from celeriac._core.model.states import FAILURE, REVOKED, SUCCESS
+from celeriac._core.model.times.iso import parse_iso
+from celeriac._core.monitoring.history import TaskRun
+from celeriac._core.wire.headers import aware
+from celeriac._settings.adapters import failure_limits
+from celeriac.operations.connections import Connections
+from celeriac.operations.tasks.details import TaskOperations, recorded_state
+from celeriac.result.diagnosis import Reason
+
+_SEARCHED_MAX = 3
+"""With more ids than this, only their results are read. Each search asks the workers and reads the queues."""
+_ENDED = {SUCCESS: "it has succeeded", REVOKED: "it was cancelled", "IGNORED": "it has ended without a failure"}
+
+
+def why_not_kept(connections: Connections, tasks: TaskOperations, ids: Sequence[str]) -> dict[str, str]:
+    """Return a reason for each of these tasks, which are neither failures, dead letters nor parked."""
+    reasons: dict[str, str] = {}
+    for task_id, record in zip(ids, connections.records(ids), strict=True):
+        if record is not None and record.state in _ENDED:
+            reasons[task_id] = _ENDED[record.state]
+        elif len(ids) > _SEARCHED_MAX:
+            reasons[task_id] = "it is not kept; retry this id alone to learn why"
+        else:
+            reasons[task_id] = _reason(connections, task_id, record, tasks.why(task_id))
+    return reasons
+
+
+def _reason(connections: Connections, task_id: str, record: Record | None, why: Reason) -> str:
+    if why.failed_id is not None:
+        return f"it depends on the step {why.failed_id} of its workflow, which has not succeeded; retry that step"
+    if why.kind not in {"finished", "not_found"}:
+        return f"it is not a failure: {why.text}"
+    runs = [run for run in connections.related_runs({task_id}) if run.id == task_id]
+    last_run = runs[-1] if runs else None
+    state = recorded_state(record, last_run)
+    if state in _ENDED:
+        return _ENDED[state]
+    if connections.broker().failures is None:
+        return f"it is not a dead letter, and {why_no_failures(connections.broker())}"
+    end = _read_end(connections, record, last_run)
+    is_expired = _is_expired(connections, end.at or created_at(task_id))
+    if state != FAILURE:
+        unknown = "nothing is known about it: the id is wrong, or it has ended and its result is gone"
+        return f"{unknown}; a failure of its age has expired (task_failure_expires_s)" if is_expired else unknown
+    if is_expired:
+        return "its failure has expired (task_failure_expires_s)"
+    return _why_left_out(connections, end.name, end.error)
+
+
+class _End(Struct):
+    """What is known about the end of a task."""
+
+    name: str | None = None
+    at: float | None = None
+    error: object = None
+
+
+def _read_end(connections: Connections, record: Record | None, last_run: TaskRun | None) -> _End:
+    end = _End() if last_run is None else _End(last_run.name, last_run.ended_at)
+    if record is not None:
+        with suppress(CeleriacError, ValueError):  # the reason is then less exact
+            meta = connections.decode_for_display(record)
+            end.name = end.name or meta.name
+            end.error = meta.result
+            end.at = end.at or aware(parse_iso(meta.date_done or "")).timestamp()
+    return end
+
+
+def _is_expired(connections: Connections, failed_at: float | None) -> bool:
+    """Return whether a failure from that time would have expired by now."""
+    expires_s = failure_limits(connections.app.conf).expires_s
+    if not expires_s or not failed_at:
+        return False
+    return failed_at + expires_s < time.time()
+
+
+def _why_left_out(connections: Connections, name: str | None, error: object) -> str:
+    """Explain a recent failure that is not kept. Without the name of its task, all tasks are considered."""
+    tasks = connections.app._celeriac.load_tasks()
+    known = tasks.get(name or "")
+    for each in tasks.values() if known is None else [known]:
+        if isinstance(error, each.throws):
+            return f"it raised {type(error).__name__}, which is not kept because it is in `throws` of {each.name}"
+    if not (connections.app.conf["task_keep_failures"] if known is None else known._celeriac.policy.keep_failures):
+        return "it has failed, but its failures are not kept (task_keep_failures, keep_failures)"
+    return (
+        "it has failed but is not kept: the failure was deleted, dropped for lack of room or not kept by its worker, "
+        "or it comes from an earlier step of its workflow"
+    )

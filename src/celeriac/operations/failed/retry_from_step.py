@@ -1,0 +1,127 @@
+"""The retry of a failed durable task from one of its steps."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from celeriac._core.model.errors import InvalidArgument, NotFound
+from celeriac._core.model.ids import new_id
+from celeriac._core.model.message import DeadLetter
+from celeriac._core.model.states import REVOKED, SUCCESS
+from celeriac._features.durable import rules
+from celeriac._features.durable.journals.store import StoredJournal, find_stored
+from celeriac._features.durable.rules import Journal, OpenStep, RecordedStep
+from celeriac.operations.bulk import BulkReport
+from celeriac.operations.connections import Connections
+from celeriac.operations.failed.actions import RetryLetters
+from celeriac.operations.failed.called_tasks import CalledTasks, RetryPlan
+from celeriac.operations.failed.selection import find_letters
+from celeriac.operations.tasks.details import TaskOperations
+
+_NAMED_MAX = 30
+_ENDED = {SUCCESS: "it has succeeded", REVOKED: "it was cancelled"}
+
+
+class _Plan(Struct, frozen=True):
+    """What a task is to forget, besides the steps that have not ended."""
+
+    stored: StoredJournal
+    forgotten: dict[str, RecordedStep]
+
+
+class RetryFromStep(RetryLetters):
+    """Makes a failed durable task forget a step and those recorded after it, and retries it."""
+
+    def __init__(self, connections: Connections, tasks: TaskOperations, task_id: str, step: str) -> None:
+        super().__init__(connections, tasks, task_id)
+        self._task_id = task_id
+        self._key = step.removesuffix("#1")
+
+    def step(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
+        """Carry out the only step. Raises InvalidArgument."""
+        plan = self._plan(find_letters(self._connections, [self._task_id]))
+        report = super().step(cursor, dry_run=dry_run)
+        if not report.count:
+            return report
+        return replace(report, warnings={**dict.fromkeys(_warnings(plan), 1), **report.warnings})
+
+    def _plan_retry(self, called: CalledTasks, letters: Sequence[DeadLetter]) -> RetryPlan:
+        """Leave out the tasks that it has called: the failed call is forgotten, and sends its tasks anew."""
+        called.leave_out_members(self._task_id)
+        return super()._plan_retry(called, letters)
+
+    def _before_requeue(self, letters: Sequence[DeadLetter]) -> None:
+        """Forget the steps. Other retries are locked out, but a sender may resume the task at any time."""
+        letters = [letter for letter in letters if letter.message.id == self._task_id]
+        if not letters:
+            return
+        plan = self._plan(letters)
+        failed = plan.stored.journal
+        steps = dict(plan.stored.steps)
+        token = new_id()
+
+        def forget(journal: Journal) -> Journal | None:
+            if journal.token == token:  # a write whose reply was lost
+                return None
+            if journal.token != failed.token or not journal.end:
+                raise InvalidArgument("task_id", f"task {self._task_id} was resumed meanwhile; no step was forgotten")
+            # The new token also stops a run that has lost its lease.
+            return replace(rules.without_steps(journal, steps, plan.forgotten), token=token)
+
+        plan.stored.change(forget)
+
+    def _plan(self, letters: Sequence[DeadLetter]) -> _Plan:
+        task = letters[0].message.task if letters else None
+        stored = find_stored(self._connections.app, self._task_id, task)
+        journal = stored.journal
+        if journal.owner is None:
+            raise self._error_without_journal()
+        if not journal.end or journal.is_over:
+            state = _ENDED.get(journal.end, "it has not ended")
+            raise InvalidArgument("task_id", f"task {self._task_id} has not failed: {state}")
+        stored.read_pages()
+        keys = [*stored.steps]
+        if self._key in journal.open_steps:
+            return _Plan(stored, {})
+        names = [key for key in (*keys, *journal.open_steps) if not key.startswith(rules.CHECK_PREFIX)]
+        if self._key not in names:
+            known = f"its steps are {_listed(names)}" if names else "it has none, so retry it without naming one"
+            raise InvalidArgument("from_step", f"task {self._task_id} has no step {self._key!r:.220}; {known}")
+        return _Plan(stored, {key: stored.steps[key] for key in keys[keys.index(self._key) :]})
+
+    def _error_without_journal(self) -> InvalidArgument:
+        found = self._tasks.describe(self._task_id)
+        if found.why.kind == "not_found":
+            return NotFound("task_id", f"task {self._task_id} is not known: {found.why.text}")
+        task = self._connections.app._celeriac.load_tasks().get(found.name or "")
+        if task is not None and not task._celeriac.policy.is_durable:
+            text = f"{found.name} is not a durable task, so it has no steps; retry it without naming one"
+        else:
+            text = f"task {self._task_id} has no steps: it is not durable, has not begun, or its journal has expired"
+        return InvalidArgument("task_id", text)
+
+
+def _warnings(plan: _Plan) -> list[str]:
+    names = [key for key, step in plan.forgotten.items() if step.kind != "done"]
+    names += plan.stored.journal.open_steps
+    warnings = [f"these steps are forgotten and run again: {_listed(names)}"]
+    entries: dict[str, RecordedStep | OpenStep] = {**plan.forgotten, **plan.stored.journal.open_steps}
+    cleanups = [key for key in names if entries[key].is_cleanup]
+    if cleanups and cleanups[0] != names[0]:
+        warnings.append(
+            f"the steps keep their idempotency keys, so a provider will not repeat what {_listed(cleanups)} may have "
+            "undone, such as a refunded charge; for that, send a task with a new id instead"
+        )
+    events = [step.event for step in plan.forgotten.values() if step.event]
+    if events:
+        warnings.append(f"these events have been read and must be sent again, with new keys: {_listed(events)}")
+    return warnings
+
+
+def _listed(names: Iterable[str]) -> str:
+    quoted = [repr(name) for name in names]
+    more = len(quoted) - _NAMED_MAX
+    return ", ".join(quoted[:_NAMED_MAX]) + (f" and {more:,} more" if more > 0 else "")

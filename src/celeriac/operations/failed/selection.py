@@ -1,0 +1,248 @@
+"""Reading of the messages that are over and kept: failures, dead letters and parked messages. All are `DeadLetter`s."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from celeriac._client.protocols import AppLike
+from celeriac._core.model.errors import InvalidArgument
+from celeriac._core.model.marks.internal_tasks import MAP_TASKS
+from celeriac._core.model.message import DeadLetter, ErrorSummary
+from celeriac._core.model.ports import FailureStore
+from celeriac._core.model.stores.failures import PAGE_MAX, FailureGroup
+from celeriac._core.monitoring.search import Match
+from celeriac._core.rules.durations import Since, since_at
+from celeriac.operations.bulk import digest_of
+from celeriac.operations.connections import Connections
+from celeriac.operations.messages import LISTED_MAX, TaskMessage, describe_message
+from celeriac.operations.waiting.selection import CallMatcher
+
+_UNINDEXED = "dead-"
+"""The beginning of the id of a group that no store has."""
+
+LetterKey = tuple[str, float]
+"""The task id and the time of burial. Several letters may have the same id."""
+
+
+class DeadTask(Struct, frozen=True):
+    """A failure, a dead letter, or a parked message."""
+
+    message: TaskMessage
+    reason: str
+    """For a failure, the exception and the beginning of its message."""
+    buried_at: float
+    """POSIX seconds."""
+    crashes: int
+    parked: bool
+    """Whether the task is unknown to the workers. It runs when a worker registers it."""
+    failed: bool = False
+    """Whether it is a failure: the task raised an exception."""
+    error: ErrorSummary | None = None
+
+    @property
+    def worker(self) -> str:
+        """The name of the worker on which it has failed. Empty if that is unknown."""
+        return "" if self.error is None else self.error.worker
+
+
+class DeadLetterFilter(Struct, frozen=True, kw_only=True):
+    """A selection of dead letters. Fields that are not set match all, so ``DeadLetterFilter()`` selects every one."""
+
+    queue: str | None = None
+    task: str | None = None
+    """The registered name of the task."""
+    search: str | None = None
+    """Words that must all occur in the id, task name, arguments or error, a worker's name, or ``argument=value``."""
+
+
+class ParkedFilter(DeadLetterFilter, frozen=True, kw_only=True):
+    """A selection of parked messages alone."""
+
+
+class FailureFilter(DeadLetterFilter, frozen=True, kw_only=True):
+    """A selection of failures and dead letters, without parked messages. Fields that are not set match all."""
+
+    error: str | None = None
+    """The name of the exception's class, such as ``KeyError``."""
+    group: str | None = None
+    """The id of a `FailureGroup`."""
+    since: Since | None = None
+    """The earliest time of the failure: an age such as ``"15m"``, a datetime, or POSIX seconds."""
+    until: Since | None = None
+    """The latest time of the failure."""
+
+
+class LetterQuery:
+    """A filter that has been checked, and the letters that match it. Raises InvalidArgument."""
+
+    def __init__(self, connections: Connections, selection: DeadLetterFilter) -> None:
+        for name in selection.__struct_fields__:
+            value = getattr(selection, name)
+            if isinstance(value, str) and not value.strip():  # an unset shell variable must not select everything
+                raise InvalidArgument(name, "it is empty; give a value or leave it out")
+        self._connections = connections
+        self._has_failures = isinstance(selection, FailureFilter)
+        self._is_parked_only = isinstance(selection, ParkedFilter)
+        wanted = (
+            selection
+            if isinstance(selection, FailureFilter)
+            else FailureFilter(queue=selection.queue, task=selection.task, search=selection.search)
+        )
+        if wanted.queue is not None:
+            wanted = replace(wanted, queue=connections.queue_name(wanted.queue))
+        self.wanted = wanted
+        self.calls = CallMatcher(connections, wanted.search, wanted.task)
+        self.unreadable = 0
+        """How often `matches` has returned False only because the search cannot tell."""
+        self.since_at = 0.0 if wanted.since is None else since_at(wanted.since, time.time())
+        self.until_at = math.inf if wanted.until is None else since_at(wanted.until, time.time(), "until")
+        if self.until_at < self.since_at:
+            raise InvalidArgument("until", "it is before `since`; with ages, `since` takes the larger one")
+
+    def matches(self, letter: DeadLetter) -> bool:
+        """Return whether a letter of one of `groups`, or of no group, is selected."""
+        message = letter.message
+        wanted = self.wanted
+        error = letter.error or ErrorSummary("", "")
+        if wanted.queue not in {None, message.queue} or not self._has_kind(message.task, error):
+            return False
+        if self._is_parked_only and not letter.parked:
+            return False
+        is_other_kind = letter.parked if self._has_failures else letter.failed
+        if is_other_kind or not self.since_at <= letter.buried_at <= self.until_at:
+            return False
+        worker = self.calls.words.whole_word(error.worker)
+        match = self.calls.compare(message, letter.reason, f"{error.exception}: {error.text}", error.line, worker)
+        self.unreadable += match is Match.UNKNOWN
+        return match is Match.YES
+
+    def selected_among(self, letters: Sequence[DeadLetter]) -> list[DeadLetter]:
+        """Return the selected ones among letters of any group."""
+        matching = [letter for letter in letters if self.matches(letter)]
+        group = self.wanted.group
+        if group is None or not matching:
+            return matching
+
+        store = self._connections.broker().failures
+        if store is None or group.startswith(_UNINDEXED):
+            return [letter for letter in matching if not letter.failed and _group_id(letter) == group]
+
+        # A letter does not name its group.
+        times = [letter.buried_at for letter in matching]
+        in_group = set(map(key_of, _read_between(store, group, min(times), max(times), PAGE_MAX)))
+        return [letter for letter in matching if key_of(letter) in in_group]
+
+    def _has_kind(self, task: str, error: ErrorSummary) -> bool:
+        may_have_task = self.wanted.task in {None, task} or task in MAP_TASKS
+        return may_have_task and self.wanted.error in {None, error.exception}
+
+    def groups(self, store: FailureStore) -> list[FailureGroup]:
+        """Return the groups that may have matching letters, the largest first."""
+        return [
+            group
+            for group in store.groups()
+            if self.wanted.group in {None, group.id}
+            and (self._has_failures or not group.failed)
+            and (group.is_mixed or self._has_kind(group.task, group.error))
+            and self.since_at <= group.last_at
+            and group.first_at <= self.until_at
+        ]
+
+    def covers(self, group: FailureGroup) -> bool:
+        """Return whether every letter of one of `groups` is known to match."""
+        wanted = self.wanted
+        if self.calls or wanted.queue or (group.is_mixed and (wanted.task or wanted.error)):
+            return False
+        if wanted.task not in {None, group.task}:  # these are maps, which may call it
+            return False
+        return self.since_at <= group.first_at and group.last_at <= self.until_at
+
+    def read(self, store: FailureStore, group: str | None, page_size: int = PAGE_MAX) -> Iterator[DeadLetter]:
+        """Yield the letters of a group, or of all, within the filter's times, newest first. They may not match."""
+        return _read_between(store, group, self.since_at, self.until_at, page_size)
+
+    def ungrouped(self) -> list[DeadLetter]:
+        """Return the matching letters that are in no index: parked, or buried by a broker without one. Newest first."""
+        group = self.wanted.group
+        if group is not None and not group.startswith(_UNINDEXED):
+            return []
+        letters = self._connections.admin().dead(self.wanted.queue, LISTED_MAX)
+        if group is not None:
+            letters = [letter for letter in letters if _group_id(letter) == group]
+        has_groups = self._connections.broker().failures is not None
+        return [letter for letter in letters if not (has_groups and letter.error) and self.matches(letter)]
+
+
+def _read_between(
+    store: FailureStore, group: str | None, since_at: float, until_at: float, page_size: int
+) -> Iterator[DeadLetter]:
+    cursor = None
+    while True:
+        page = store.page(group, limit=page_size, since_at=since_at, until_at=until_at, cursor=cursor)
+        yield from page.letters
+        if (cursor := page.cursor) is None:
+            return
+
+
+def key_of(letter: DeadLetter) -> LetterKey:
+    """Return what tells a letter from all others."""
+    return letter.message.id, letter.buried_at
+
+
+def _group_id(letter: DeadLetter) -> str:
+    return _UNINDEXED + digest_of(letter.message.task)
+
+
+def group_by_task(letters: Sequence[DeadLetter]) -> list[FailureGroup]:
+    """Group dead letters that have no index and no summary of their error. They must be sorted newest first."""
+    members: defaultdict[str, list[DeadLetter]] = defaultdict(list)
+    for letter in letters:
+        members[_group_id(letter)].append(letter)
+    return [
+        FailureGroup(
+            id=name,
+            task=some[0].message.task,
+            error=ErrorSummary("", some[0].reason),
+            example_id=some[0].message.id,
+            count=len(some),
+            first_at=some[-1].buried_at,
+            last_at=some[0].buried_at,
+            failed=False,
+            is_mixed=False,
+        )
+        for name, some in members.items()
+    ]
+
+
+def find_letters(connections: Connections, ids: Sequence[str]) -> Sequence[DeadLetter]:
+    """Return the letters of every kind with these task ids, newest first."""
+    return connections.find_letters(ids, scanned_max=LISTED_MAX)
+
+
+def newest_at(connections: Connections) -> float:
+    """Return the time of the newest letter. Unlike the time of this machine, it is before every later burial."""
+    store = connections.broker().failures
+    times = [group.last_at for group in store.groups()] if store is not None else []
+    return max(times + [letter.buried_at for letter in connections.admin().dead(None, 1)], default=0.0)
+
+
+def describe_letter(app: AppLike, letter: DeadLetter) -> DeadTask:
+    """Return what operations show of a letter."""
+    message = describe_message(app, letter.message)
+    error = letter.error
+    reason = ": ".join(filter(None, (error.exception, error.text))) if letter.failed and error else letter.reason
+    return DeadTask(
+        message=message,
+        reason=reason,
+        buried_at=letter.buried_at,
+        crashes=letter.crashes,
+        parked=letter.parked,
+        failed=letter.failed,
+        error=error,
+    )

@@ -1,0 +1,435 @@
+"""What is wrong now: `app.operations.health`."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from datetime import datetime, timezone
+from functools import cache, cached_property
+from heapq import nlargest
+from statistics import median
+from typing import Literal, NamedTuple
+
+from msgspec import Struct
+
+from celeriac._core.model.errors import BackendUnavailable, ImproperlyConfigured, RightMissing
+from celeriac._core.model.ports.adapter import Shortage, StoreAdapter
+from celeriac._core.model.ports.failures import FailureStore
+from celeriac._core.model.states import FAILURE, RETRY, REVOKED, SUCCESS
+from celeriac._core.monitoring.counts import QueueCounts
+from celeriac._core.monitoring.recent_runs import RECENT_S, RunCounts, runs_since
+from celeriac._core.monitoring.worker_registry import LOST_S, WorkerRecord, mixed_queues
+from celeriac.beat import EntryInfo, Schedules
+from celeriac.beat.catalog import needing_scheduler
+from celeriac.operations.connections import Connections
+from celeriac.operations.monitoring.lateness import Lateness, LongRun
+from celeriac.operations.monitoring.stats import StatsOperations
+from celeriac.operations.monitoring.workers import ActiveTask, WorkerOperations
+from celeriac.operations.waiting.queues import QueueOperations
+from celeriac.result.diagnosis import REPLY_TIMEOUT_S, unconsumed
+
+_RECENT_S = 300
+_BASELINE_S = 3600
+_BASELINE_PARTS = 3
+"""The usual rate is the median of this many parts, so that the beginning of an incident does not count as usual."""
+_FAILURES_MIN = 10
+_RISE_FACTOR = 3
+_EXPIRED_MIN = 10
+_EXPIRED_SHARE = 0.2
+_MIXED_RELEASES_S = 3600.0
+_SAMPLE_MAX = 100
+_NAMED_MAX = 5
+_SLOW_STORE_S = 1.0
+_BRIEF_S = 60.0
+_BRIEF_RETRIES_MAX = 100
+"""Up to so many retries get `_BRIEF_S` to succeed before they count as a storm."""
+_LISTENS_MAX_S = 600
+"""How long a broker may go on counting a dead worker among those that should answer."""
+
+
+WarningKind = Literal[
+    "store_full",
+    "store_failing",
+    "slow_store",
+    "state_left_behind",
+    "no_consumer",
+    "late_queue",
+    "parked_tasks",
+    "long_run",
+    "expiring_tasks",
+    "retry_storm",
+    "failing_worker",
+    "lost_worker",
+    "mixed_releases",
+    "no_scheduler",
+    "overdue_schedule",
+    "failing_schedule",
+    "failures_rising",
+    "not_checked",
+]
+
+
+class HealthWarning(Struct, frozen=True):
+    """Something that needs an operator."""
+
+    kind: WarningKind
+    text: str
+    names: Sequence[str] = ()
+    """The stores, queues, tasks, workers or schedules that it is about. For ``not_checked``, the subjects of the checks."""
+
+
+class HealthOperations:
+    """Checks of stores, queues, tasks, workers and schedules. A check that the servers do not support is left out."""
+
+    def __init__(self, connections: Connections, queues: QueueOperations, workers: WorkerOperations) -> None:
+        self._connections = connections
+        self._queues = queues
+        self._workers = workers
+        self._stats = StatsOperations(connections)
+        self._lateness = Lateness(connections, queues)
+        self._succeeded: set[str] = set()
+        """The last runs of schedules whose results, which may be large, need not be read again."""
+
+    def warnings(self, *, timeout_s: float | None = None) -> Sequence[HealthWarning]:
+        """Return what is wrong now, at most one warning of each kind. A check that fails is reported as ``not_checked``.
+
+        Args:
+            timeout_s: The longest wait for the workers' answers. One second by default.
+        """
+        running = cache(lambda: self._running(timeout_s))
+        checks: dict[str, Callable[[], Sequence[HealthWarning]]] = {
+            "queues": lambda: self._of_queues(timeout_s, running),
+            "runs": lambda: self._of_runs(running()),
+            "workers": lambda: [*self._of_workers(timeout_s), *self._of_errors(), *self._of_releases()],
+            "schedules": self.of_schedules,
+            "failures": self._of_failures,
+            "statistics": self._of_expiries,
+            "state": self.of_state,
+        }
+        found, are_usable = self._of_stores()
+        if not are_usable:  # each check would wait for the store, or take workers that cannot write for lost
+            return [*found, HealthWarning("not_checked", "Nothing else is checked while a store fails.", list(checks))]
+        for subject, check in checks.items():
+            try:
+                with suppress(ImproperlyConfigured, NotImplementedError):
+                    found += check()
+            except Exception as exc:  # noqa: BLE001 - the schedules import the app's task modules, which may raise anything
+                found.append(HealthWarning("not_checked", f"The {subject} could not be checked: {exc}", [subject]))
+        return found
+
+    def _of_stores(self) -> tuple[list[HealthWarning], bool]:
+        """Return the warnings about stores, and whether those work that the other checks need."""
+        texts: dict[WarningKind, dict[str, str]] = defaultdict(dict)
+        are_usable = True
+        for name, open_store, is_needed in self._connections.stores:
+            try:
+                shortage, took_s = _probe(open_store())
+            except RightMissing as exc:
+                texts["not_checked"]["stores"] = f"This user may not open the {name}: {exc}."
+                continue
+            except Exception as exc:  # noqa: BLE001 - the class of a result backend may be anyone's
+                texts["store_failing"][name] = f"The {name} cannot be reached or refuses writes: {exc}."
+                are_usable = are_usable and not is_needed
+                continue
+            if shortage is not None:
+                texts["store_full"][name] = f"The {name} {shortage.text}."
+                if shortage.is_full:
+                    texts["store_failing"][name] = f"The {name} is full and refuses writes."
+            if took_s > _SLOW_STORE_S:
+                texts["slow_store"][name] = f"The {name} takes {_duration(took_s)} for a small request."
+        return [HealthWarning(kind, " ".join(some.values()), list(some)) for kind, some in texts.items()], are_usable
+
+    def of_state(self) -> Sequence[HealthWarning]:
+        """Return the warning about stored periodic tasks and pauses that a change of broker or store may have left behind.
+
+        It also restores the markers by which the broker is recognized.
+        """
+        try:
+            store = self._connections.app._celeriac.state_store.open("warnings")
+        except BackendUnavailable:
+            raise
+        except ImproperlyConfigured:  # an app need not have a state store
+            texts = self._warnings_without_store
+        else:
+            texts = store.check_scope(self._connections.broker()).warnings
+        return [HealthWarning("state_left_behind", " ".join(texts))] if texts else []
+
+    @cached_property
+    def _warnings_without_store(self) -> Sequence[str]:
+        """Looked up only once, because RabbitMQ logs each request for an absent marker as an error."""
+        return self._connections.app._celeriac.check_without_state_store(self._connections.broker())
+
+    def of_schedules(self, entries: Sequence[EntryInfo] | None = None) -> Sequence[HealthWarning]:
+        """Return the warnings about schedules. `entries` is the result of `app.schedules.list`, if it is at hand."""
+        schedules = Schedules(self._connections.app)
+        has_scheduler = schedules.has_scheduler()
+        if has_scheduler is None:
+            return []
+        own = [e for e in (schedules.list() if entries is None else entries) if not str(e.name).startswith("celery.")]
+        active = needing_scheduler(own)
+        overdue = {
+            str(each.name): f"due at {_time(each.overdue_since.timestamp())}" for each in own if each.overdue_since
+        }
+        found = []
+        if active and not has_scheduler:
+            text = (
+                "No scheduler is running, so no schedule is sent. Start `celeriac -A APP beat`, or a worker with `-B`."
+            )
+            found.append(HealthWarning("no_scheduler", text, active))
+        found += _warning("overdue_schedule", "Schedules are overdue", overdue)
+        return [*found, *self._of_failing_schedules(own)]
+
+    def _of_failing_schedules(self, entries: Sequence[EntryInfo]) -> Sequence[HealthWarning]:
+        """Check the last run of each schedule, because a nightly task fails too rarely for `_of_failures`."""
+        enabled = [each for each in entries if each.entry is not None and each.entry.enabled]
+        newest = nlargest(
+            _SAMPLE_MAX, enabled, key=lambda each: each.last_run_at.timestamp() if each.last_run_at else 0
+        )
+        tasks = {each.last_task_id: each.entry.task for each in newest if each.last_task_id and each.entry}
+        failed = self._failed_runs(tasks)
+        reasons = {
+            str(each.name): f"its last run, {each.last_task_id}" for each in newest if each.last_task_id in failed
+        }
+        reasons |= {str(each.name): each.error for each in entries if each.error}
+        return _warning("failing_schedule", "Schedules fail", reasons)
+
+    def _failed_runs(self, tasks: Mapping[str, str]) -> set[str]:
+        """Given task names by id, return the ids that have failed, have expired, or are retried after others failed."""
+        connections = self._connections
+        self._succeeded = self._succeeded.intersection(tasks)
+        ids = [task_id for task_id in tasks if task_id not in self._succeeded]
+        are_kept = ids and connections.app.conf["task_keep_failures"] and connections.broker().failures is not None
+        failed = set(connections.letters(ids) if are_kept else ())
+        latest = cache(lambda: _runs_by_task(self._workers.records()))
+        for record in filter(None, connections.records(ids)):
+            has_failed = record.state == FAILURE and not are_kept
+            if record.state == SUCCESS:
+                self._succeeded.add(record.id)
+            elif record.state == REVOKED:
+                has_failed = b"expired" in record.payload
+            elif record.state == RETRY:  # its retries may outlast the interval, so that the last run never has failed
+                counts = latest()[tasks[record.id]]
+                has_failed = counts.errors > counts.retries
+            if has_failed:
+                failed.add(record.id)
+        return failed
+
+    def _of_errors(self) -> Sequence[HealthWarning]:
+        now = time.time()
+        records = [each for each in self._workers.records() if each.is_alive(now - RECENT_S)]
+        storms = {
+            task: f"{counts.errors:,} of the last {counts.runs:,} runs have raised"
+            for task, counts in sorted(_runs_by_task(records).items())
+            if counts.is_storm and not counts.has_recovered(now) and self._is_lasting(counts, now)
+        }
+        faults = {each.name: fault for each in records if (fault := _fault_of(each, records))}
+        return [
+            *_warning("retry_storm", "Tasks keep being retried", storms),
+            *_warning("failing_worker", "Workers fail", faults),
+        ]
+
+    def _is_lasting(self, storm: RunCounts, now: float) -> bool:
+        """Return whether a storm is more than a brief outage, and may have retries left."""
+        if now - storm.first_error_at < _BRIEF_S:
+            return storm.retries > _BRIEF_RETRIES_MAX
+        broker = self._connections.broker()
+        if now - storm.last_run_at < _BRIEF_S or broker.admin is None or not broker.facts.admin_sees_all:
+            return True
+        return any(each.waiting or each.running for each in self._queues.list(periodic=True))
+
+    def _of_workers(self, timeout_s: float | None) -> Sequence[HealthWarning]:
+        lost = self._workers.lost(timeout_s=timeout_s)
+        details = {each.name: f"last seen at {_time(each.seen_at)}" for each in lost}
+        return _warning("lost_worker", "Workers were lost without shutting down", details)
+
+    def _of_releases(self) -> Sequence[HealthWarning]:
+        now = time.time()
+        details = {
+            name: _releases_of(queue.workers)
+            for name, queue in sorted(mixed_queues(self._workers.records(), now).items())
+            if now - queue.since_at >= _MIXED_RELEASES_S
+        }
+        return _warning("mixed_releases", "Different releases have shared queues for over an hour", details)
+
+    def _of_queues(
+        self, timeout_s: float | None, running: Callable[[], Sequence[ActiveTask]]
+    ) -> Sequence[HealthWarning]:
+        depths = self._queues.list(periodic=True)
+        ready = {depth.queue: depth.ready for depth in depths if self._has_ready(depth)}
+        parked = {depth.queue: depth.parked for depth in depths if depth.parked}
+        return [*self._of_consumers(ready, timeout_s), *self._of_late_queues(running), *_of_parked(parked)]
+
+    def _has_ready(self, depth: QueueCounts) -> bool:
+        if depth.ready and depth.is_estimate and depth.delayed:  # the tasks that were not read may be delayed too
+            age = self._queues.age(depth)
+            return age is None or age.seconds > 0 or age.is_lower_bound
+        return depth.ready > 0
+
+    def _of_consumers(self, ready: Mapping[str, int], timeout_s: float | None) -> Sequence[HealthWarning]:
+        if not ready:
+            return []
+        # A worker that has just shut down counts too, because in a deploy its successor is starting.
+        now = time.time()
+        records = self._workers.records()
+        served = {queue for each in records if each.seen_at > now - LOST_S for queue in each.queues}
+        app = self._connections.app
+        listening = [each.name for each in records if not each.has_stopped and each.seen_at > now - _LISTENS_MAX_S]
+        names = unconsumed(
+            app,
+            self._connections.broker(),
+            [queue for queue in ready if queue not in served],
+            REPLY_TIMEOUT_S if timeout_s is None else timeout_s,
+            known=listening if app.conf["worker_enable_remote_control"] else (),
+        )
+        details = {name: f"{ready[name]:,} ready" for name in names or ()}
+        return _warning("no_consumer", "Tasks wait in queues that no worker consumes", details)
+
+    def _running(self, timeout_s: float | None) -> Sequence[ActiveTask]:
+        try:
+            return self._workers.running(timeout_s=timeout_s)
+        except (ImproperlyConfigured, NotImplementedError):  # there is no remote control
+            return []
+
+    def _of_late_queues(self, running: Callable[[], Sequence[ActiveTask]]) -> Sequence[HealthWarning]:
+        late = self._lateness.late_queues(running)
+        details = {one.name: f"for {_duration(one.age_s)}, limit {_duration(one.limit_s)}" for one in late}
+        return _warning("late_queue", "Tasks wait too long in queues", details)
+
+    def _of_runs(self, running: Sequence[ActiveTask]) -> Sequence[HealthWarning]:
+        runs = self._lateness.long_runs(running)
+        if not runs:
+            return []
+        names = list(dict.fromkeys(run.task.name for run in runs))
+        return [HealthWarning("long_run", f"Tasks run too long: {_listed(list(map(_long_run, runs)))}.", names)]
+
+    def _of_expiries(self) -> Sequence[HealthWarning]:
+        details = {}
+        for task in self._stats.list("5m", sort="discarded"):
+            expired = task.discarded_by_reason.get("expired", 0)
+            calls = expired + task.runs
+            if expired >= _EXPIRED_MIN and expired / calls >= _EXPIRED_SHARE:
+                details[task.name] = f"{expired:,} of {calls:,} in the last 5 minutes"
+        return _warning("expiring_tasks", "Calls expire before they can run", details)
+
+    def _of_failures(self) -> Sequence[HealthWarning]:
+        store = self._connections.broker().failures
+        if store is not None and not store.is_in_broker and self._connections.has_history():
+            store = None  # unlike the state store's index, the history includes the dead letters
+        now = time.time()
+        if store is not None and self._connections.app.conf["task_keep_failures"] is not False:
+            recent, rate = _kept(store, now, _RECENT_S)
+            part_s = _BASELINE_S / _BASELINE_PARTS
+            usual_rate = 0.0
+            if recent.total() >= _FAILURES_MIN:
+                ends_at = [now - _RECENT_S - index * part_s for index in range(_BASELINE_PARTS)]
+                usual_rate = median(_kept(store, at, part_s).per_s for at in ends_at)
+            amount = f"{'at least ' if recent.total() >= _SAMPLE_MAX else ''}{recent.total():,}"
+        else:
+            recent = Counter[str]()
+            earlier = 0
+            for at, part in self._connections.history().activity(60, int(now - _RECENT_S - _BASELINE_S)).items():
+                failed = +Counter({name: runs.get(FAILURE, 0) for name, runs in part.runs.items()})
+                if at >= now - _RECENT_S:
+                    recent += failed
+                else:
+                    earlier += failed.total()
+            rate = recent.total() / _RECENT_S
+            usual_rate = earlier / _BASELINE_S
+            amount = f"{recent.total():,}"
+        if recent.total() < _FAILURES_MIN or rate < _RISE_FACTOR * usual_rate:
+            return []
+        names = [name for name, _ in recent.most_common()]
+        text = f"Failures are rising: {amount} in the last 5 minutes, mostly of the task {names[0]}."
+        return [HealthWarning("failures_rising", text, names)]
+
+
+def _probe(store: StoreAdapter) -> tuple[Shortage | None, float]:
+    """Return a store's lack of room and the seconds of the probe. A slow one is repeated, as it may have had to connect."""
+    started_at = time.monotonic()
+    shortage = store.probe()
+    if time.monotonic() - started_at > _SLOW_STORE_S:
+        started_at = time.monotonic()
+        shortage = store.probe()
+    return shortage, time.monotonic() - started_at
+
+
+def _runs_by_task(records: Sequence[WorkerRecord]) -> defaultdict[str, RunCounts]:
+    totals: defaultdict[str, RunCounts] = defaultdict(RunCounts)
+    for record in records:
+        for task, counts in record.runs.items():
+            totals[task] += counts
+    return totals
+
+
+def _fault_of(worker: WorkerRecord, records: Sequence[WorkerRecord]) -> str | None:
+    """Return why a worker cannot work, or which task it fails that the other workers of its queues complete."""
+    if worker.outage:
+        return f"it cannot take or finish tasks: {worker.outage}"
+    for task, own in worker.runs.items():
+        if own.is_suspect:
+            peers = [each.periods.get(task, ()) for each in records if {*each.queues} & {*worker.queues}]
+            sound = [periods for periods in peers if not sum(periods, RunCounts()).is_suspect]
+            others = sum((runs_since(periods, own.first_error_at) for periods in sound), RunCounts())
+            if own.is_worse_than(others):
+                return f"{own.errors:,} of {own.runs:,} runs of {task}, against {others.errors:,} of {others.runs:,} elsewhere"
+    return None
+
+
+def _releases_of(workers: Sequence[WorkerRecord]) -> str:
+    names = defaultdict[str, list[str]](list)
+    for worker in workers:
+        names[worker.release or "no label"].append(worker.name)
+    return "; ".join(f"{release} on {_listed(names[release])}" for release in sorted(names))
+
+
+def _warning(kind: WarningKind, statement: str, details: Mapping[str, str]) -> Sequence[HealthWarning]:
+    """Return a warning about the names in `details`, or none if it is empty."""
+    listed = _listed([f"{name} ({detail})" for name, detail in details.items()])
+    return [HealthWarning(kind, f"{statement}: {listed}.", list(details))] if details else []
+
+
+def _of_parked(parked: Mapping[str, int]) -> Sequence[HealthWarning]:
+    listed = _listed([f"{name} ({count:,} parked)" for name, count in parked.items()])
+    text = (
+        f"Tasks are parked, usually because workers do not know their names or arguments, in queues: {listed}. "
+        "`celeriac -A APP queues dead` shows the reasons."
+    )
+    return [HealthWarning("parked_tasks", text, list(parked))] if parked else []
+
+
+class _Failures(NamedTuple):
+    by_task: Counter[str]
+    per_s: float
+
+
+def _kept(store: FailureStore, until_at: float, span_s: float) -> _Failures:
+    """Return the tasks of the newest failures in a period, and their number per second."""
+    letters = store.page(limit=_SAMPLE_MAX, since_at=until_at - span_s, until_at=until_at).letters
+    if len(letters) >= _SAMPLE_MAX:  # a full sample covers only the end of the period
+        span_s = max(until_at - letters[-1].buried_at, 1.0)
+    return _Failures(Counter(letter.message.task for letter in letters), len(letters) / span_s)
+
+
+def _listed(items: Sequence[str]) -> str:
+    return ", ".join(items[:_NAMED_MAX]) + (f" and {len(items) - _NAMED_MAX:,} more" if items[_NAMED_MAX:] else "")
+
+
+def _long_run(run: LongRun) -> str:
+    expected = f"limit {_duration(run.limit_s)}" if run.usual_s is None else f"usually up to {_duration(run.usual_s)}"
+    return f"{run.task.name}[{run.task.id}] on {run.task.worker} (for {_duration(run.running_s)}, {expected})"
+
+
+def _duration(seconds: float) -> str:
+    if seconds < 10:
+        return f"{float(f'{seconds:.2g}'):g} s"
+    if seconds < 120:
+        return f"{seconds:.0f} s"
+    if seconds < 7200:
+        return f"{seconds / 60:.0f} min"
+    return f"{seconds / 3600:.1f} h"
+
+
+def _time(at: float) -> str:
+    return datetime.fromtimestamp(at, timezone.utc).isoformat(timespec="seconds")

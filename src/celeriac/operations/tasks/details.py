@@ -1,0 +1,604 @@
+"""Single tasks, wherever they are: `app.operations.tasks`."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from datetime import timezone
+from functools import partial
+from traceback import format_exception_only
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from celeriac._client.control import make_control_channel
+from celeriac._client.hidden import hidden_of
+from celeriac._client.producer import MessageProducer
+from celeriac._client.protocols import AppLike
+from celeriac._core.control.client import NO_REPLY_TTL_S, request_replies, send_request
+from celeriac._core.control.messages import Request
+from celeriac._core.control.revocation import (
+    can_revoke_waiting,
+    make_due,
+    make_revoked_due,
+    warn_of_unstored_revocation,
+)
+from celeriac._core.model.calls.hidden import HiddenArguments
+from celeriac._core.model.errors import (
+    BrokerUnavailable,
+    CeleriacError,
+    DecodeError,
+    InvalidArgument,
+    NotFound,
+    SecurityError,
+    TaskRevokedError,
+)
+from celeriac._core.model.ids import created_at, is_cut_off, is_derived, one_or_many
+from celeriac._core.model.marks.attempts import attempt_of, cause_of
+from celeriac._core.model.marks.durable import Recipient
+from celeriac._core.model.marks.internal_tasks import UNLISTED_TASKS
+from celeriac._core.model.message import Message, Record
+from celeriac._core.model.ports import Broker, BrokerAdmin, PendingChange
+from celeriac._core.model.runs.inspection import TaskStack
+from celeriac._core.model.runs.progress import Progress
+from celeriac._core.model.states import FAILURE, PENDING, READY_STATES, REVOKED, SUCCESS, SUSPENDED
+from celeriac._core.model.times.iso import parse_iso
+from celeriac._core.monitoring.history import TaskRun
+from celeriac._core.monitoring.history.runs import CAUSE_TEXTS
+from celeriac._core.system.signals import signal_number
+from celeriac._core.wire.saferepr import saferepr
+from celeriac._core.wire.serialization.serializers import RUNS_CODE
+from celeriac._features.durable.journals.events import notify
+from celeriac._features.durable.journals.index import revoke_owned_tasks
+from celeriac._features.durable.journals.messages import is_continuation
+from celeriac._features.durable.journals.store import RevokedJournals, revoke_durable_tasks, wake
+from celeriac._features.durable.journals.views import JournalView, find_journal
+from celeriac._features.equal_calls.gate import forget_revoked_calls
+from celeriac._features.equal_calls.replacements import revoke_replacements
+from celeriac._features.equal_calls.superseded import successor_of
+from celeriac.operations.connections import Connections
+from celeriac.operations.messages import TaskMessage, describe_message
+from celeriac.operations.monitoring.workers import ActiveTask
+from celeriac.operations.tasks.revoked_states import write_revoked
+from celeriac.operations.tasks.running import (
+    STACK_TIMEOUT_S,
+    CurrentRun,
+    current_run,
+    find_active,
+    not_terminated,
+    read_stack,
+    terminate_and_keep,
+)
+from celeriac.operations.workflows.listing import WorkflowOperations
+from celeriac.result.diagnosis import Explainer, Reason, steps_after
+
+log = logging.getLogger("celeriac.operations")
+
+TEXT_CHARS_MAX = 20_000
+"""The longest text of a result or a traceback."""
+_RESULT_DEPTH_MAX = 8
+_IDS_PER_REQUEST = 5000
+"""The most ids in one control request. Broadcast messages are limited in size, and an id may be about 200 long."""
+_UNSENT_KEEP_S = 30 * 86400.0
+"""How long a revocation waits for a step of a workflow that is not sent yet. An unfinished chord is kept as long."""
+
+_STATES = {
+    "running": "RUNNING",
+    "reserved": "RESERVED",
+    "not_due": "SCHEDULED",
+    "superseded": REVOKED,
+    "suspended": SUSPENDED,
+    "unknown_task": "PARKED",
+    "unfit_call": "PARKED",
+    "dead_letter": "DEAD",
+    "earlier_step": PENDING,
+}
+"""The state of a task whose message was found, by the kind of reason. The others are QUEUED."""
+END_TEXTS = {
+    SUCCESS: "it has succeeded",
+    FAILURE: "it has failed",
+    REVOKED: "it was cancelled",
+    "IGNORED": "it has ended as ignored",
+}
+"""What is said of a task that has finished, by its state."""
+
+
+class ResultText(Struct, frozen=True, omit_defaults=True):
+    """A stored result as text of bounded length."""
+
+    state: str
+    text: str | None
+    """The `repr` of the value, or the type and text of the exception. None if it cannot be decoded."""
+    traceback: str | None
+    content_type: str | None = None
+    """The format of a result that cannot be decoded."""
+
+
+class TaskAttempt(Struct, frozen=True):
+    """One finished run of a task."""
+
+    number: int
+    """1 for the first run."""
+    run: TaskRun
+    earlier_starts: int
+    """How often the same message was started before without an outcome."""
+    earlier_cause: str | None
+    """Why the last of those starts had no outcome."""
+
+
+class TaskDetails(Struct, frozen=True, kw_only=True):
+    """All that is known about a task. What no source has is None."""
+
+    id: str
+    name: str | None
+    queue: str | None
+    args: str | None
+    """The sender's `argsrepr`."""
+    kwargs: str | None
+    parent_id: str | None
+    state: str
+    """QUEUED, SCHEDULED, RESERVED, RUNNING, SUSPENDED, PARKED or DEAD if its message was found, else the stored state."""
+    why: Reason
+    progress: Progress | None
+    result: ResultText | None
+    attempts: Sequence[TaskAttempt]
+    """The runs in the task history, oldest first."""
+    sent_at: float | None = None
+    """When it was first sent, or its workflow was, in POSIX seconds. Known only for generated ids."""
+    running: CurrentRun | None = None
+    is_group: bool = False
+    """Whether the id is known to be that of a group. `name` is then that of a member."""
+    journal: JournalView | None = None
+    """The steps of a durable task."""
+    finished_at: float | None = None
+    """When its final result was stored, in POSIX seconds."""
+
+
+class _Call(Struct, frozen=True, kw_only=True):
+    """The fields of `TaskDetails` that come from a message, a run or a worker."""
+
+    name: str | None
+    queue: str | None = None
+    args: str | None = None
+    kwargs: str | None = None
+    parent_id: str | None = None
+
+
+def _call_of(source: TaskMessage | TaskRun | ActiveTask) -> _Call:
+    parent_id = None if isinstance(source, ActiveTask) else source.parent_id
+    return _Call(name=source.name, queue=source.queue, args=source.args, kwargs=source.kwargs, parent_id=parent_id)
+
+
+def _attempt(number: int, run: TaskRun) -> TaskAttempt:
+    cause = CAUSE_TEXTS.get(cause_of(run.starts))
+    return TaskAttempt(number, run, earlier_starts=attempt_of(run.starts) - 1, earlier_cause=cause)
+
+
+def _live_state(reason: Reason) -> str | None:
+    """Return the state of a task that was found in the broker or on a worker, or None if it was not."""
+    if reason.message is None and reason.kind not in {"running", "suspended"}:
+        return None
+    if reason.first_id:  # the kind describes the task that holds up its lane
+        return "QUEUED"
+    if reason.kind == "not_due" and reason.message is not None and is_continuation(reason.message):
+        return SUSPENDED  # a durable task that waits for a retry of its whole body
+    return _STATES.get(reason.kind, "QUEUED")
+
+
+def recorded_state(record: Record | None, last_run: TaskRun | None) -> str | None:
+    """Return the state of a task in the result store or else in the task history, or None if neither has one."""
+    if record is not None:
+        return record.state
+    return None if last_run is None else last_run.state
+
+
+class TaskOperations:
+    """Single tasks, wherever they are."""
+
+    def __init__(self, connections: Connections, workflows: WorkflowOperations) -> None:
+        self._connections = connections
+        self._workflows = workflows
+
+    def why(self, task_id: str) -> Reason:
+        """Explain why a task has not finished, from the result store, the broker, the workers and the task history.
+
+        It names the limits of a task only if the app has imported that task.
+        """
+        return self._workflows.explain(task_id, self._search(task_id)).reason
+
+    def name_of(self, task_id: str) -> str | None:
+        """Return the name of a task, from the history, its message or an extended result. None if none is found."""
+        for run in self._connections.related_runs({task_id}):
+            if run.id == task_id:
+                return run.name
+        (record,) = self._connections.records([task_id])
+        with suppress(DecodeError, SecurityError):  # its message may still be found
+            if record is not None and (name := self._connections.decode(record).name):
+                return str(name)
+        found = self._connections.letters([task_id]).get(task_id) or self._search(task_id)
+        return found.message.task if found.message is not None and found.message.id == task_id else None
+
+    def _search(self, task_id: str) -> Reason:
+        broker = self._connections.broker()
+        reason = Reason("not_found", "")
+        state = self._final_state(task_id)
+        if broker.admin is not None and state in {None, FAILURE}:  # a failed task may be a dead letter
+            explainer = self._explainer(broker, task_id)
+            reason = explainer.explain(None, None) if state is None else explainer.find_message() or reason
+            if reason.kind == "suspended":
+                reason = replace(reason, text=reason.text + self._about_called(broker, task_id))
+        if reason.message is not None:
+            return reason
+        state = state or self._final_state(task_id)  # it may have finished during the search
+        if state == REVOKED and (later := successor_of(self._connections.app, task_id, has_run=True)):
+            return Reason("finished", f"it was superseded by the later call {later} (debounce)")
+        if state == REVOKED and self._has_expired(task_id):
+            return Reason("finished", "it expired before it could start")
+        if state is not None:
+            return Reason("finished", END_TEXTS[state])
+        if reason.text:
+            return reason
+        text = (
+            "it has no result, and its message was not found: the id is wrong, or its result is ignored or has expired"
+        )
+        if broker.admin is None or not broker.facts.admin_sees_all:
+            text += f", or it is in a queue, which cannot be searched on the {broker.facts.name} broker"
+        return Reason("not_found", text)
+
+    def _about_called(self, broker: Broker, task_id: str) -> str:
+        """Return a clause about the tasks that a durable task waits for, or an empty string."""
+        journal = find_journal(self._connections.app, task_id)
+        ids = journal.wait.task_ids if journal and journal.wait else ()
+        if not ids:
+            return ""
+        found = Explainer(self._connections.app, broker, ids=(), before=ids, is_thorough=True).find_message()
+        return f"; the first of them is {ids[0]}" if found is None else f"; {found.text}"
+
+    def hidden_arguments(self, name: str) -> HiddenArguments | None:
+        """Return what `task_hidden_arguments` or encryption hides of the task with this name, or None."""
+        return hidden_of(self._connections.app, name)
+
+    def named_arguments(self, name: str, args: str, kwargs: str) -> str:
+        """Return the `argsrepr` and `kwargsrepr` of a call as ``order=7, tenant='acme'``, without what is hidden."""
+        return self._connections.search(None).with_names(name, args, kwargs)
+
+    def describe(self, task_id: str) -> TaskDetails:
+        """Return all that the broker, the workers, the result store and the task history know about a task."""
+        explained = self._workflows.explain(task_id, self._search(task_id))
+        reason = explained.reason
+        (record,) = self._connections.records([task_id])
+        runs = [run for run in self._connections.related_runs({task_id}) if run.id == task_id]
+        active = find_active(self._connections, task_id) if reason.kind in {"running", "reserved"} else None
+        if active is not None:
+            reason = Reason("running", f"it is running on {active.worker}", reason.message)
+        last_run = runs[-1] if runs else None
+        own_run = next((run for run in reversed(runs) if run.name not in UNLISTED_TASKS), last_run)
+        call = self._find_call(task_id, reason, record, known=own_run or active)
+        if call is None:
+            call = _Call(name=self._name_in_earlier_step(task_id, reason) or explained.name)
+        return TaskDetails(
+            id=task_id,
+            name=call.name,
+            queue=call.queue,
+            args=call.args,
+            kwargs=call.kwargs,
+            parent_id=call.parent_id,
+            state=_live_state(reason) or recorded_state(record, last_run) or explained.state or PENDING,
+            why=reason,
+            progress=self._connections.progress(task_id, record),
+            result=None if record is None else result_text(self._connections, record),
+            attempts=[_attempt(number, run) for number, run in enumerate(runs, 1)],
+            sent_at=None if reason.kind == "not_found" and not runs else created_at(task_id),
+            running=None if active is None else current_run(self._connections, active),
+            is_group=explained.is_group,
+            journal=self.journal(task_id),
+            finished_at=self._finished_at(record),
+        )
+
+    def _find_call(
+        self, task_id: str, reason: Reason, record: Record | None, known: TaskRun | ActiveTask | None
+    ) -> _Call | None:
+        """Return the call of a task, preferably from its waiting or claimed message."""
+        if reason.message is not None and reason.message.id == task_id:
+            return _call_of(describe_message(self._connections.app, reason.message))
+        if known is not None:
+            return _call_of(known)
+        if record is not None and record.state == SUCCESS:
+            return None  # a dead letter with this id is that of another call
+        if record is not None and record.state == REVOKED:
+            message = self._revoked_message(task_id)
+        else:
+            letter = self._connections.letters([task_id]).get(task_id)
+            message = None if letter is None else letter.message
+        return None if message is None else _call_of(describe_message(self._connections.app, message))
+
+    def _name_in_earlier_step(self, task_id: str, reason: Reason) -> str | None:
+        """Return the name of a task that has not been sent, from the message of the step that it waits for."""
+        if reason.message is None:
+            return None
+        steps = steps_after(self._connections.app, reason.message)
+        return next((step.name for step in steps if step.id == task_id), None)
+
+    def journal(self, task_id: str) -> JournalView | None:
+        """Return the steps, the wait and the unread events of a durable task, or None if it has no readable journal."""
+        return find_journal(self._connections.app, task_id, with_texts=True)
+
+    def notify(self, task_id: str, name: str, value: object = None, *, key: str | None = None) -> bool:
+        """Send an event to a durable task, as `AsyncResult.notify` does, but refuse an id that is probably wrong.
+
+        Returns:
+            False if an event with this name and `key` was sent before, or if the task is over.
+
+        Raises:
+            NotFound: Nothing is known about the task.
+            InvalidArgument: The task is not durable, the name or the key is invalid, or the task has too many unread events.
+        """
+        app = self._connections.app
+        if key is not None and not key:
+            raise InvalidArgument("key", "it is empty; leave it out to send the event in any case")
+        if find_journal(app, task_id) is None:
+            found = self.describe(task_id)
+            if found.why.kind == "finished":
+                return False
+            if found.why.kind == "not_found" and self._connections.broker().facts.admin_sees_all:
+                raise NotFound("task_id", f"task {task_id} is not known: {found.why.text}")
+            if (task := app.tasks.get(found.name or "")) is not None and not task._celeriac.policy.is_durable:
+                raise InvalidArgument("task_id", f"{found.name} is not a durable task, so it cannot receive events")
+        try:
+            return notify(app, Recipient(task_id), name, value, key=key)
+        except ValueError as exc:
+            raise InvalidArgument("name", str(exc)) from exc
+
+    def stack(self, task_id: str, *, timeout_s: float | None = None) -> TaskStack:
+        """Return where a running task is now, without local variables. The task is not disturbed.
+
+        Args:
+            task_id: The task's id.
+            timeout_s: The longest wait for the workers to say which one runs it, and then for the stack. By default
+                one second and five seconds.
+
+        Raises:
+            NotFound: No worker says that it is running the task. The message says what is known instead.
+            NotImplementedError: Its worker runs Celery, or workers cannot be asked on this broker.
+            OperationalError: Its worker did not answer in time.
+        """
+        active = self._running(task_id, timeout_s, "stacks need")
+        return read_stack(self._connections, active, STACK_TIMEOUT_S if timeout_s is None else timeout_s)
+
+    def terminate_and_keep(self, task_id: str, *, timeout_s: float | None = None) -> None:
+        """Stop a running task without revoking it. It fails with `Terminated`, and is kept as a dead letter for a retry.
+
+        Args:
+            task_id: The task's id.
+            timeout_s: As for `stack`.
+
+        Raises:
+            NotFound: No worker says that it is running the task.
+            NotImplementedError: Its worker runs Celery or cannot be asked, or the task was acknowledged before it ran
+                and its failures are not kept. It keeps running.
+            OperationalError: Its worker did not answer in time.
+        """
+        active = self._running(task_id, timeout_s, "terminating needs")
+        terminate_and_keep(self._connections, active, STACK_TIMEOUT_S if timeout_s is None else timeout_s)
+
+    def _running(self, task_id: str, timeout_s: float | None, what_needs: str) -> ActiveTask:
+        broker = self._connections.broker()
+        if broker.bus is None or not self._connections.app.conf["worker_enable_remote_control"]:
+            cause = "is off" if broker.bus is not None else f"the {broker.facts.name} broker does not support"
+            raise NotImplementedError(f"{what_needs} remote control, which {cause}")
+        active = find_active(self._connections, task_id, timeout_s)
+        if active is None:
+            known = "the id looks cut off" if is_cut_off(task_id) else self.why(task_id).text
+            raise NotFound("task_id", f"no worker says that it is running task {task_id}; {known}")
+        return active
+
+    def terminate(
+        self, task_id: str | Sequence[str], *, signal: str | None = None, timeout_s: float = 3.0
+    ) -> Sequence[str]:
+        """Revoke tasks and stop those that are running, as `revoke` does, and wait for the workers' answers.
+
+        To get those answers, it acts at once, also inside Django's ``atomic()``.
+
+        Returns:
+            The ids that no worker has said that it is stopping. They are revoked, so they will not start.
+        """
+        app = self._connections.app
+        answers = list[object]()
+
+        def send(request: Request) -> None:
+            bus = app._celeriac.producer.broker().bus
+            assert bus is not None
+            channel = make_control_channel(app, bus)
+            if accept := frozenset(channel.accept) - RUNS_CODE:  # pickled answers are not read
+                found = request_replies(replace(channel, accept=accept), request, timeout_s, life_s=NO_REPLY_TTL_S)
+                answers.extend(reply.answer for reply in found.replies)
+            else:
+                send_request(channel, request)
+
+        with app._celeriac.producer.at_once():
+            self.revoke(task_id, terminate=True, signal=signal, send=send)
+        return not_terminated(one_or_many(task_id), answers)
+
+    def revoke(
+        self,
+        task_id: str | Sequence[str],
+        *,
+        terminate: bool = False,
+        signal: str | None = None,
+        send: Callable[[Request], object] | None = None,
+        producer: MessageProducer | None = None,
+    ) -> None:
+        """Revoke tasks: store the cancellations, notify the workers, and write REVOKED for those that are waiting.
+
+        If a worker holds a message in the name of a call, or a durable task has begun in it, a worker writes its outcome.
+        With the broker ``django://``, a revocation inside ``atomic()`` takes effect with the commit.
+
+        Args:
+            task_id: One task id or a sequence of ids.
+            terminate: Whether to also terminate tasks that are already running.
+            signal: The name of the signal used to terminate them. SIGTERM by default.
+            send: Sends a request to the workers, in place of a broadcast to all. `app.control.revoke` uses it to
+                select workers and to collect their replies.
+            producer: The producer for the broker that has the tasks, if that is not the app's.
+
+        Raises:
+            ValueError: `signal` is not a signal.
+            BrokerUnavailable: The revocation may not be stored. Running workers may have received it.
+        """
+        app = self._connections.app
+        ids = one_or_many(task_id)
+        if not ids:
+            return
+        if signal is not None:
+            signal_number(signal)
+        if cut_off := next(filter(is_cut_off, ids), None):
+            text = "The id %s looks cut off: a task id usually has 36 characters. Only this exact id is revoked."
+            log.warning(text, cut_off, extra={"action": "revoked_id_truncated"})
+
+        producer = producer or app._celeriac.producer  # senders revoke too, and need no second connection for it
+
+        def revoke_now() -> None:
+            with producer.at_once():  # otherwise a rollback could undo only the wakeups of durable tasks
+                self._revoke_now(producer.broker(), ids, terminate, signal, send)
+
+        pending = producer.pending_changes()
+        if pending is None:
+            revoke_now()
+        else:
+            pending.cancel_sent(ids)
+            description = f"the revocation of {', '.join(ids):.1000}"
+            pending.add(PendingChange(description, revoke_now, revoked_ids=frozenset(ids)))
+
+    def _revoke_now(
+        self,
+        broker: Broker,
+        ids: Sequence[str],
+        terminate: bool,
+        signal: str | None,
+        send: Callable[[Request], object] | None,
+    ) -> None:
+        app = self._connections.app
+        if broker.admin is None:
+            raise NotImplementedError(f"the {broker.facts.name} broker cannot store cancellations")
+        if not broker.facts.cancels and broker.bus is None:
+            raise NotImplementedError(
+                f"the {broker.facts.name} broker supports neither cancellations nor broadcast; set state_backend"
+            )
+        if not broker.facts.cancels:
+            warn_of_unstored_revocation()
+        journals = RevokedJournals(set(), {})
+        # First, so that a terminated task does not begin to clean up when its message arrives as cancelled.
+        with _warning_of_untold_journals():
+            journals = revoke_durable_tasks(app, ids, terminate=terminate)
+        is_stored = broker.facts.cancels and not journals.sealed  # otherwise the workers write to the journals
+        options: dict[str, object] = {"terminate": terminate, "stored": is_stored}
+        if signal is not None:
+            options["signal"] = str(signal)
+        try:
+            _cancel(broker.admin, ids)
+        except BrokerUnavailable:
+            if broker.optional_state() is not None:  # the workers go on without the store
+                self._broadcast_revocation(broker, ids, {**options, "stored": False}, send)
+            raise
+        self._broadcast_revocation(broker, ids, options, send)
+        # Only now, so that a member of a chord wakes up knowing that its whole workflow is revoked.
+        with _warning_of_untold_journals():
+            revoke_owned_tasks(app, ids, terminate=terminate)
+        if journals.sealed:
+            _wake_without_key(app, broker, journals)
+        waiting = [task_id for task_id in ids if task_id not in journals.begun]
+        forget_revoked_calls(app, ids, cleaning_up=journals.begun)
+        if can_revoke_waiting(broker):
+            write_revoked(app, broker, self._connections.results(), waiting)
+            make_revoked_due(broker, waiting)  # last, because a call that a node has claimed is left to that node
+        revoke_replacements(app, broker, waiting)
+
+    def _broadcast_revocation(
+        self, broker: Broker, ids: Sequence[str], options: dict[str, object], send: Callable[[Request], object] | None
+    ) -> None:
+        if broker.bus is not None:
+            send = send or partial(send_request, make_control_channel(self._connections.app, broker.bus))
+            for start in range(0, len(ids), _IDS_PER_REQUEST):
+                send(Request("revoke", {"task_id": ids[start : start + _IDS_PER_REQUEST], **options}))
+
+    def _revoked_message(self, task_id: str) -> Message | None:
+        """Return the message of a revoked task if no worker has discarded it yet."""
+        broker = self._connections.broker()
+        if broker.admin is None:
+            return None
+        found = self._explainer(broker, task_id).find_message()
+        return None if found is None else found.message
+
+    def _explainer(self, broker: Broker, task_id: str) -> Explainer:
+        return Explainer(self._connections.app, broker, ids=(task_id,), before=(), is_thorough=True)
+
+    def _final_state(self, task_id: str) -> str | None:
+        """Return the state in which a task has finished, without decoding its result."""
+        (record,) = self._connections.records([task_id])
+        if record is not None:
+            return record.state if record.state in READY_STATES else None
+        with suppress(CeleriacError):  # the history is optional
+            for run in self._connections.history().runs(task_id)[-1:]:
+                return run.state if run.state in {*READY_STATES, "IGNORED"} else None
+        return None
+
+    def _has_expired(self, task_id: str) -> bool:
+        """Return whether the result or the last run of a revoked task gives its expiry as the cause."""
+        (record,) = self._connections.records([task_id])
+        outcomes = [run.outcome for run in self._connections.related_runs({task_id}) if run.id == task_id]
+        if record is not None:
+            with suppress(CeleriacError):  # a pickled result is not read
+                outcomes.append(saferepr(self._connections.decode(record).result))
+        return bool(outcomes) and outcomes[-1] == saferepr(TaskRevokedError("expired"))
+
+    def _finished_at(self, record: Record | None) -> float | None:
+        if record is None or record.state not in READY_STATES:
+            return None
+
+        with suppress(CeleriacError, ValueError):  # a pickled result is not read, and a foreign one may be malformed
+            if date_done := self._connections.decode_for_display(record).date_done:
+                moment = parse_iso(date_done)
+                return moment.replace(tzinfo=moment.tzinfo or timezone.utc).timestamp()
+        return None
+
+
+def result_text(connections: Connections, record: Record) -> ResultText:
+    """Return a stored result as text. An encrypted one is not decrypted."""
+    try:
+        meta = connections.decode_for_display(record)
+    except CeleriacError:
+        return ResultText(record.state, None, None, record.content_type)
+
+    if isinstance(meta.result, BaseException):
+        text = "".join(format_exception_only(meta.result)).strip()[:TEXT_CHARS_MAX]
+    else:
+        text = saferepr(meta.result, TEXT_CHARS_MAX, _RESULT_DEPTH_MAX)
+    return ResultText(meta.status, text, meta.traceback and str(meta.traceback)[-TEXT_CHARS_MAX:])
+
+
+@contextmanager
+def _warning_of_untold_journals() -> Iterator[None]:
+    """Go on after an error of the state store. A durable task also learns of its revocation from its next message."""
+    try:
+        yield
+    except CeleriacError as error:
+        text = "A durable task among the revoked ones may learn of that up to 12 hours later: %s"
+        log.warning(text, error, extra={"action": "journals_not_revoked"})
+
+
+def _wake_without_key(app: AppLike, broker: Broker, journals: RevokedJournals) -> None:
+    """Wake durable tasks whose journals cannot be changed here. Their messages arrive as cancelled, which tells them."""
+    text = "This process has no key for the journals of %d revoked durable tasks, so they learn of that at their next message"
+    log.warning(text, len(journals.sealed), extra={"action": "journals_not_revoked"})
+    for wait in filter(None, journals.sealed.values()):
+        wake(app, wait)
+    make_due(broker, {task_id for task_id, wait in journals.sealed.items() if wait is None}, is_continuation)
+
+
+def _cancel(admin: BrokerAdmin, ids: Sequence[str]) -> None:
+    """Store cancellations. Only those of steps are kept long: a caller may use an id of its own again."""
+    if calls := [task_id for task_id in ids if not is_derived(task_id)]:
+        admin.cancel(calls)
+    if steps := [task_id for task_id in ids if is_derived(task_id)]:
+        admin.cancel(steps, _UNSENT_KEEP_S)

@@ -1,0 +1,14 @@
+"""Queues, and the tasks that wait in them.
+
+`queues.py` is the entry point. `counts.py` measures the rates of a queue, and `selection.py` decides whether a message
+matches a search or a key. `limits.py` shows and changes the limits for which tasks wait.
+
+A queue may be too long to read at once. `actions.py` therefore moves or deletes its tasks one step at a time, through
+the broker's `Backlog` (`_core/model/ports/backlog.py`, ADR 45). A *cursor* says where the next step begins;
+`adapters/redis/backlog.py` explains the cursors on Redis.
+
+A call whose message is deleted, dropped or purged will never reach a worker, but its caller and its workflow may be
+waiting for it. `ending.py` therefore ends such a call, with `durable_messages.py` for durable tasks. A revoked call keeps
+its message. If that message is delayed and something waits for it, `_core/control/revocation.py` makes it due, so that
+a worker ends the call at once.
+"""

@@ -1,0 +1,492 @@
+"""The selection of waiting tasks, and the actions on them. `QueueOperations` is their entry point."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable, Container, Iterator, Sequence
+from enum import Enum, auto
+from functools import cached_property, partial
+from typing import Literal, get_args
+
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from celeriac._core.model.errors import InvalidArgument
+from celeriac._core.model.ids import created_at
+from celeriac._core.model.marks.durable import NOTIFY_TASK
+from celeriac._core.model.message import CountLimits, Message, WaitingState
+from celeriac._core.model.ports.backlog import Change, ScannedMessage
+from celeriac._core.monitoring.search import Match
+from celeriac._core.wire.protocol2 import without_eta
+from celeriac._features.durable.journals.messages import is_continuation, without_spent_timers
+from celeriac._features.equal_calls.unique import move_calls
+from celeriac.operations.bulk import (
+    STEP_SIZE,
+    BulkAction,
+    BulkReport,
+    decode_cursor,
+    digest_of,
+    distinct_ids,
+    encode_cursor,
+)
+from celeriac.operations.connections import Connections
+from celeriac.operations.tasks.details import TaskOperations
+from celeriac.operations.waiting.ending import PICKLED, CallEnder, links_key
+from celeriac.operations.waiting.selection import UNREADABLE, CallMatcher
+
+DELETING_QUEUE = "celeriac.deleting"
+"""Holds deleted tasks until their states are stored."""
+_SOUGHT_MAX = 20
+"""Up to this many ids are looked up one by one before the queue is scanned for them."""
+_PASSES_MAX = 4
+"""A worker that delays a task may put it into a part of the queue that was already visited, so an action looks again."""
+_REMEMBERED_MAX = 20_000
+_IN_WORKFLOW = "the rest of the workflow is cancelled too, and its error callbacks do not run."
+_BEGUN = "a durable task that has begun ends without its clean-up. To let it clean up, cancel it instead."
+_CALLED = "the durable task that has called it gets TaskRevokedError."
+_UNORDERED = "a Celery worker will not keep its order."
+_LEFT_OVER = "left by a deletion that was interrupted, and completed by this one."
+_ORDERED = (
+    "not moved, because they are ordered. Pause the queue or their key, let its running tasks end, then move them."
+)
+
+
+class WaitingFilter(Struct, frozen=True, kw_only=True):
+    """A selection among the ready and delayed tasks of a queue. Without a field, it selects all."""
+
+    state: WaitingState | None = None
+    task: str | None = None
+    """The registered name of the task."""
+    search: str | None = None
+    """Words that must all occur in the id, the name or the arguments. ``tenant=acme`` matches one argument."""
+
+
+class DelayedFilter(WaitingFilter, frozen=True, kw_only=True):
+    """A selection of delayed tasks without the timers of durable tasks, which the list of tasks shows as suspended."""
+
+    state: WaitingState | None = "delayed"
+
+
+class Matcher:
+    """A checked `WaitingFilter`. Raises InvalidArgument."""
+
+    def __init__(self, connections: Connections, selection: WaitingFilter | None) -> None:
+        selection = selection or WaitingFilter()
+        if selection.state is not None and selection.state not in get_args(WaitingState):
+            raise InvalidArgument("state", f"expected ready or delayed, not {selection.state!r}")
+        for name in ("task", "search"):  # an empty variable in a script must not select everything
+            if (text := getattr(selection, name)) is not None and not text.strip():
+                raise InvalidArgument(name, "it is empty; leave it out to select all tasks")
+        self.state: WaitingState | None = selection.state
+        self._has_timers = not isinstance(selection, DelayedFilter)
+        self._calls = CallMatcher(connections, selection.search, selection.task)
+        self.words = self._calls.words
+
+    def compare(self, message: Message) -> Match:
+        """Return whether a message has the task and the words."""
+        if not self._has_timers and is_continuation(message):
+            return Match.NO
+        return self._calls.compare(message)
+
+
+class _Position(Struct, frozen=True, array_like=True):
+    until_at: float
+    ids: list[str] | None = None
+    """Those that were not found yet, or None before the first step."""
+    cursor: str | None = None
+    passes: int = 1
+    may_have_missed: bool = False
+    """Whether this pass has changed a task that was delayed, so that others like it may have been under way."""
+    made_ready: list[str] = []
+    """Digests of the latest tasks that were run now. A retry of one has its id, and most brokers record no later time."""
+
+
+class _Next(Enum):
+    """What follows a step that does not go on from a cursor of the broker."""
+
+    SCAN_FROM_START = auto()
+    END_OF_PASS = auto()
+
+
+class _Scan(Struct):
+    """One step of an action, and what it has found so far."""
+
+    at: _Position
+    dry_run: bool
+    wanted: set[str]
+    """The named ids that have not been found yet."""
+    made_ready: frozenset[str]
+    """`_Position.made_ready`, as a set."""
+    count: int = 0
+    warnings: Counter[str] = field(default_factory=Counter[str])
+    changed: list[ScannedMessage] = []
+    postponed: list[ScannedMessage] = []
+    """The selected messages that are left to the second pass."""
+
+    def count_tasks(self, ids: Sequence[str]) -> None:
+        self.count += len(ids)
+        self.wanted.difference_update(ids)
+
+
+class _WaitingAction(BulkAction):
+    """An action on the tasks of one queue that have certain ids or match a filter."""
+
+    makes_ready = False
+
+    def __init__(self, connections: Connections, queue: str, selection: str | Sequence[str] | WaitingFilter) -> None:
+        self._connections = connections
+        self._queue = queue
+        self._backlog = connections.backlog()
+        self._ids = None if isinstance(selection, WaitingFilter) else distinct_ids(selection)
+        self._matches = Matcher(connections, selection if isinstance(selection, WaitingFilter) else None)
+        if self.makes_ready and self._matches.state == "ready":
+            raise InvalidArgument("state", "only delayed tasks can be run now; leave it out")
+        self._state: WaitingState | None = "delayed" if self.makes_ready else self._matches.state
+
+    def start(self) -> str:
+        # In a sandbox, messages have the time of its clock, whereas ids have the real time.
+        now = max(time.time(), self._connections.app._celeriac.times.wall())
+        return encode_cursor(_Position(now))
+
+    def step(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
+        at = decode_cursor(cursor, _Position)
+        is_first_step = at.ids is None
+        wanted = set(self._ids or ()) if at.ids is None else set(at.ids)
+        scan = _Scan(at, dry_run=dry_run, wanted=wanted, made_ready=frozenset(at.made_ready))
+        if is_first_step:
+            resumed = self._resume(dry_run)
+            scan.count_tasks(resumed)
+            scan.warnings.update([_LEFT_OVER] * len(resumed))
+        if is_first_step and self._ids is not None and len(scan.wanted) <= _SOUGHT_MAX:
+            go_on: str | _Next = self._seek_wanted(scan)
+        else:
+            go_on = self._scan_on(scan)
+        if at.passes > 1:
+            for counted_before in (PICKLED, _ORDERED, UNREADABLE):
+                del scan.warnings[counted_before]
+        following = self._next_position(scan, go_on)
+        if following is not None:
+            return BulkReport(scan.count, cursor=encode_cursor(following), warnings=dict(scan.warnings))
+        if not dry_run:
+            self._connections.depths.forget()
+        reason = f"it is not {self._state or 'ready or delayed'} in queue {self._queue!r}"
+        return BulkReport(scan.count, warnings=dict(scan.warnings), skipped=dict.fromkeys(sorted(scan.wanted), reason))
+
+    def _seek_wanted(self, scan: _Scan) -> _Next:
+        """Visit the places where a few named tasks probably are."""
+        for state, cursor in self._places(scan.wanted):
+            self._visit(scan, state, cursor)
+        return _Next.SCAN_FROM_START if scan.wanted else _Next.END_OF_PASS
+
+    def _scan_on(self, scan: _Scan) -> str | _Next:
+        """Visit the next part of the queue. Return the broker's cursor for the part after it, if the pass goes on."""
+        cursor = self._visit(scan, self._state, scan.at.cursor)
+        has_found_all = self._ids is not None and not scan.wanted
+        return _Next.END_OF_PASS if cursor is None or has_found_all else cursor
+
+    def _visit(self, scan: _Scan, state: WaitingState | None, cursor: str | None) -> str | None:
+        """Change or count the selected messages in one part of the queue, and return the broker's next cursor."""
+        decide = partial(self._decide, scan)
+        if scan.dry_run:
+            step = self._backlog.scan(self._queue, state, cursor, STEP_SIZE)
+            selected = self._counted([view for view in step.messages if decide(view) != "keep"])
+        else:
+            step = self._backlog.change(self._queue, state, cursor, STEP_SIZE, Change(decide, self.makes_ready))
+            selected = self._counted(step.messages)
+            if step.messages:
+                self._finish([view.message for view in step.messages])
+                scan.changed += selected
+        scan.count_tasks([view.message.id for view in selected])
+        scan.warnings.update(text for view in selected for text in self._warnings_about(view.message))
+        return step.cursor
+
+    def _counted(self, views: Sequence[ScannedMessage]) -> Sequence[ScannedMessage]:
+        """Return the selected messages that stand for tasks. A spent timer is changed with them, but is none."""
+        return without_spent_timers(self._connections.app, views)
+
+    def _warnings_about(self, message: Message) -> Iterator[str]:
+        """Yield the warnings about a task that is changed."""
+        yield from ()
+
+    def _decide(self, scan: _Scan, view: ScannedMessage) -> Message | Literal["keep", "delete"]:
+        """Return what becomes of any message in the queue."""
+        if not self._is_selected(scan, view):
+            return "keep"
+        if scan.at.passes == 1 and not scan.dry_run and self._goes_last(view):
+            scan.postponed.append(view)
+            return "keep"
+        return self._rewrite(view.message, scan.warnings)
+
+    def _is_selected(self, scan: _Scan, view: ScannedMessage) -> bool:
+        message = view.message
+        if scan.made_ready and digest_of(message.id) in scan.made_ready:
+            return False
+        if self._ids is not None:
+            return message.id in scan.wanted
+        sent_at = view.stored_at or created_at(message.id) or 0
+        if sent_at > scan.at.until_at:
+            return False
+        match = self._matches.compare(message)
+        if match is Match.UNKNOWN:
+            scan.warnings[UNREADABLE] += 1
+        return match is Match.YES
+
+    def _next_position(self, scan: _Scan, go_on: str | _Next) -> _Position | None:
+        """Return where the next step begins, if there is one."""
+        at = scan.at
+        selected = [*scan.changed, *scan.postponed]
+        may_have_missed = at.may_have_missed or any(view.attempt or view.state == "delayed" for view in selected)
+        if go_on is _Next.END_OF_PASS:
+            may_find_more = may_have_missed and (self._ids is None or bool(scan.wanted))
+            # A task that was run now stays in its queue, and another pass could find it again.
+            if not may_find_more or self.makes_ready or at.passes >= _PASSES_MAX:
+                return None
+            return _Position(at.until_at, ids=[*scan.wanted], passes=at.passes + 1)
+        made_ready = at.made_ready
+        if self.makes_ready:
+            made_ready = made_ready + [digest_of(view.message.id) for view in selected]
+        return _Position(
+            at.until_at,
+            ids=[*scan.wanted],
+            cursor=None if go_on is _Next.SCAN_FROM_START else go_on,
+            passes=at.passes,
+            may_have_missed=may_have_missed,
+            made_ready=made_ready[-_REMEMBERED_MAX:],
+        )
+
+    def _places(self, wanted: set[str]) -> Iterator[tuple[WaitingState, str]]:
+        """Yield the places where tasks probably are, for as long as they are wanted."""
+        states: Sequence[WaitingState] = [self._state] if self._state else get_args(WaitingState)
+        for task_id in sorted(wanted):
+            for state in states:
+                if task_id in wanted and (cursor := self._backlog.seek(self._queue, state, task_id)):
+                    yield state, cursor
+
+    def _goes_last(self, view: ScannedMessage) -> bool:
+        """Return whether a selected message is left to the second pass."""
+        return False
+
+    def _rewrite(self, message: Message, warnings: Counter[str]) -> Message | Literal["keep", "delete"]:
+        """Return what becomes of a selected message."""
+        raise NotImplementedError
+
+    def _resume(self, dry_run: bool) -> Sequence[str]:
+        """Complete what an interrupted action of this kind has left, and return the ids of those tasks."""
+        return []
+
+    def _finish(self, messages: Sequence[Message]) -> None:
+        """Update the other stores after these messages were changed."""
+
+
+class InEachQueue(BulkAction):
+    """Carries out an action in several queues, one after the other.
+
+    Args:
+        queues: The names of the queues. Those of the first step hold for the later ones.
+        action_in: Returns the action for one queue.
+    """
+
+    def __init__(self, queues: Sequence[str], action_in: Callable[[str], BulkAction]) -> None:
+        self._queues = queues
+        self._action_in = action_in
+
+    def start(self) -> str:
+        """Return the cursor of the first step, which holds that of each queue."""
+        return encode_cursor([(queue, self._action_in(queue).start()) for queue in self._queues])
+
+    def step(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
+        """Carry out one step in the first queue that is not finished."""
+        remaining = decode_cursor(cursor, list[tuple[str, str]])
+        if not remaining:
+            return BulkReport()
+        queue, queue_cursor = remaining.pop(0)
+        report = self._action_in(queue).step(queue_cursor, dry_run=dry_run)
+        if report.cursor is not None:
+            remaining.insert(0, (queue, report.cursor))
+        return replace(report, cursor=encode_cursor(remaining) if remaining else None)
+
+
+class RunNow(_WaitingAction):
+    """Makes delayed tasks due."""
+
+    makes_ready = True
+
+    def _rewrite(self, message: Message, warnings: Counter[str]) -> Message:
+        return replace(without_eta(message), eta_at=time.time())
+
+
+class Move(_WaitingAction):
+    """Moves tasks to the queue `to`, with a `warning` for each if one is given."""
+
+    def __init__(
+        self,
+        connections: Connections,
+        queue: str,
+        selection: str | Sequence[str] | WaitingFilter,
+        to: str,
+        warning: str,
+    ) -> None:
+        super().__init__(connections, queue, selection)
+        self._to = to
+        self._warning = warning
+
+    @cached_property
+    def _can_keep_order(self) -> bool:
+        """Whether ordered tasks can be moved. A worker would start the next task of a lane once the first has left."""
+        is_single = self._ids is not None and len(self._ids) == 1
+        return is_single or any(
+            depth.paused for depth in self._connections.admin().depth_up_to([self._queue], CountLimits.each(1))
+        )
+
+    @cached_property
+    def _paused_lanes(self) -> Container[str]:
+        lanes = self._connections.broker().lanes
+        return () if lanes is None else lanes.paused_lanes(self._queue)
+
+    def _rewrite(self, message: Message, warnings: Counter[str]) -> Message | Literal["keep"]:
+        if message.ordered and not (self._can_keep_order or message.lane in self._paused_lanes):
+            warnings[_ORDERED] += 1
+            return "keep"
+        return replace(message, queue=self._to, exchange="", routing_key="", routing=None)
+
+    def _warnings_about(self, message: Message) -> Iterator[str]:
+        if self._warning:
+            yield self._warning
+
+    def _finish(self, messages: Sequence[Message]) -> None:
+        move_calls(self._connections.app, [message.id for message in messages], self._to)
+
+
+class Flatten(_WaitingAction):
+    """Takes tasks out of their lanes."""
+
+    def _rewrite(self, message: Message, warnings: Counter[str]) -> Message | Literal["keep"]:
+        flattened = without_lane(message)
+        warnings.update([_UNORDERED] if message.ordered else ())
+        return "keep" if flattened is message else flattened
+
+
+def without_lane(message: Message) -> Message:
+    """Return a message that Redis keeps out of the lanes: the same object, if that is one already."""
+    is_high = message.priority == "high"  # workers keep such messages with the lanes
+    if not (message.lane or is_high):
+        return message
+    priority = 0 if is_high else message.priority
+    return replace(message, lane="", ordered=False, priority=priority, exchange="", routing_key="")
+
+
+class Delete(_WaitingAction):
+    """Deletes tasks, and stores REVOKED for them and for the steps that would have followed.
+
+    The tasks pass through `DELETING_QUEUE`, so that none is gone before its state is stored, and none runs after that.
+    A durable task is revoked with the tasks that it has called, and the call of a deleted task fails.
+    """
+
+    def __init__(
+        self,
+        connections: Connections,
+        tasks: TaskOperations,
+        queue: str,
+        selection: str | Sequence[str] | WaitingFilter,
+    ) -> None:
+        super().__init__(connections, queue, selection)
+        self._tasks = tasks
+        self._ender = CallEnder(connections, tasks)
+        self._moved: set[str] = set()
+
+    def step(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
+        """Carry out one step. Nothing is deleted while the result store is known to be unavailable."""
+        self._connections.records([self._queue])
+        self._ender = CallEnder(self._connections, self._tasks)
+        return super().step(cursor, dry_run=dry_run)
+
+    def _goes_last(self, view: ScannedMessage) -> bool:
+        # It holds up its lane. Without it, workers would start the tasks behind it before they are deleted.
+        return view.message.ordered and view.state == "delayed" and (self._ids is None or len(self._ids) > 1)
+
+    def _rewrite(self, message: Message, warnings: Counter[str]) -> Message | Literal["keep", "delete"]:
+        if self._queue == DELETING_QUEUE:  # `_resume` empties it
+            return "keep"
+        if not self._ender.can_read(message):
+            warnings[PICKLED] += 1
+            return "keep"
+        return replace(message, queue=DELETING_QUEUE, exchange="", routing_key="")
+
+    def _warnings_about(self, message: Message) -> Iterator[str]:
+        following = self._ender.successors(message)
+        if any(step.name != NOTIFY_TASK for step in following.steps):
+            yield _IN_WORKFLOW
+        if following.callers:
+            yield _CALLED
+        if is_continuation(message):
+            yield _BEGUN
+
+    def _finish(self, messages: Sequence[Message]) -> None:
+        self._moved = {message.id for message in messages}
+        self._resume(dry_run=False)
+
+    def _resume(self, dry_run: bool) -> Sequence[str]:
+        """Store the states of the tasks in `DELETING_QUEUE`, whoever has put them there, and remove them."""
+        done = list[str]()
+        cursor = None
+        while True:
+            step = self._backlog.scan(DELETING_QUEUE, None, cursor, STEP_SIZE)
+            found = [view.message for view in step.messages if self._ender.can_read(view.message)]
+            done += (each.id for each in found)
+            if found and not dry_run and self._remove(found, cursor):
+                continue  # others have taken their places
+            if (cursor := step.cursor) is None:
+                return done
+
+    def _remove(self, messages: Sequence[Message], cursor: str | None) -> int:
+        """Store the states of tasks that follow `cursor` in `DELETING_QUEUE`. Remove them, and return their number."""
+        own = [message for message in messages if message.id in self._moved]
+        left_over = [message for message in messages if message.id not in self._moved]
+        self._ender.end(own, f"deleted from queue {self._queue!r}")
+        self._ender.end(left_over, "deleted from its queue")
+        keys = set(map(links_key, messages))
+        change = Change(lambda view: "delete" if links_key(view.message) in keys else "keep")
+        return len(self._backlog.change(DELETING_QUEUE, None, cursor, STEP_SIZE, change).messages)
+
+
+class DeleteMatching(Delete):
+    """Deletes the messages for which a function returns True, whenever they were sent."""
+
+    def __init__(
+        self, connections: Connections, tasks: TaskOperations, queue: str, is_match: Callable[[ScannedMessage], bool]
+    ) -> None:
+        super().__init__(connections, tasks, queue, WaitingFilter())
+        self._is_match = is_match
+
+    def _is_selected(self, scan: _Scan, view: ScannedMessage) -> bool:
+        return self._is_match(view)
+
+
+class Purge(Delete):
+    """Deletes all messages of a queue. It ends durable tasks and the steps of workflows, and stores no other state."""
+
+    def __init__(self, connections: Connections, tasks: TaskOperations, queue: str) -> None:
+        super().__init__(connections, tasks, queue, WaitingFilter())
+
+    def finds_dependents(self) -> bool:
+        """Return whether the queue has a call that must be ended, so that the broker's own purge is not enough."""
+        cursor = None
+        while True:
+            step = self._backlog.scan(self._queue, None, cursor, STEP_SIZE)
+            ender = CallEnder(self._connections, self._tasks)
+            if any(ender.has_dependents(view.message) for view in step.messages):
+                return True
+            if (cursor := step.cursor) is None:
+                return False
+
+    def _counted(self, views: Sequence[ScannedMessage]) -> Sequence[ScannedMessage]:
+        return views
+
+    def _warnings_about(self, message: Message) -> Iterator[str]:
+        yield from ()
+
+    def _rewrite(self, message: Message, warnings: Counter[str]) -> Message | Literal["keep", "delete"]:
+        if self._ender.has_dependents(message):
+            return super()._rewrite(message, warnings)
+        return "delete"

@@ -1,0 +1,57 @@
+"""Ending durable tasks and their calls when their messages are deleted."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+from functools import cache, partial
+
+from celeriac._client.protocols import AppLike
+from celeriac._core.model.errors import CeleriacError, TaskRevokedError
+from celeriac._core.model.marks.durable import Caller
+from celeriac._core.model.states import REVOKED
+from celeriac._core.wire.exceptions import caught_error_record
+from celeriac._core.wire.serialization.serializers import JSON
+from celeriac._features.durable import rules
+from celeriac._features.durable.journals.call_outcomes import deliver_outcome
+from celeriac._features.durable.journals.index import remove_from_index, scan_index
+from celeriac._features.durable.journals.store import StoredJournal, find_stored
+
+
+def may_have_waiting_tasks(app: AppLike) -> bool:
+    """Return whether a durable task may be waiting, in any queue."""
+    try:
+        return bool(scan_index(app, limit=1))
+    except (CeleriacError, NotImplementedError):  # there is no index to ask
+        return any(task._celeriac.policy.is_durable for task in app._celeriac.load_tasks().values())
+
+
+def stop_task(stored: StoredJournal) -> None:
+    """Keep a task whose message is being deleted from starting another step. Raises BackendUnavailable."""
+    stored.change(partial(rules.revoked, revocation="terminate"))
+
+
+def end_task(stored: StoredJournal) -> None:
+    """Record the end of a task after `stop_task`. Its messages are spent from then on. Raises BackendUnavailable."""
+    stored.change(partial(rules.ended, state=REVOKED, copy="", now=time.time()))
+    remove_from_index(stored)
+
+
+def member_task_ids(app: AppLike, callers: Iterable[Caller]) -> set[str]:
+    """Return the ids of the tasks in some members of unfinished calls. Raises BackendUnavailable."""
+    find_journal = cache(partial(find_stored, app))  # thousands of members may have one caller
+    task_ids = set[str]()
+    for caller in callers:
+        progress = find_journal(caller.task_id, caller.task).journal.open_steps.get(caller.key)
+        sent_call = None if progress is None else progress.sent
+        if sent_call is None or sent_call.id != caller.call_id:
+            continue
+        if sent_call.attempts.get(caller.member, 0) == caller.attempt:
+            task_ids.update(sent_call.task_ids[caller.member])
+    return task_ids
+
+
+def fail_call(app: AppLike, caller: Caller) -> None:
+    """Tell a durable task that a member of its call was deleted. Raises BackendUnavailable or BrokerUnavailable."""
+    record = caught_error_record(TaskRevokedError("deleted from its queue"), JSON.dumps)
+    deliver_outcome(app, caller, record, is_error=True, is_encrypted=False)

@@ -1,0 +1,193 @@
+"""The end of a call whose message an operator removes: by deleting it, purging its queue, or dropping it while parked."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Collection, Sequence
+from functools import partial
+
+from msgspec.structs import replace
+
+from celeriac._client.blobs import make_blobs
+from celeriac._core.limits.kept_places import holder_of
+from celeriac._core.limits.table import LimitTable
+from celeriac._core.model.errors import ContentDisallowed, DecodeError, SecurityError, TaskRevokedError
+from celeriac._core.model.ids import is_derived
+from celeriac._core.model.marks.cancel_scope import scope_of
+from celeriac._core.model.marks.durable import NOTIFY_TASK, Caller
+from celeriac._core.model.marks.ticks import read_tick_headers, waiting_key
+from celeriac._core.model.message import Message
+from celeriac._core.model.ports import AtomicKvStore
+from celeriac._core.model.runs.context import Context
+from celeriac._core.model.states import READY_STATES, REVOKED, SUCCESS
+from celeriac._core.model.stores.blobs import BLOB
+from celeriac._core.monitoring.history.steps import Successors, successors_of
+from celeriac._core.wire.protocol2 import decode_request
+from celeriac._core.wire.records import encode_failure
+from celeriac._features.durable.journals.messages import DurableMessages, is_durable
+from celeriac._features.durable.rules import called_task_ids
+from celeriac._features.equal_calls.unique import forget_calls, update_state
+from celeriac.operations.connections import Connections
+from celeriac.operations.messages import head_of
+from celeriac.operations.tasks.details import TaskOperations
+from celeriac.operations.waiting.durable_messages import end_task, fail_call, member_task_ids, stop_task
+from celeriac.result.backend import make_record_head
+
+log = logging.getLogger("celeriac.operations")
+
+PICKLED = "not deleted, because the console does not unpickle a task to find its workflow. Use the command line."
+_NOT_CLEANED_UP = "Durable task %s[%s] was deleted, so its clean-up does not run; undo its steps by hand"
+
+
+class CallEnder:
+    """Ends calls that will never reach a worker. It keeps the links of each message, so use one for one step of an action."""
+
+    def __init__(self, connections: Connections, tasks: TaskOperations) -> None:
+        self._connections = connections
+        self._tasks = tasks
+        self._successors: dict[tuple[str, bytes], Successors | None] = {}
+
+    def can_read(self, message: Message) -> bool:
+        """Return False if a worker could follow the links of a message, but this process may not unpickle them."""
+        return self._cached_successors(message) is not None
+
+    def successors(self, message: Message) -> Successors:
+        """Return the steps and the durable callers that wait for a message, as far as it can be read."""
+        return self._cached_successors(message) or Successors([], [])
+
+    def has_dependents(self, message: Message) -> bool:
+        """Return whether a message belongs to a workflow or to a durable task."""
+        if is_durable(message):
+            return True
+        successors = self._cached_successors(message)
+        return successors is not None and bool(successors.steps or successors.callers or is_derived(message.id))
+
+    def end(self, messages: Sequence[Message], reason: str) -> None:
+        """Store REVOKED for calls and their later steps, fail their durable callers, and free their keys.
+
+        It may be repeated after an interruption. Journals end last: their messages are then spent, and are skipped here.
+
+        Args:
+            messages: The messages of the calls. The caller removes them afterwards.
+            reason: The text of the stored `TaskRevokedError`.
+        """
+        if not messages:
+            return
+        app = self._connections.app
+        durable = DurableMessages(app, messages)
+        live = [message for message in messages if not durable.is_spent(message)]
+        originals = [message for message in live if not durable.is_duplicate(message)]
+        journals = durable.carried()
+        for stored in journals:
+            log.warning(_NOT_CLEANED_UP, stored.journal.task, stored.task_id, extra={"action": "durable_deleted"})
+            stop_task(stored)
+        forget_calls(app, [message.id for message in originals])
+        update_state(app, partial(_end_periodic_runs, originals), "periodic runs count as unfinished for a while")
+        self._store_states(originals, live, TaskRevokedError(reason))
+
+        # Before the callers are told, because they wait only for running tasks and must be sure that no others start.
+        callers = {caller for message in live for caller in self.successors(message).callers}
+        called_ids = [task_id for stored in journals for task_id in called_task_ids(stored.journal)]
+        with app._celeriac.producer.at_once():  # the rollback of a transaction would not bring the messages back
+            self._tasks.revoke([*called_ids, *self._rest_of_members(live, callers)])
+            for caller in callers:
+                fail_call(app, caller)
+
+        update_state(app, partial(_free_places, originals), "durable tasks keep their places for up to an hour")
+        for stored in journals:
+            end_task(stored)
+
+    def _rest_of_members(self, messages: Sequence[Message], callers: Collection[Caller]) -> list[str]:
+        """Return the ids that stand for the other work of the called workflows to which some messages belong.
+
+        An id that can have no more work is left out, because a retry of the call may use it again.
+        """
+        task_ids = member_task_ids(self._connections.app, callers)
+        if not task_ids:
+            return []
+
+        ended_ids = {message.id for message in messages}
+        ended_ids |= {step.id for message in messages for step in self.successors(message).steps}
+        other_ids = sorted(task_ids - ended_ids)
+        records = zip(other_ids, self._connections.records(other_ids), strict=True)
+        unfinished_ids = [
+            task_id for task_id, record in records if not record or record.state not in (SUCCESS, REVOKED)
+        ]
+
+        # A replaced task gives its id to the last step of its replacement, and stands for the others too.
+        replaced_ids = task_ids & {owner for message in messages for owner in scope_of(message).owners}
+        return [*unfinished_ids, *replaced_ids - {caller.task_id for caller in callers}]
+
+    def _cached_successors(self, message: Message) -> Successors | None:
+        key = links_key(message)
+        if key not in self._successors:
+            self._successors[key] = self._read_successors(message)
+        return self._successors[key]
+
+    def _read_successors(self, message: Message) -> Successors | None:
+        if not head_of(message).linked and message.task != NOTIFY_TASK:
+            return Successors([], [])
+        conf = self._connections.app.conf
+        formats = self._connections.message_formats()
+        try:
+            whole = conf.derived(make_blobs).restore_message(message) if message.content_type == BLOB else message
+            return successors_of(decode_request(whole, formats))
+        except ContentDisallowed:
+            if not formats.issuperset(conf["accept_content"]):
+                return None
+        except (DecodeError, SecurityError):
+            pass  # no worker could follow its links either
+        return Successors([], [])
+
+    def _store_states(self, messages: Sequence[Message], followed: Sequence[Message], error: TaskRevokedError) -> None:
+        """Store REVOKED for the tasks of `messages`, and for the steps after those of `followed`."""
+        app = self._connections.app
+        results = self._connections.results()
+        if not results.keeps_results():
+            return
+        causes = {message.id: message for message in messages if not head_of(message).ignore_result}
+        causes |= {step.id: message for message in followed for step in self.successors(message).steps}
+        records = []
+        now = time.time()
+        for (task_id, message), old in zip(causes.items(), self._connections.records([*causes]), strict=True):
+            if old is None or old.state not in READY_STATES:
+                request = self._request_of(message) if task_id == message.id else None
+                record = encode_failure(make_record_head(app, task_id, request), error, None, now, REVOKED)
+                records.append(replace(record, reply_to=message.reply_to))
+        results.backend().write(records)
+
+    def _request_of(self, message: Message) -> Context | None:
+        """Return what `result_extended` stores of a call, or None without that setting."""
+        if not self._connections.app.conf["result_extended"]:
+            return None
+        try:
+            call = decode_request(message, self._connections.message_formats())
+        except (DecodeError, SecurityError):  # its arguments are in the blob store, or may not be read here
+            return Context(task=message.task)
+        return Context(
+            task=call.task,
+            args=call.args,
+            kwargs=call.kwargs,
+            retries=call.retries,
+            argsrepr=call.argsrepr,  # these two tell whether the record has to be encrypted
+            kwargsrepr=call.kwargsrepr,
+        )
+
+
+def _end_periodic_runs(messages: Sequence[Message], store: AtomicKvStore) -> None:
+    """Let the next runs start of the periodic tasks that were waiting for these messages."""
+    for message in messages:
+        mark = read_tick_headers(message.headers).mark
+        if mark is not None and mark.overlap_key and mark.belongs_to(message.id):
+            store.compare_and_set(waiting_key(mark.overlap_key), mark.id.encode(), None, None)
+
+
+def _free_places(messages: Sequence[Message], store: AtomicKvStore) -> None:
+    """Free the places under concurrency limits that durable tasks have kept for these messages."""
+    LimitTable(store).free_places(holder_of(message) for message in messages if is_durable(message))
+
+
+def links_key(message: Message) -> tuple[str, bytes]:
+    """Tell apart the messages of one id. Each call of a durable task may have another workflow and another caller."""
+    return message.id, message.body if is_durable(message) else b""

@@ -1,0 +1,282 @@
+"""The cluster-wide limits: `app.operations.limits`."""
+
+from __future__ import annotations
+
+import difflib
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from typing import Final, Literal, NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from celeriac._client.key_secret import key_secret
+from celeriac._core.limits.buckets import is_used_up, reopened, starts_in_last_minute
+from celeriac._core.limits.definitions import NO_KEY, check_rate, rate_text
+from celeriac._core.limits.keys import Key, key_of
+from celeriac._core.limits.table import LimitTable, Override, StoredBucket, shown_key
+from celeriac._core.model.calls.policy import SharedLimit, key_label
+from celeriac._core.model.errors import InvalidArgument, NotFound
+from celeriac._core.monitoring.search import Search
+from celeriac.operations.connections import Connections
+
+UNLIMITED: Final = "unlimited"
+_KEYS_MAX = 200
+
+
+class LimitUse(Struct, frozen=True, kw_only=True):
+    """What a limit allows now, and how much of that is used, for one key or for the limit as a whole."""
+
+    key: str | None
+    """The key as text. None for the whole limit, and for a key that is hidden or encrypted."""
+    digest: str
+    """The stored form of the key, or "" for the whole limit."""
+    rate: str | None
+    """Such as ``500/m``, or None for no rate limit."""
+    max_concurrency: int | None
+    is_overridden: bool
+    """Whether `LimitOperations.set` has changed this key or, for the whole limit, all keys."""
+    running: int | None
+    """The runs in progress. They are counted only under a `max_concurrency`, and this is None otherwise."""
+    starts_last_minute: int
+    """An estimate of the starts in the last 60 seconds."""
+    is_used_up: bool
+    """Whether a further start would have to wait."""
+
+
+class LimitStatus(Struct, frozen=True, kw_only=True):
+    """A limit that the app's tasks declare or their steps have used, with its use."""
+
+    name: str
+    """The name of a `Limit`, or that of a task with `max_concurrency` or a global `rate_limit`."""
+    tasks: Sequence[str]
+    by: Sequence[str]
+    declared_rate: str | None
+    declared_max_concurrency: int | None
+    """The values in the code, which apply without an override."""
+    use: LimitUse
+    """With `by`: what a key without an override of its own is allowed, and the sums over `keys`."""
+    keys: Sequence[LimitUse] = ()
+    """Up to 200 keys, the busiest first: those that are in use among the 100 most recent, and those with an override."""
+
+
+class _Declared(NamedTuple):
+    limit: SharedLimit
+    tasks: list[str]
+
+
+class LimitOperations:
+    """The named limits, and those that `max_concurrency` and ``rate_scope="global"`` give to a task.
+
+    A `key` is a value of the limit's `by`, or a tuple of values if that names several parameters. It can also name the
+    parameters, as in ``"tenant=acme"`` or ``{"tenant": "acme"}``. Keys are compared as text.
+
+    The methods raise `NotFound` for a name that none of the app's tasks has, and `InvalidArgument` for a key
+    that does not fit the limit.
+    """
+
+    def __init__(self, connections: Connections) -> None:
+        self._app = connections.app
+
+    def list(self) -> Sequence[LimitStatus]:
+        """Return all limits, by name."""
+        return [self._status(declared) for _, declared in sorted(self._all_declared().items())]
+
+    def get(self, name: str) -> LimitStatus:
+        """Return one limit."""
+        return self._status(self._declared(name))
+
+    def use(self, name: str, key: object = None) -> LimitUse:
+        """Return the use of one key of a limit or, without `key`, of the whole limit."""
+        if key is None:
+            return self.get(name).use
+        limit = self._declared(name).limit
+        found = self._key(limit, key)
+        table = self._table()
+        (bucket,) = table.observe_buckets([(limit, found.digest)])
+        return self._use(bucket, shown_key(limit, found))
+
+    def set(
+        self,
+        name: str,
+        *,
+        rate: str | float | None = None,
+        max_concurrency: int | Literal["unlimited"] | None = None,
+        key: object = None,
+    ) -> None:
+        """Override what a limit allows, until `reset`. It outlasts deploys, and also reaches the tasks that wait.
+
+        Args:
+            name: The limit.
+            rate: A rate above 0, or ``"unlimited"``. None leaves it as it is.
+            max_concurrency: A number from 1, or ``"unlimited"``. None leaves it as it is. No run is interrupted.
+            key: The only key to change. None changes all keys, except for what they override themselves.
+
+        Raises:
+            InvalidArgument: A value is invalid, or neither is given.
+        """
+        limit = self._declared(name).limit
+        found = self._key(limit, key)
+        if rate is None and max_concurrency is None:
+            raise InvalidArgument("rate", "give a rate, a max_concurrency or both")
+        new_rate = _checked_rate(rate)
+        new_concurrency = _checked_concurrency(max_concurrency)
+
+        def merge(known: Override | None) -> Override:
+            known = known or Override()
+            return Override(
+                rate=known.rate if new_rate is None else new_rate,
+                concurrency_max=known.concurrency_max if new_concurrency is None else new_concurrency,
+                text=shown_key(limit, found),
+            )
+
+        self._table().change_override(name, found.digest, merge)
+
+    def reset(self, name: str, *, key: object = None) -> bool:
+        """Undo `set` for one key or, without `key`, what was set for all keys. Return whether anything changed.
+
+        It also ends a hold, and the wait that a cost has caused. For a limit with `by`, that takes the `key`.
+        """
+        limit = self._declared(name).limit
+        found = self._key(limit, key)
+        was_closed = self._table().adjust_bucket(limit, found.digest, reopened, self._app._celeriac.times.wall())
+        return self._table().change_override(name, found.digest, lambda _known: None) or was_closed
+
+    def _table(self) -> LimitTable:
+        return LimitTable(self._app._celeriac.state_store.open("a cluster-wide limit"))
+
+    def _all_declared(self) -> dict[str, _Declared]:
+        limits: dict[str, SharedLimit] = {}
+        tasks: defaultdict[str, list[str]] = defaultdict(list)
+        for name, limit in self._limits_of_tasks():
+            if limit.hides_key or limit.name not in limits:
+                limits[limit.name] = limit
+            if name not in tasks[limit.name]:
+                tasks[limit.name].append(name)
+        return {name: _Declared(limit, tasks[name]) for name, limit in limits.items()}
+
+    def _limits_of_tasks(self) -> Iterator[tuple[str, SharedLimit]]:
+        policies = [task._celeriac.policy for _, task in sorted(self._app._celeriac.load_tasks().items())]
+        for policy in policies:
+            for limit in () if policy.limits is None else policy.limits.shared:
+                yield policy.name, limit
+        if durable_tasks := {policy.name for policy in policies if policy.is_durable}:
+            yield from ((task, limit) for task, limit in self._table().step_limits() if task in durable_tasks)
+
+    def _declared(self, name: str) -> _Declared:
+        known = self._all_declared()
+        if name in known:
+            return known[name]
+        if name in self._app.tasks:
+            text = "has no cluster-wide limit of its own; a plain rate_limit is changed with `control rate_limit`"
+            raise NotFound("name", f"the task {name!r} {text}")
+        close = difflib.get_close_matches(str(name), known, n=1)
+        hint = (
+            f"did you mean {close[0]!r}?" if close else f"the app has {', '.join(map(repr, sorted(known))) or 'none'}"
+        )
+        raise NotFound("name", f"there is no limit named {name!r}; {hint}")
+
+    def _key(self, limit: SharedLimit, key: object) -> Key:
+        if key is None:
+            return NO_KEY
+        if not limit.by:
+            raise InvalidArgument("key", f"the limit {limit.name!r} has no `by`, so it has no keys; leave the key out")
+        key = _without_names([one.name for one in limit.by], key)
+        if len(limit.by) > 1 and not (isinstance(key, (list, tuple)) and len(key) == len(limit.by)):
+            text = (
+                f"the limit {limit.name!r} applies by {key_label(limit.by)}; give {len(limit.by)} values, in that order"
+            )
+            raise InvalidArgument("key", text)
+        return key_of(key, key_secret(self._app.conf))
+
+    def _status(self, declared: _Declared) -> LimitStatus:
+        limit = declared.limit
+        table = self._table()
+        (bucket,) = table.observe_buckets([(limit, "")])
+        use = self._use(bucket, "")
+        keys = self._uses_of_keys(table, limit) if limit.by else []
+        if keys:
+            counts = [key.running for key in keys if key.running is not None]
+            use = replace(
+                use,
+                running=sum(counts) if counts else use.running,
+                starts_last_minute=sum(key.starts_last_minute for key in keys),
+            )
+        return LimitStatus(
+            name=limit.name,
+            tasks=declared.tasks,
+            by=[one.name for one in limit.by],
+            declared_rate=limit.rate or None,
+            declared_max_concurrency=limit.concurrency_max or None,
+            use=use,
+            keys=keys,
+        )
+
+    def _uses_of_keys(self, table: LimitTable, limit: SharedLimit) -> Sequence[LimitUse]:
+        texts = table.recent_keys(limit.name)
+        for digest, override in sorted(table.key_overrides(limit.name).items(), key=lambda item: item[1].text):
+            if digest in texts or len(texts) < _KEYS_MAX:
+                texts[digest] = override.text or texts.get(digest, "")
+        buckets = table.observe_buckets([(limit, digest) for digest in texts])
+        uses = [
+            self._use(bucket, "" if limit.hides_key else text)
+            for bucket, text in zip(buckets, texts.values(), strict=True)
+        ]
+        shown = [use for use in uses if use.running or use.starts_last_minute or use.is_used_up or use.is_overridden]
+        return sorted(shown, key=lambda use: (-(use.running or 0), -use.starts_last_minute, use.key or ""))
+
+    def _use(self, bucket: StoredBucket, text: str) -> LimitUse:
+        now = self._app._celeriac.times.wall()
+        limit = bucket.limit
+        return LimitUse(
+            key=text or None,
+            digest=bucket.id.rpartition(":")[2],
+            rate=limit.rate or None,
+            max_concurrency=limit.concurrency_max or None,
+            is_overridden=bucket.is_overridden,
+            running=sum(bucket.record.running.values()) if limit.concurrency_max else None,
+            starts_last_minute=starts_in_last_minute(bucket.record, now),
+            is_used_up=is_used_up(limit, bucket.record, now),
+        )
+
+
+def _without_names(names: Sequence[str], key: object) -> object:
+    """Return the values of a key such as ``tenant=acme`` or ``{"tenant": "acme"}``, and any other key unchanged."""
+    words = key if isinstance(key, (list, tuple)) else [key]
+    prefixes = tuple(f"{name}=" for name in names)
+    if any(isinstance(word, str) and word.startswith(prefixes) for word in words):
+        search = Search(" ".join(map(str, words)), field="key")
+        if search.has_plain_words or sorted(name for name, _ in search.values) != sorted(names):
+            expected = " ".join(f"{name}=VALUE" for name in names)
+            raise InvalidArgument("key", f"expected {expected}, with double quotes around a value that has spaces")
+        key = dict(search.values)
+    if not isinstance(key, dict) or key.keys() != set(names):
+        return key
+    values = tuple(key[name] for name in names)
+    return values if len(names) > 1 else key[names[0]]
+
+
+def _checked_rate(rate: object) -> str | None:
+    """Return a rate as `Override` has it."""
+    if rate is None:
+        return None
+    if rate == UNLIMITED:
+        return ""
+    try:
+        check_rate(rate)
+    except ValueError:
+        text = f"{rate!r} is not a rate above 0; use one such as 10/m, or {UNLIMITED!r}. To stop tasks, pause them"
+        raise InvalidArgument("rate", text) from None
+    return rate_text(rate)
+
+
+def _checked_concurrency(concurrency: int | str | None) -> int | None:
+    """Return a concurrency as `Override` has it."""
+    if concurrency is None:
+        return None
+    if concurrency == UNLIMITED:
+        return 0
+    if type(concurrency) is not int or concurrency < 1:
+        text = f"{concurrency!r} is not a whole number from 1, or {UNLIMITED!r}. To stop tasks, pause them"
+        raise InvalidArgument("max_concurrency", text)
+    return concurrency

@@ -1,0 +1,764 @@
+"""Queues and the tasks that wait in them: `app.operations.queues`."""
+
+from __future__ import annotations
+
+import difflib
+import logging
+import math
+import time
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Literal, get_args
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from celeriac._core.limits.table import LimitTable, known_pauses
+from celeriac._core.model.errors import (
+    BackendError,
+    BrokerRejected,
+    CeleriacError,
+    ImproperlyConfigured,
+    InvalidArgument,
+    NotFound,
+)
+from celeriac._core.model.ids import one_or_many
+from celeriac._core.model.message import CountLimits, Depth, MessageState, PeekedMessage, WaitingState
+from celeriac._core.model.ports import Lanes
+from celeriac._core.model.ports.backlog import ScanStep
+from celeriac._core.model.states import REVOKED, SUSPENDED
+from celeriac._core.monitoring.counts import QueueCounts, ReadyAge
+from celeriac._core.monitoring.queue_age import sent_at
+from celeriac._core.monitoring.search import Match
+from celeriac._core.runtime.batches import batched
+from celeriac._features.durable.journals.messages import is_timer, without_spent_timers
+from celeriac._features.equal_calls.unique import record_purge
+from celeriac._settings.adapters import make_entities
+from celeriac.operations.bulk import STEP_SIZE, BulkAction
+from celeriac.operations.connections import Connections
+from celeriac.operations.deployment.hand_back import HandBack
+from celeriac.operations.messages import TaskMessage, describe_message, head_of, listing_limit
+from celeriac.operations.state_words import MESSAGE_STATES
+from celeriac.operations.tasks.details import TaskOperations
+from celeriac.operations.waiting.actions import (
+    DELETING_QUEUE,
+    Delete,
+    Flatten,
+    Matcher,
+    Move,
+    Purge,
+    RunNow,
+    WaitingFilter,
+)
+from celeriac.operations.waiting.counts import RateMeter, Rates, SampleCache
+from celeriac.operations.waiting.durable_messages import may_have_waiting_tasks
+from celeriac.operations.waiting.selection import key_of_lane, select_lanes, tasks_outside
+from celeriac.result.diagnosis import REPLY_TIMEOUT_S, ask_workers
+
+log = logging.getLogger("celeriac.operations")
+
+READ_WHOLE_MAX = 10_000
+"""The longest queue that a search or a count reads to its end without being asked to."""
+_EXAMINED_MAX = 2000
+"""How many tasks of a longer queue one page of a search examines."""
+_SPENT_PASSED_MAX = 10_000
+"""How many spent timers `peek` reads past."""
+_NAMING_CALLS = 20
+"""How many calls of each task are parsed only for the names of their arguments."""
+_SAMPLE_SIZE = 1000
+_INTERVAL_MAX_S = 60
+_WATCHED_MIN_S = 10.0
+"""A task without a send time has an age once this process has seen it waiting for this long."""
+_LANES_MAX = 1000
+_HISTORY_STEP_S = 5
+_HISTORY_STEPS = 6
+
+
+class WaitingTask(Struct, frozen=True):
+    """A task whose message is in a queue."""
+
+    message: TaskMessage
+    state: MessageState
+    """``ready``, ``delayed``, or ``claimed`` by a worker."""
+    due_at: float | None
+    """When a delayed task becomes ready, in POSIX seconds."""
+    attempt: int
+    """How often the message has been delivered."""
+    crashes: int
+    sent_at: float | None = None
+    """POSIX seconds. Not known for a task from Celery, nor on some brokers for a retry or a later step of a workflow."""
+    is_revoked: bool = False
+    """Whether its stored state is REVOKED. The message stays until it is due, and is then discarded by a worker."""
+    is_suspended: bool = False
+    """Whether the message is the timer of a durable task that waits. Its `state` is then ``delayed``."""
+
+
+def state_of_waiting(task: WaitingTask) -> str:
+    """Return the state that listings show for a task in a queue."""
+    if task.is_revoked:
+        return REVOKED
+    return SUSPENDED if task.is_suspended else MESSAGE_STATES[task.state]
+
+
+class WaitingPage(Struct, frozen=True):
+    """One page of a search among waiting tasks."""
+
+    tasks: Sequence[WaitingTask]
+    cursor: str | None
+    """Continues the search, or None if it has reached the end of the queue."""
+    examined: int
+    """The number of tasks that were read for this page."""
+    unreadable: int = 0
+    """How many of them may match, but have arguments that are too long, hidden or encrypted."""
+
+
+class WaitingCounts(Struct, frozen=True):
+    """The number of waiting tasks by name, or by the value of an argument."""
+
+    counts: Mapping[str | None, int]
+    """The largest first. None stands for the tasks that do not show the argument."""
+    examined: int
+    is_sample: bool
+    """Whether the counts are estimated from `examined` tasks out of all parts of the queue."""
+    unreadable: int = 0
+    """How many more tasks may match, but have arguments that are too long, hidden or encrypted."""
+    arguments: Sequence[str] = ()
+    """The names that the first matching calls of each task show, by which they can be counted."""
+
+
+class QueueStats(Struct, frozen=True):
+    """How a queue develops. A figure that cannot be determined is None."""
+
+    depth: QueueCounts
+    oldest_age_s: float | None
+    """How long the oldest ready task has waited since it was due. Blocked tasks do not count."""
+    growth_per_s: float | None
+    """The change in the number of ready, blocked and delayed tasks."""
+    in_per_s: float | None
+    out_per_s: float | None
+    rates_from: Literal["samples", "history"] | None
+    """Where `in_per_s` and `out_per_s` come from. The task history gives only the latter."""
+    empty_in_s: float | None
+    """The time until no task is ready or blocked: 0 if none is, and None unless the queue shrinks."""
+
+
+class QueueKey(Struct, frozen=True):
+    """The tasks of a queue that have one key of `fair_by`, `ordered_by` or a limit."""
+
+    key: str
+    """Such as ``tenant=acme``, or else `name` if the first task does not show it. A search and `pause` take both."""
+    name: str
+    """The name under which the broker keeps these tasks. It holds a digest instead of the value."""
+    waiting: int
+    """The number of ready and delayed tasks."""
+    is_estimate: bool
+    is_ordered: bool
+    first: WaitingTask | None
+    """The task that holds up an ordered key, or the next one of another key."""
+    is_parked: bool
+    """Whether `first` waits for a worker that knows its task."""
+    paused_as: str | None = None
+    """If the key is paused, the entry of `QueueOperations.paused_keys` that covers it."""
+
+
+class QueueBinding(Struct, frozen=True):
+    """The binding of a queue to an exchange."""
+
+    queue: str
+    exchange: str
+    routing_key: str
+
+
+class QueueOperations:
+    """Queues and the tasks that wait in them.
+
+    The actions accept any name, so a queue can be paused before it is first used. `get` shows whether a name is known.
+    A queue's alias stands for its name.
+
+    A durable task leaves a spent timer behind when a wait ends early. Listings and counts leave those out, except for
+    `keys`. `list`, `get` and `stats` do so if the app has a durable task, and by a sample above 200 delayed messages.
+    """
+
+    def __init__(self, connections: Connections, tasks: TaskOperations) -> None:
+        self._connections = connections
+        self._tasks = tasks
+        self._meter = RateMeter(connections.depths)
+        self._samples = SampleCache(connections.depths)
+
+    def list(
+        self, names: str | Sequence[str] = (), *, configured: bool = False, exact: bool = False, periodic: bool = False
+    ) -> Sequence[QueueCounts]:
+        """Count the tasks in queues.
+
+        Args:
+            names: The queues to count. By default, all that the broker knows.
+            configured: Also count the queues that the app's settings and tasks name, even if nothing was sent to them yet.
+            exact: Count a long queue again even if that was done in the last few seconds.
+            periodic: Reuse the count of a long queue for up to two minutes, as a job that runs all day should.
+
+        Returns:
+            One entry for each queue, sorted by name.
+        """
+        return self._connections.counts(self._depths(names, configured=configured, exact=exact, periodic=periodic))
+
+    def _depths(
+        self, names: str | Sequence[str], *, configured: bool = False, exact: bool = False, periodic: bool = False
+    ) -> Sequence[Depth]:
+        admin = self._connections.admin()
+        count = admin.depth if exact else partial(self._connections.depths.get, periodic=periodic)
+        queues = [self._connections.queue_name(name) for name in one_or_many(names)]
+        found = {depth.queue: depth for depth in count(queues)}
+        if configured and (missing := sorted(self._connections.configured_queues() - found.keys())):
+            found |= {depth.queue: depth for depth in admin.depth(missing)}
+        if not names and found.get(DELETING_QUEUE) == Depth(DELETING_QUEUE):
+            del found[DELETING_QUEUE]
+        return [found[name] for name in sorted(found)]
+
+    def get(self, queue: str) -> QueueCounts:
+        """Count the tasks in one queue.
+
+        Raises:
+            NotFound: Neither the broker nor the app's settings know the queue.
+        """
+        queue = self._connections.queue_name(queue)
+        known = {depth.queue for depth in self._connections.admin().depth_up_to((), CountLimits(ready=1))}
+        if queue not in known and queue not in self._connections.configured_queues():
+            raise NotFound("queue", f"there is no queue named {queue[:100]!r}")
+        return self.list(queue)[0]
+
+    def peek(
+        self, queue: str, *, state: MessageState | None = None, limit: int | None = 50, force: bool = False
+    ) -> Sequence[WaitingTask]:
+        """List the next tasks of a queue without consuming them. RabbitMQ marks their messages as redelivered.
+
+        Args:
+            queue: The name of the queue.
+            state: List only the tasks in this state.
+            limit: The most tasks to list, or None for all, up to a million.
+            force: List them even if that moves them to the end of the queue, as in a quorum queue of RabbitMQ.
+
+        Returns:
+            The tasks in delivery order: ready, then delayed by due time, then claimed.
+
+        Raises:
+            InvalidArgument: `state` or `limit` is invalid.
+            NotImplementedError: The queue can only be listed with `force`.
+        """
+        queue = self._connections.queue_name(queue)
+        if state is not None and state not in get_args(MessageState):
+            raise InvalidArgument("state", f"expected one of {', '.join(get_args(MessageState))}, not {state!r}")
+        wanted = listing_limit(limit)
+        if not force and state in (None, "ready") and self._connections.admin().peek_reorders(queue):
+            raise NotImplementedError(
+                f"listing the tasks of queue {queue!r} would move them to its end; allow that with force=True"
+            )
+        size = wanted
+        size_max = wanted + _SPENT_PASSED_MAX
+        while True:
+            read = self._connections.admin().peek(queue, size, state)
+            views = without_spent_timers(self._connections.app, read)[:wanted]
+            if len(views) == wanted or len(read) < size or size == size_max:
+                return describe_waiting(self._connections, views)
+            size = min(size * 4, size_max)
+
+    def keys(self, queue: str, *, limit: int = 10, key: str | None = None) -> Sequence[QueueKey]:
+        """List the keys with the most waiting tasks in a queue, the largest first. Tasks without a key are left out.
+
+        Args:
+            queue: The name of the queue.
+            limit: The most keys to list.
+            key: List only this key, such as ``tenant=acme``.
+
+        Raises:
+            InvalidArgument: `limit` is not between 1 and 1,000, or `key` is invalid.
+            NotImplementedError: The broker does not keep tasks by key.
+        """
+        queue = self._connections.queue_name(queue)
+        if not 1 <= limit <= _LANES_MAX:
+            raise InvalidArgument("limit", f"expected 1 to {_LANES_MAX:,}, not {limit!r}")
+        lanes = self._lanes("listed")
+        if key is None:
+            found = lanes.largest_lanes(queue, limit)
+        else:
+            selected = (lanes.lane(queue, name) for name in select_lanes(self._connections, key).names_in(lanes, queue))
+            found = sorted(filter(None, selected), key=lambda each: -each.waiting)[:limit]
+        paused = lanes.paused_lanes(queue)
+        return [
+            QueueKey(
+                key=each.name if each.first is None else key_of_lane(self._connections, each.name, each.first.message),
+                name=each.name,
+                waiting=each.waiting,
+                is_estimate=each.is_estimate,
+                is_ordered=each.first is not None and each.first.message.ordered,
+                first=None if each.first is None else _describe(self._connections, each.first),
+                is_parked=each.is_parked,
+                paused_as=paused.get(each.name),
+            )
+            for each in found
+        ]
+
+    def paused_keys(self, queue: str) -> Sequence[str]:
+        """List what is paused in a queue, each as `resume` takes it. A key that is hidden or encrypted is a digest."""
+        queue = self._connections.queue_name(queue)
+        lanes = self._connections.broker().lanes
+        return [] if lanes is None else sorted(set(lanes.paused_lanes(queue).values()))
+
+    def _lanes(self, done: str) -> Lanes:
+        broker = self._connections.broker()
+        if broker.lanes is None:
+            raise NotImplementedError(f"keys cannot be {done} on the {broker.facts.name} broker")
+        return broker.lanes
+
+    def stats(
+        self, names: str | Sequence[str] = (), *, configured: bool = False, interval_s: float = 1.0
+    ) -> Sequence[QueueStats]:
+        """Return the counts, the age and the rates of queues. `names` and `configured` are those of `list`.
+
+        Rates compare this call's sample with those of the last 30 seconds. If a queue has ready tasks and no earlier
+        sample, the call waits `interval_s` seconds for a second one. With 0 it never waits.
+
+        Raises:
+            InvalidArgument: `interval_s` is not between 0 and 60.
+        """
+        if not 0 <= interval_s <= _INTERVAL_MAX_S:
+            raise InvalidArgument("interval_s", f"expected 0 to {_INTERVAL_MAX_S} seconds, not {interval_s!r}")
+        backlog = self._connections.broker().backlog
+        found = [(depth, self._meter.sample(backlog, depth)) for depth in self._depths(names, configured=configured)]
+        if interval_s and any(each.ready and rates.growth is None for each, rates in found):
+            time.sleep(interval_s)
+            depths = self._depths(names, configured=configured, exact=backlog is None)
+            found = [(depth, self._meter.sample(backlog, depth, is_forced=True)) for depth in depths]
+        runs_per_s = self._runs_per_s() if any(rates.leaving is None for _, rates in found) else {}
+        counts = self._connections.counts([depth for depth, _ in found])
+        return [
+            self._stats(each, rates, runs_per_s.get(each.queue)) for each, (_, rates) in zip(counts, found, strict=True)
+        ]
+
+    def _stats(self, depth: QueueCounts, rates: Rates, runs_per_s: float | None) -> QueueStats:
+        rates_from: Literal["samples", "history"] | None
+        if rates.leaving is not None:
+            out_per_s: float | None = rates.leaving
+            rates_from = "samples"
+        else:
+            out_per_s = runs_per_s
+            rates_from = "history" if runs_per_s else None
+        return QueueStats(
+            depth=depth,
+            oldest_age_s=self.oldest_age_s(depth),
+            growth_per_s=rates.growth,
+            in_per_s=rates.arriving,
+            out_per_s=out_per_s,
+            rates_from=rates_from,
+            empty_in_s=_empty_in_s(depth, rates),
+        )
+
+    def age(self, counts: QueueCounts) -> ReadyAge | None:
+        """Return how long the oldest ready task of a queue from `list` has waited, or None if the broker cannot tell."""
+        return self._connections.counter.age(counts)
+
+    def oldest_age_s(self, counts: QueueCounts) -> float | None:
+        """Return `QueueStats.oldest_age_s` for a queue from `list`."""
+        age = self.age(counts) if counts.ready else None
+        return None if age is None or (age.is_lower_bound and age.seconds < _WATCHED_MIN_S) else age.seconds
+
+    def _runs_per_s(self) -> Mapping[str, float]:
+        """Return the recent runs by queue from the task history, which sees the tasks that pass between two samples."""
+        until_at = (time.time() // _HISTORY_STEP_S) * _HISTORY_STEP_S
+        runs = Counter[str]()
+        span_s = _HISTORY_STEP_S * _HISTORY_STEPS
+        with suppress(CeleriacError, NotImplementedError):  # the history is optional
+            for at, activity in self._connections.history().activity(_HISTORY_STEP_S, until_at - span_s).items():
+                runs.update(activity.runs_by_queue if at < until_at else {})
+        return {queue: count / span_s for queue, count in runs.items()}
+
+    def can_search(self) -> bool:
+        """Return whether the broker supports `search`, `count`, `moving`, `deleting` and `running_now`."""
+        return self._connections.broker().backlog is not None
+
+    def search(
+        self,
+        queue: str,
+        selection: WaitingFilter | None = None,
+        *,
+        limit: int | None = 50,
+        cursor: str | None = None,
+        whole: bool = False,
+    ) -> WaitingPage:
+        """List the ready and delayed tasks of a queue that match a filter.
+
+        Args:
+            queue: The name of the queue.
+            selection: The filter. By default, all tasks match.
+            limit: The most tasks to list, or None for all, up to a million.
+            cursor: That of the previous page.
+            whole: Read on until the page is full. Otherwise a page of a queue with more than 10,000 tasks ends after
+                2,000 were examined, and may be empty although it has a cursor.
+
+        Raises:
+            InvalidArgument: The filter, `limit` or `cursor` is invalid.
+        """
+        queue = self._connections.queue_name(queue)
+        matches = Matcher(self._connections, selection)
+        wanted = listing_limit(limit)
+        tasks = list[WaitingTask]()
+        examined = 0
+        unreadable = 0
+
+        def page(next_cursor: str | None) -> WaitingPage:
+            return WaitingPage(_mark_revoked(self._connections, tasks), next_cursor, examined, unreadable)
+
+        whole = whole or limit is None
+        for step in self._steps(queue, matches.state, cursor, min(wanted + 1, STEP_SIZE)):
+            examined += step.passed
+            for view in step.messages:
+                match = matches.compare(view.message)
+                unreadable += match is Match.UNKNOWN
+                if match is Match.YES:
+                    if len(tasks) == wanted:
+                        return page(cursor)
+                    tasks.append(_describe(self._connections, view))
+                examined = examined + 1
+                cursor = view.cursor
+            if not whole and examined >= _EXAMINED_MAX:
+                if len(tasks) == wanted or sum(self._sizes(queue, None).values()) > READ_WHOLE_MAX:
+                    return page(step.cursor)
+                whole = True
+        return page(None)
+
+    def count(
+        self, queue: str, selection: WaitingFilter | None = None, *, by: str | None = None, whole: bool = False
+    ) -> WaitingCounts:
+        """Count the ready and delayed tasks of a queue that match a filter.
+
+        Args:
+            queue: The name of the queue.
+            selection: The filter. By default, all tasks match.
+            by: The name of an argument, whose values are counted. By default, the names of the tasks are.
+            whole: Read every task. Otherwise a queue with more than 10,000 is estimated from a sample of 1,000.
+
+        Raises:
+            InvalidArgument: The filter or `by` is invalid.
+        """
+        queue = self._connections.queue_name(queue)
+        if by is not None and not by.isidentifier():
+            raise InvalidArgument("by", f"expected the name of an argument, such as tenant, not {by[:50]!r}")
+        matches = Matcher(self._connections, selection)
+        sizes = self._sizes(queue, None)
+        is_sample = not whole and sum(sizes.values()) > READ_WHOLE_MAX
+        parts: Iterator[tuple[Sequence[PeekedMessage], int]]
+        """Messages, and the number of tasks that they stand for."""
+        if is_sample:
+            parts = self._sample_parts(queue, matches.state)
+        else:
+            parts = ((step.messages, len(step.messages)) for step in self._steps(queue, matches.state, None, STEP_SIZE))
+        counts = dict[str | None, float]()
+        examined = 0
+        unreadable = 0.0
+        calls = Counter[str]()
+        names = set[str]()
+        for views, size in parts:
+            examined += len(views)
+            live = without_spent_timers(self._connections.app, views) if is_sample else views
+            for view in live:
+                match = matches.compare(view.message)
+                if match is Match.UNKNOWN:
+                    unreadable += size / len(views)
+                if match is not Match.YES:
+                    continue
+                call = describe_message(self._connections.app, view.message)
+                calls[call.task] += 1
+                is_parsed = by is not None or calls[call.task] <= _NAMING_CALLS
+                arguments = matches.words.arguments(call.task, call.args, call.kwargs) if is_parsed else {}
+                names.update(arguments)
+                key = arguments.get(by) if by else call.task
+                if by and key is None and matches.words.may_conceal(call.task, call.args, call.kwargs, by):
+                    unreadable += size / len(views)
+                else:
+                    counts[key] = counts.get(key, 0) + size / len(views)
+        largest_first = sorted(counts, key=lambda key: (-counts[key], key or ""))
+        return WaitingCounts(
+            {key: round(counts[key]) for key in largest_first},
+            examined,
+            is_sample,
+            unreadable=round(unreadable),
+            arguments=sorted(filter(str.isidentifier, names)),
+        )
+
+    def _sample_parts(self, queue: str, only: WaitingState | None) -> Iterator[tuple[Sequence[PeekedMessage], int]]:
+        """Yield a sample of the messages in each state, with the number of tasks that it stands for."""
+        backlog = self._connections.backlog()
+        sizes = self._sizes(queue, only)
+        for state, size in sizes.items():
+            if size:
+                share = math.ceil(_SAMPLE_SIZE * size / sum(sizes.values()))
+                yield self._samples.sample(backlog, queue, state, share, size), size
+
+    def _sizes(self, queue: str, state: WaitingState | None) -> dict[WaitingState, int]:
+        (depth,) = self._depths(queue)
+        sizes: dict[WaitingState, int] = {"ready": depth.ready, "delayed": depth.delayed}
+        return {state: sizes[state]} if state else sizes
+
+    def _steps(self, queue: str, state: WaitingState | None, cursor: str | None, first_size: int) -> Iterator[ScanStep]:
+        backlog = self._connections.backlog()
+        size = first_size
+        returned: set[str] = set()  # a task that a limit delays again can come up twice
+        while True:
+            step = backlog.scan(queue, state, cursor, size)
+            live = without_spent_timers(self._connections.app, step.messages)
+            views = [view for view in live if not (view.attempt and view.message.id in returned)]
+            returned.update(view.message.id for view in views if view.attempt)
+            yield ScanStep(views, step.cursor, step.passed + len(step.messages) - len(live))
+            if (cursor := step.cursor) is None:
+                return
+            size = STEP_SIZE if step.messages or step.passed else size
+
+    def moving(self, queue: str, selection: str | Sequence[str] | WaitingFilter, *, to: str) -> BulkAction:
+        """Return the action that moves waiting tasks, given by ids or by a filter, from `queue` to the queue `to`.
+
+        A task keeps its id, priority, due time and counts, and its retries stay in the new queue. Ordered tasks are moved
+        only out of a paused queue or key, or by a single id.
+
+        Raises:
+            InvalidArgument: The filter is invalid, or no other queue can have the name `to`.
+        """
+        queue = self._connections.queue_name(queue)
+        to = self._connections.queue_name(to)
+        if not to.strip() or to == queue:
+            raise InvalidArgument("to", f"expected the name of a queue other than {queue!r}")
+        try:
+            is_used = self._connections.backlog().fronts(to) or to in self._connections.app._celeriac.router().queues
+        except BrokerRejected as exc:
+            raise InvalidArgument("to", str(exc)) from exc
+        warning = "" if is_used else f"queue {to!r} is not in the settings. Make sure that a worker consumes it."
+        return Move(self._connections, queue, selection, to, warning)
+
+    def flattening(self, queue: str) -> BulkAction:
+        """Return the action that takes the waiting tasks of a queue out of their lanes, for workers that know none.
+
+        Raises:
+            NotImplementedError: The broker is not Redis, the only one with lanes that Celery's workers can share.
+        """
+        queue = self._connections.queue_name(queue)
+        if (name := self._connections.broker().facts.name) != "redis":
+            raise NotImplementedError(f"queues can be flattened only on Redis, not on the {name} broker")
+        return Flatten(self._connections, queue, WaitingFilter())
+
+    def handing_back(self, names: str | Sequence[str] = (), *, force: bool = False) -> HandBack:
+        """Return the action that makes delayed, claimed and limited tasks visible to Celery's workers.
+
+        Args:
+            names: The queues. By default, all that the broker knows.
+            force: Include the tasks that Celery cannot run as they were meant, such as durable or ordered ones.
+
+        Raises:
+            NotImplementedError: The broker is not Redis.
+            NotFound: One of the queues is unknown.
+        """
+        queues = [self._connections.queue_name(name) for name in one_or_many(names)]
+        return HandBack(self._connections, self._tasks, queues, force=force)
+
+    def deleting(self, queue: str, selection: str | Sequence[str] | WaitingFilter) -> BulkAction:
+        """Return the action that deletes waiting tasks of a queue, given by ids or by a filter.
+
+        They and the later steps of their workflows get the state REVOKED. A unique task can be sent again at once.
+        A durable task ends without its clean-up, and the tasks that it has called are revoked. A durable task that has
+        called a deleted task gets `TaskRevokedError`.
+
+        Raises:
+            InvalidArgument: The filter is invalid.
+        """
+        queue = self._connections.queue_name(queue)
+        return Delete(self._connections, self._tasks, queue, selection)
+
+    def running_now(self, queue: str, selection: str | Sequence[str] | WaitingFilter) -> BulkAction:
+        """Return the action that makes delayed tasks of a queue ready, given by ids or by a filter.
+
+        Raises:
+            InvalidArgument: The filter is invalid.
+        """
+        queue = self._connections.queue_name(queue)
+        return RunNow(self._connections, queue, selection)
+
+    def pause(self, queue: str, *, key: str | None = None) -> Sequence[str]:
+        """Stop deliveries from a queue to all workers, also to those that start later. Claimed tasks still run.
+
+        Args:
+            queue: The name of the queue.
+            key: Pause only the tasks with this key of `fair_by`, `ordered_by` or a limit, such as ``tenant=acme``. It need
+                not have a task yet.
+
+        Returns:
+            The names of the tasks that go on running although they take the parameters of this key, because their
+            calls wait by another key or by none.
+
+        Raises:
+            BrokerRejected: The broker cannot pause queues.
+            InvalidArgument: `key` is invalid.
+            NotImplementedError: `key` is given, and the broker does not keep tasks by key.
+        """
+        queue = self._connections.queue_name(queue)
+        if key is None:
+            self._connections.admin().pause(queue, True)
+            self._connections.depths.forget()
+            return []
+        selection = select_lanes(self._connections, key)
+        lanes = self._lanes("paused")
+        lanes.pause_lanes(queue, selection.names_in(lanes, queue), selection.label)
+        self._connections.depths.forget()
+        return tasks_outside(self._connections, queue, selection.key)
+
+    def resume(self, queue: str, *, key: str | None = None) -> None:
+        """Undo `pause`, and raise as that does. Resuming a queue leaves its paused keys paused."""
+        queue = self._connections.queue_name(queue)
+        if key is None:
+            self._connections.admin().pause(queue, False)
+        else:
+            selection = select_lanes(self._connections, key)
+            lanes = self._lanes("resumed")
+            paused = lanes.paused_lanes(queue)
+            names = [name for name in paused if selection.has(name) or paused[name] == selection.label]
+            lanes.resume_lanes(queue, names)
+        self._connections.broker().advertise_work([queue], self.needs_worker)
+        self._connections.depths.forget()
+
+    def pause_task(self, task: str) -> None:
+        """Let no worker start the task with this name, in any queue, until `resume_task`. Running calls continue.
+
+        Raises:
+            NotFound: Neither the app nor a worker that answers has such a task.
+            ImproperlyConfigured: There is no state store.
+        """
+        self._set_task_paused(task, is_paused=True)
+
+    def resume_task(self, task: str) -> None:
+        """Undo `pause_task`, and raise as that does. A paused task can be resumed although it no longer exists."""
+        self._set_task_paused(task, is_paused=False)
+        self._connections.broker().advertise_work((), self.needs_worker)
+
+    def paused_tasks(self) -> Sequence[str]:
+        """List the names of the paused tasks. The list is empty while no state store answers."""
+        return sorted(known_pauses(self._connections.app._celeriac.state_store.open))
+
+    def needs_worker(self, views: Sequence[PeekedMessage]) -> bool:
+        """Return whether one of some waiting messages is neither of a paused task nor a spent timer."""
+        paused_tasks = self.paused_tasks()
+        unpaused = [view for view in views if view.message.task not in paused_tasks]
+        has_ready = any(view.state == "ready" for view in unpaused)  # even a spent timer holds up its lane
+        return has_ready or bool(without_spent_timers(self._connections.app, unpaused))
+
+    def _set_task_paused(self, task: str, *, is_paused: bool) -> None:
+        app = self._connections.app
+        broker = self._connections.broker()
+        table = LimitTable(app._celeriac.state_store.open("pausing a task"))
+        known = {*app._celeriac.load_tasks(), *table.paused_tasks()}
+        if task not in known:
+            answers, _ = ask_workers(app, broker, "registered", {}, REPLY_TIMEOUT_S)
+            known.update(str(entry).partition(" [")[0] for answer in answers.values() for entry in answer)
+        if task not in known:
+            close = difflib.get_close_matches(str(task), known, n=1)
+            hint = f"did you mean {close[0]!r}?" if close else "give its full name, as `inspect registered` shows it"
+            raise NotFound("task", f"there is no task named {task!r}; {hint}")
+        table.set_paused(task, is_paused=is_paused)
+        ask_workers(app, broker, "read_pauses", {}, REPLY_TIMEOUT_S)
+
+    def purge(self, queue: str) -> int:
+        """Delete the ready and delayed tasks of a queue, and return their number. Dead letters and claimed tasks stay.
+
+        A deleted unique task can be sent again at once. If the broker `can_search`, workflows, durable tasks and their
+        calls end as with `deleting`. For that, each message is read. Other calls get no state.
+        Some brokers leave the delayed tasks; see `count_shared_delayed`.
+        """
+        queue = self._connections.queue_name(queue)
+        admin = self._connections.admin()
+        count = self._purge_and_end(queue) if self.can_search() and queue != DELETING_QUEUE else admin.purge(queue)
+        record_purge(self._connections.app, admin, queue)
+        self._connections.depths.forget()
+        return count
+
+    def count_shared_delayed(self) -> int:
+        """Count the tasks in RabbitMQ's delay queues, which all queues share and `purge` leaves. 0 on other brokers."""
+        return self._connections.admin().count_shared_delayed()
+
+    def _purge_and_end(self, queue: str) -> int:
+        action = Purge(self._connections, self._tasks, queue)
+        if may_have_waiting_tasks(self._connections.app):
+            return action.run().count
+        try:
+            if self._connections.results().keeps_results() and action.finds_dependents():
+                return action.run().count
+        except (BackendError, ImproperlyConfigured) as error:  # a purge may be the way to free a full store
+            text = "Queue %s is purged, but its workflows stay PENDING: %s"
+            log.warning(text, queue, error, extra={"action": "purged_workflows_not_ended"})
+        return self._connections.admin().purge(queue)
+
+    def check_name(self, queue: str) -> None:
+        """Check that a queue can have this name.
+
+        Raises:
+            BrokerRejected: The broker does not accept the name.
+        """
+        broker = self._connections.broker()
+        if broker.topology is not None:
+            broker.topology.check_queue(queue)
+
+    def check_rights(self, queue: str) -> None:
+        """Check that the app may consume a queue and send to it, on a broker that can tell beforehand.
+
+        Raises:
+            AccessDenied: A right is missing.
+        """
+        self._connections.broker().check_rights(queue, sends=True)
+
+    def stored_bindings(self) -> Sequence[QueueBinding] | None:
+        """Return the bindings that the broker stores, or None without connecting if it cannot list them."""
+        unopened = self._connections.make_broker().topology
+        if unopened is None or not unopened.lists_bindings:
+            return None
+        topology = self._connections.broker().topology
+        assert topology is not None
+        return [QueueBinding(*row) for row in topology.list_bindings()]
+
+    def declared_bindings(self) -> Sequence[QueueBinding]:
+        """Return the bindings in the app's settings. Does not connect."""
+        app = self._connections.app
+        entities = make_entities(app.conf)
+        return [
+            QueueBinding(name, exchange.name, key)
+            for name in sorted({*entities.names(), *app._celeriac.router().queues})
+            for exchange, key, _ in entities.queue(name).all_bindings
+        ]
+
+
+def describe_waiting(connections: Connections, views: Sequence[PeekedMessage]) -> Sequence[WaitingTask]:
+    """Return what operations show of messages in a queue."""
+    return _mark_revoked(connections, [_describe(connections, view) for view in views])
+
+
+def _mark_revoked(connections: Connections, tasks: Sequence[WaitingTask]) -> Sequence[WaitingTask]:
+    revoked: set[str] = set()
+    with suppress(CeleriacError):  # the queue can be listed without the result store
+        for ids in batched([task.message.id for task in tasks], 500):
+            revoked.update(each.id for each in connections.records(ids) if each is not None and each.state == REVOKED)
+    return [replace(task, is_revoked=True) if task.message.id in revoked else task for task in tasks]
+
+
+def _empty_in_s(counts: QueueCounts, rates: Rates) -> float | None:
+    due = counts.ready + counts.blocked
+    is_consumed = not counts.paused and (counts.running > 0 or rates.has_just_shrunk)
+    if is_consumed and rates.growth is not None and rates.growth < 0:
+        return due / -rates.growth
+    return None if due else 0.0
+
+
+def _describe(connections: Connections, view: PeekedMessage) -> WaitingTask:
+    return WaitingTask(
+        message=describe_message(connections.app, view.message),
+        state=view.state,
+        due_at=view.due_at,
+        attempt=view.attempt,
+        crashes=view.crashes,
+        sent_at=sent_at(view, head_of(view.message)),
+        is_suspended=is_timer(view),
+    )

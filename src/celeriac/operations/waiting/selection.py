@@ -1,0 +1,257 @@
+"""The selection of messages by search words, and of the lanes in which the tasks with one key wait.
+
+An operator thinks of a *key*, such as ``tenant=acme``. A broker knows only *lanes*, whose names hold a digest of the
+key. This module translates between the two. Where the value of a key is hidden, the name of its lane stands in for it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+
+from celeriac._client.key_secret import has_key_secret, key_secret
+from celeriac._core.limits.definitions import joint_digest, limit_keys
+from celeriac._core.limits.lanes import FAIR, LIMIT, ORDER, is_lane_of, keyed_lane, lane_within, limit_lane, pause_lane
+from celeriac._core.model.calls.hidden import HiddenArguments
+from celeriac._core.model.calls.policy import TaskPolicy
+from celeriac._core.model.errors import InvalidArgument
+from celeriac._core.model.marks.internal_tasks import MAP_TASKS
+from celeriac._core.model.message import LANE_CHARS_MAX, Message
+from celeriac._core.model.ports import Lanes
+from celeriac._core.monitoring.search import Knows, Match, Search, search_word
+from celeriac._core.monitoring.shown_calls import ShownCall, read_map, without_false_values
+from celeriac._core.wire.saferepr import DEPTH_MAX, saferepr
+from celeriac.operations.connections import Connections
+from celeriac.operations.messages import head_of, request_of
+from celeriac.result.diagnosis import DATA_FORMATS
+
+UNREADABLE = (
+    "not selected, although they may match: their arguments are too long, hidden, encrypted or not shown as plain "
+    "values, the app cannot name them, or they are chunks of which only some items match."
+)
+"""The warning about the tasks that a search cannot decide about."""
+_SEARCHED_MAX = 1000
+_MAP_CHARS_MAX = 1_000_000
+"""The items of a map are searched if their text is no longer than this."""
+_EXPECTED = "expected a key such as tenant=acme, or another one that `celeriac queues keys` shows"
+_LANE_NAME = re.compile(rf"(?:{FAIR}|{ORDER}|{LIMIT})\S*:[0-9a-f]{{32}}\S*")
+
+
+class LaneSelection:
+    """The lanes in which the tasks with one key can wait.
+
+    Args:
+        connections: Gives the app's tasks, whose limits have lanes too.
+        names: The lanes to which such tasks are sent.
+        key: The values of the key's parameters, or nothing if they are not known.
+        label: What was selected, for operators.
+    """
+
+    def __init__(self, connections: Connections, names: Iterable[str], key: Mapping[str, str], label: str) -> None:
+        self.label = label
+        self._names = set(names)
+        self._knows_all_names = True
+        self.key = key
+        fair_lanes = [name for name in self._names if name.startswith(FAIR)]
+        for task in connections.app._celeriac.load_tasks().values():
+            self._add_lanes_of_limits(task._celeriac.policy, key, fair_lanes)
+        self._kinds = {_kind_of(name) for name in self._names}
+        self._endings = tuple(lane_within("", name) for name in fair_lanes)
+
+    def _add_lanes_of_limits(self, policy: TaskPolicy, key: Mapping[str, str], fair_lanes: Iterable[str]) -> None:
+        """Add the lanes in which a task's calls wait for its limits or its pause. Workers move those of a fair lane there."""
+        if policy.limits is None:
+            if policy.lane is not None:
+                own_lanes = [fair for fair in fair_lanes if is_lane_of(policy.lane, fair)]
+                self._names.update(lane_within(pause_lane(policy.name), fair) for fair in own_lanes)
+            return
+        parameters = {one.name for group in policy.limits.key_groups for one in group}
+        known = {**dict.fromkeys(parameters, ""), **key}
+        own = limit_lane(policy.name, joint_digest(limit_keys(policy.limits, (), known)))
+        if parameters and parameters == key.keys():
+            self._names.add(own)
+        for fair in fair_lanes:
+            if policy.lane is not None and not is_lane_of(policy.lane, fair):
+                continue
+            if parameters <= key.keys():
+                self._names.add(lane_within(own, fair))
+            elif policy.lane is not None:
+                self._knows_all_names = False
+
+    def names_in(self, lanes: Lanes, queue: str) -> list[str]:
+        """Return the names of the selected lanes. Those that depend on further keys are looked for in the queue."""
+        stored = () if self._knows_all_names else lanes.largest_lanes(queue, _SEARCHED_MAX)
+        return sorted(self._names.union(lane.name for lane in stored if self.has(lane.name)))
+
+    def has(self, lane: str) -> bool:
+        """Return whether a lane is selected."""
+        return lane in self._names or (lane.startswith(LIMIT) and lane.endswith(self._endings))
+
+    def compare(self, lane: str) -> Match:
+        """Return whether the tasks of a lane have the key. That is unknown if the lane is by other parameters."""
+        if self.has(lane):
+            return Match.YES
+        return Match.NO if _kind_of(lane) in self._kinds else Match.UNKNOWN
+
+
+def _kind_of(lane: str) -> str:
+    """Return the part of a lane's name that does not depend on the value of its key."""
+    return lane.rpartition(":")[0]
+
+
+def select_lanes(connections: Connections, text: str) -> LaneSelection:
+    """Return the lanes of a key such as ``tenant=acme``, or those of a lane's name. Raises InvalidArgument."""
+    text = text.strip()
+    is_printable = all("!" <= char <= "~" for char in text)
+    if text.startswith((FAIR, ORDER, LIMIT)) and is_printable and len(text) <= LANE_CHARS_MAX:
+        return LaneSelection(connections, [text], key={}, label=text)
+    words = Search(text, field="key")
+    key = dict(words.values)
+    if words.has_plain_words or not key or len(key) < len(words.values):
+        raise InvalidArgument("key", f"{_EXPECTED}, not {text[:100]!r}")
+    return _lanes_of_key(connections, key, text)
+
+
+def _lanes_of_key(connections: Connections, key: Mapping[str, str], text: str) -> LaneSelection:
+    conf = connections.app.conf
+    secret = key_secret(conf)
+    fair = keyed_lane(FAIR, key, secret)
+    hidden = HiddenArguments.of(conf["task_hidden_arguments"] or ())
+    names = [part for name in key for part in name.split(".")]
+    is_secret = has_key_secret(conf) or (hidden is not None and any(map(hidden.has_name, names)))
+    return LaneSelection(connections, [fair, keyed_lane(ORDER, key, secret)], key, label=fair if is_secret else text)
+
+
+def key_names(policy: TaskPolicy) -> list[str]:
+    """Return the parameters of a task's `fair_by` or `ordered_by`, and then those of its limits."""
+    names = [] if policy.lane is None else [*policy.lane.names]
+    if policy.limits is not None:
+        names += [one.name for group in policy.limits.key_groups for one in group]
+    return list(dict.fromkeys(names))
+
+
+def _lane_key_names(policy: TaskPolicy) -> Sequence[str]:
+    """Return the parameters by which the calls of a task are put into lanes."""
+    return key_names(policy) if policy.lane is None else policy.lane.names
+
+
+def tasks_outside(connections: Connections, queue: str, key: Mapping[str, str]) -> list[str]:
+    """Return the tasks of a queue that a search for a key can find, but that do not wait in its lanes."""
+    found = []
+    for name, task in connections.app._celeriac.load_tasks().items():
+        policy = task._celeriac.policy
+        if not key or key.keys() == set(_lane_key_names(policy)):
+            continue
+        is_declared = key.keys() <= set(key_names(policy))
+        is_taken = key.keys() <= task._celeriac.argument_names.parameters.keys()
+        if is_declared or (is_taken and task._celeriac.usual_queue() in {None, queue}):
+            found.append(name)
+    return found
+
+
+def key_of_lane(connections: Connections, lane: str, message: Message) -> str:
+    """Return the key of a lane, as one of its messages shows it. If that does not, return the name of the lane."""
+    task = connections.app._celeriac.load_tasks().get(message.task)
+    if task is None:
+        return lane
+    names = _lane_key_names(task._celeriac.policy)
+    head = head_of(message)
+    arguments = connections.search(None).arguments(message.task, head.argsrepr, head.kwargsrepr)
+    text = " ".join(search_word(name, arguments.get(name, "")) for name in names)
+    with suppress(InvalidArgument):  # it has no key, or one that cannot be written as search words
+        if select_lanes(connections, text).has(lane):
+            return text
+    return lane
+
+
+class CallMatcher:
+    """A task's name and search words, for messages. Raises InvalidArgument.
+
+    A message tells more than its texts do. Its lane answers for a key that they do not show, and its body has all the
+    items of a map.
+    """
+
+    def __init__(self, connections: Connections, search: str | None, task: str | None = None) -> None:
+        self.words = connections.search(search)
+        self._task = task
+        self._connections = connections
+        self._named = [select_lanes(connections, word) for word in (search or "").split() if _LANE_NAME.fullmatch(word)]
+        self._lanes_by_key: dict[tuple[tuple[str, str], ...], LaneSelection] = {}
+
+    def __bool__(self) -> bool:
+        """Return whether there are search words."""
+        return bool(self.words)
+
+    def compare(self, message: Message, *texts: str | None) -> Match:
+        """Return whether a message matches. Plain words are also looked for in `texts`."""
+        is_map = message.task in MAP_TASKS
+        if not is_map and self._task not in {None, message.task}:
+            return Match.NO
+        if not self.words and self._task in {None, message.task}:
+            return Match.YES
+        if not all(lanes.has(message.lane) for lanes in self._named):
+            return Match.NO
+
+        head = head_of(message)
+        shown = ShownCall(message.task, head.argsrepr, head.kwargsrepr)
+        call = _with_all_items(shown, message) if is_map else self._checked(shown, message)
+
+        texts = (message.id, head.shadow, *texts, *(lanes.label for lanes in self._named))
+        if not is_map and call is not shown:  # plain words are looked for in what the operator sees
+            texts += self.words.masked_texts(shown)
+
+        knows = partial(self._lane_has_value, message.lane) if message.lane else None
+        return self.compare_shown(call, *texts, knows=knows)
+
+    def compare_shown(self, call: ShownCall, *texts: str | None, knows: Knows | None = None) -> Match:
+        """Like `compare`, for a call whose message is not at hand."""
+        has_task = self._compare_task(call)
+        if has_task is Match.NO:
+            return Match.NO
+
+        has_words = self.words.compare(call.task, call.args, call.kwargs, texts, knows)
+        return Match.of_all([has_task, has_words])
+
+    def _compare_task(self, call: ShownCall) -> Match:
+        """Return whether a call has the task. A map of that task has another name, so it is only counted."""
+        if self._task in {None, call.task}:
+            return Match.YES
+
+        may_call_task = call.task in MAP_TASKS and read_map(call).task in {None, self._task}
+        return Match.UNKNOWN if may_call_task else Match.NO
+
+    def _checked(self, shown: ShownCall, message: Message) -> ShownCall:
+        """Return a call without the values that its sender's own `argsrepr` or `kwargsrepr` only pretends."""
+        if not self.words.values:
+            return shown
+
+        request = request_of(message, DATA_FORMATS)
+        if request is None:
+            return shown
+
+        is_usual_text = shown.args == saferepr(tuple(request.args)) and shown.kwargs == saferepr(request.kwargs)
+        return shown if is_usual_text else without_false_values(shown, request.args, request.kwargs)
+
+    def _lane_has_value(self, lane: str, name: str, value: str) -> Match:
+        known = self._lanes_of((name, value)).compare(lane)
+        if known is Match.UNKNOWN and dict(self.words.values)[name] == value:  # a key may have several parameters
+            return self._lanes_of(*self.words.values).compare(lane)
+        return known
+
+    def _lanes_of(self, *key: tuple[str, str]) -> LaneSelection:
+        if key not in self._lanes_by_key:
+            self._lanes_by_key[key] = _lanes_of_key(self._connections, dict(key), text="")
+        return self._lanes_by_key[key]
+
+
+def _with_all_items(shown: ShownCall, message: Message) -> ShownCall:
+    """Return the call of a map with a text that is not cut off. A text of the sender's own hides the items, and stays."""
+    is_usual_text = shown.kwargs.startswith(("{'task': {", "{'it': "))
+    request = request_of(message, DATA_FORMATS) if is_usual_text else None
+    if request is None:
+        return shown
+
+    # The items lie two levels deeper than the arguments of a call.
+    return ShownCall(shown.task, shown.args, saferepr(request.kwargs, _MAP_CHARS_MAX, DEPTH_MAX + 2))

@@ -1,0 +1,112 @@
+"""The failed steps of a workflow according to the broker, which knows them before the task history does."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+
+from msgspec import Struct
+
+from celeriac._core.model.errors import DecodeError
+from celeriac._core.model.ids import created_at
+from celeriac._core.model.message import DeadLetter, Message
+from celeriac._core.model.states import FAILURE
+from celeriac._core.model.stores.failures import PAGE_MAX
+from celeriac._core.model.workflows.derived_ids import block_of, in_same_block, is_derived
+from celeriac._core.monitoring.history.steps import following_steps, place_of
+from celeriac.operations.connections import Connections
+from celeriac.operations.failed.uncommitted import await_commits
+from celeriac.operations.messages import head_of, request_of
+from celeriac.operations.workflows.graph import FailedStep, letter_step
+from celeriac.result.diagnosis import data_formats
+
+_PAGES_MAX = 10
+"""How many pages of the failures since a workflow was sent are searched for its sequential ids."""
+_CLOCK_SKEW_S = 60.0
+_RECENT_S = 300.0
+_RECENT_MAX = 500
+"""Steps with other ids are searched among the newest failures. The history has the older ones."""
+_UNCOMMITTED = "it has failed, but its worker has not committed that; it runs again if the worker is lost"
+
+
+class FailedMessage(Struct, frozen=True):
+    """A failed step whose message is kept or, without `FailedStep.can_retry`, is still claimed."""
+
+    step: FailedStep
+    message: Message
+
+
+def find_failed_messages(connections: Connections, task_id: str, end_id: str) -> dict[str, FailedMessage]:
+    """Return the failed steps in the workflow of a task or a group, by id. `end_id` is its last id, or empty."""
+    workflow = _Membership(connections, task_id, end_id)
+    uncommitted = await_commits(connections, workflow.contains)
+    letters = {each.message.id: each for each in reversed(_recent(connections)) if workflow.contains(each.message)}
+    letters |= {each.message.id: each for each in _of_same_block(connections, task_id)}
+    found = {message.id: FailedMessage(_uncommitted_step(message), message) for message in uncommitted}
+    for step_id, letter in letters.items():
+        if not letter.parked:
+            found[step_id] = FailedMessage(letter_step(letter), letter.message)
+    return found
+
+
+def _of_same_block(connections: Connections, task_id: str) -> Iterator[DeadLetter]:
+    """Yield the failures of the other tasks in the sequence of an id, oldest first."""
+    if is_derived(task_id):
+        letters = failures_since(connections, created_at(task_id))
+        yield from (each for each in letters if each.message.id != task_id and in_same_block(each.message.id, task_id))
+
+
+def failures_since(connections: Connections, sent_at: float | None) -> Iterator[DeadLetter]:
+    """Yield a bounded number of the failures since a workflow was sent, oldest first. None stands for any time."""
+    store = connections.broker().failures
+    if store is None:
+        return
+
+    since_at = None if sent_at is None else sent_at - _CLOCK_SKEW_S
+    cursor = None
+    for _ in range(_PAGES_MAX):
+        page = store.page(limit=PAGE_MAX, since_at=since_at, cursor=cursor, oldest_first=True)
+        yield from page.letters
+        cursor = page.cursor
+        if cursor is None:
+            return
+
+
+def _recent(connections: Connections) -> Sequence[DeadLetter]:
+    store = connections.broker().failures
+    return () if store is None else store.page(limit=_RECENT_MAX, since_at=time.time() - _RECENT_S).letters
+
+
+def _uncommitted_step(message: Message) -> FailedStep:
+    head = head_of(message)
+    name = head.shadow or head.task
+    return FailedStep(id=head.id, name=name, state=FAILURE, error=_UNCOMMITTED, failed_at=time.time(), can_retry=False)
+
+
+class _Membership:
+    """Decides whether a message is in the workflow of a task or a group."""
+
+    def __init__(self, connections: Connections, task_id: str, end_id: str) -> None:
+        self._task_id = task_id
+        self._formats = data_formats(connections.app)
+        own = None if end_id else connections.letters([task_id]).get(task_id)
+        if own is not None:
+            place = place_of(head_of(own.message), request_of(own.message, self._formats))
+            end_id = "" if place is None else place.end_id
+        self._blocks = {block_of(task_id), block_of(end_id or task_id)}
+        """As in the index of workflows, the sequential ids of one workflow count as the same end."""
+
+    def contains(self, message: Message) -> bool:
+        head = head_of(message)
+        if block_of(head.id) in self._blocks or head.group == self._task_id:
+            return True
+        request = request_of(message, self._formats) if head.linked or head.group else None
+        if request is None:
+            return False
+        place = place_of(head, request)
+        if place is not None and block_of(place.end_id) in self._blocks:
+            return True
+        with suppress(DecodeError):  # its signatures are malformed
+            return any(step.id == self._task_id for step in following_steps(request))
+        return False

@@ -1,0 +1,430 @@
+"""The workflow of a task as a graph, from the task history and the messages in the broker."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from celeriac._core.model.marks.internal_tasks import ACCUMULATE_TASK, UNLISTED_TASKS
+from celeriac._core.model.message import CountLimits, DeadLetter, Head, Message, PeekedMessage
+from celeriac._core.model.states import FAILURE, IGNORED, PENDING, PROPAGATE_STATES, SUCCESS, SUSPENDED
+from celeriac._core.monitoring.history import TaskRun, WorkflowStep
+from celeriac._core.monitoring.history.workflows import STEPS_MAX, is_failure
+from celeriac._features.durable.journals.messages import is_timer, without_spent_timers
+from celeriac.operations.connections import Connections
+from celeriac.operations.messages import head_of
+from celeriac.operations.monitoring.workers import WorkerOperations
+from celeriac.operations.state_words import MESSAGE_STATES
+from celeriac.result.diagnosis import steps_after
+
+_MESSAGES_MAX = 500
+"""Messages read for each queue and state."""
+_DECODE_S = 1.0
+"""The time spent on decoding messages in search of a task that has not been sent yet."""
+_ROUNDS_MAX = 6
+"""How often the search goes from tasks to their roots and groups."""
+_TASKS_MAX = 5000
+_SHOWN_MAX = 200
+_SIBLINGS_MAX = 6
+"""If more tasks have the same name and place, the rest is shown as one node."""
+
+
+class WorkflowNode(Struct, frozen=True):
+    """One task of a workflow, or several equal ones."""
+
+    id: str
+    name: str
+    """Empty if it is not known."""
+    state: str
+    runtime_s: float | None
+    folded: Mapping[str, int]
+    """For a node that stands for several tasks, their number by state."""
+    column: int
+    """The length of the longest path to this node."""
+    after: Sequence[str]
+    """The ids of the nodes that have to finish first."""
+
+
+class FailedStep(Struct, frozen=True):
+    """A task of a workflow whose latest run has failed or expired."""
+
+    id: str
+    name: str
+    state: str
+    """FAILURE, or REVOKED if it has expired."""
+    error: str
+    failed_at: float
+    """POSIX seconds."""
+    can_retry: bool
+    """Whether the broker has kept its message."""
+
+
+class WorkflowGraph(Struct, frozen=True):
+    """The tasks of a workflow and their order."""
+
+    total: int
+    """The number of tasks that were found."""
+    states: Mapping[str, int]
+    """The number of tasks by state."""
+    is_complete: bool
+    """Whether `nodes` covers all of them."""
+    nodes: Sequence[WorkflowNode]
+    name: str = ""
+    """The name of the task that was asked for or, for a group, of its members. Empty if it is not known."""
+    is_group: bool = False
+    """Whether the id that was asked for is that of a group."""
+    failed: Sequence[FailedStep] = ()
+    """Up to 100 failed steps, oldest first."""
+    has_history: bool = True
+    """Whether any run is recorded. If not, the tasks that have succeeded are missing or have no name."""
+
+
+class _Task(Struct):
+    """A node of the graph while it is being built."""
+
+    id: str
+    name: str = ""
+    state: str = ""
+    runtime_s: float | None = None
+    ended_at: float = 0.0
+    """The end of the run that has given `state`."""
+    parent_id: str | None = None
+    group_id: str | None = None
+    after: set[str] = field(default_factory=set[str])
+    """The tasks and groups that have to finish first."""
+    folded: dict[str, int] = field(default_factory=dict[str, int])
+    """For a node that stands for several tasks, their number by state."""
+    failure: FailedStep | None = None
+
+
+class _FoundMessage(Struct, frozen=True):
+    """A message in the broker, with the state of its node."""
+
+    head: Head
+    message: Message
+    state: str
+
+
+def letter_step(letter: DeadLetter) -> FailedStep:
+    """Describe the failure or the dead letter of a step."""
+    head = head_of(letter.message)
+    return FailedStep(
+        id=head.id,
+        name=head.shadow or head.task,
+        state=FAILURE,
+        error=letter.reason,
+        failed_at=letter.buried_at,
+        can_retry=True,
+    )
+
+
+def build_graph(
+    connections: Connections,
+    workers: WorkerOperations,
+    task_id: str,
+    *,
+    seeds: Iterable[str],
+    uncommitted: Iterable[FailedStep],
+) -> WorkflowGraph:
+    """Return the workflow of a task or a group.
+
+    Args:
+        connections: The app's servers.
+        workers: Asked which tasks are running.
+        task_id: The id of the task or the group.
+        seeds: Other tasks that are known to belong to the workflow.
+        uncommitted: Those of them that have failed although their messages are still claimed.
+    """
+    tasks = _Collector(connections, workers).collect(task_id, seeds)
+    _remove_internal(tasks, task_id)
+    for step in uncommitted:
+        if step.id in tasks and tasks[step.id].failure is None:
+            tasks[step.id].failure = step
+    members = [task for task in tasks.values() if task.group_id == task_id]
+    is_group = not tasks[task_id].name and bool(members)
+    if is_group:
+        del tasks[task_id]
+        task_id = min(task.id for task in members)
+    total = len(tasks)
+    failed = [task.failure for task in tasks.values() if task.failure is not None]
+    nearest = sorted(tasks.values(), key=lambda task: (task.id != task_id, task.failure is None))
+    tasks = {task.id: task for task in nearest[:_TASKS_MAX]}
+    _resolve_edges(tasks)
+    # A task that has replaced itself can get its result without a further run.
+    _read_stored_states(connections, [task for task in tasks.values() if task.state in {"", IGNORED}])
+    folded = _fold_siblings(tasks, task_id)
+    nodes = _nearest_nodes(folded, _columns(tasks), task_id)
+    return WorkflowGraph(
+        total=total,
+        states=dict(Counter(task.state for task in tasks.values())),
+        is_complete=len(nodes) == len(folded) and total == len(tasks),
+        nodes=nodes,
+        name=tasks[task_id].name,
+        is_group=is_group,
+        failed=sorted(failed, key=lambda step: step.failed_at)[:STEPS_MAX],
+        has_history=connections.has_history(),
+    )
+
+
+def _remove_internal(tasks: dict[str, _Task], kept_id: str) -> None:
+    """Remove the internal tasks. What followed one of them then follows what came before it."""
+    internal = {task.id: task for task in tasks.values() if task.name in UNLISTED_TASKS and task.id != kept_id}
+    for task_id in internal:
+        del tasks[task_id]
+    for task in tasks.values():
+        if task.parent_id in internal:
+            task.parent_id = internal[task.parent_id].parent_id
+        task.after = {each for key in task.after for each in (internal[key].after if key in internal else {key})}
+
+
+def _read_stored_states(connections: Connections, tasks: Sequence[_Task]) -> None:
+    for task, record in zip(tasks, connections.records([task.id for task in tasks]), strict=True):
+        if not task.state:
+            task.state = PENDING if record is None else record.state
+        elif record is not None and record.state == SUCCESS:
+            task.state = SUCCESS
+
+
+def _nearest_nodes(tasks: Sequence[_Task], columns: Mapping[str, int], task_id: str) -> list[WorkflowNode]:
+    """Return the nodes of one task, of the failed steps, and of the tasks nearest to the first."""
+    center = columns[task_id]
+    nearest = sorted(tasks, key=lambda task: (task.id != task_id, not task.failure, abs(columns[task.id] - center)))
+    shown = sorted(nearest[:_SHOWN_MAX], key=lambda task: (columns[task.id], bool(task.folded), task.id))
+    shown_ids = {task.id for task in shown}
+    # Columns without a shown node are left out: the failed step of a long chain may be far from the task.
+    used_columns = sorted({columns[task.id] for task in shown})
+    return [
+        WorkflowNode(
+            id=task.id,
+            name=task.name,
+            state=task.state,
+            runtime_s=task.runtime_s,
+            folded=task.folded,
+            column=used_columns.index(columns[task.id]),
+            after=sorted(task.after & shown_ids),
+        )
+        for task in shown
+    ]
+
+
+class _Collector:
+    """One search for the tasks that share roots or groups with a task."""
+
+    def __init__(self, connections: Connections, workers: WorkerOperations) -> None:
+        self._connections = connections
+        self._workers = workers
+        self._tasks: dict[str, _Task] = {}
+        self._keys: set[str] = set()
+        """The task ids, root ids and group ids whose tasks belong to the workflow."""
+
+    def collect(self, task_id: str, seeds: Iterable[str]) -> dict[str, _Task]:
+        messages = list(self._messages())
+        self._task(task_id)
+        self._keys.update((task_id, *seeds))
+        letters = self._connections.letters(list(self._keys))
+        if not (letters or self._connections.related_runs(self._keys)):
+            self._keys.update(self._earlier_steps(task_id, messages))
+        messages += map(_found_letter, letters.values())
+        self._follow_keys(messages)
+        self._set_live_states(messages)
+        self._find_letters(letters)
+        return self._tasks
+
+    def _follow_keys(self, messages: Sequence[_FoundMessage]) -> None:
+        """Add the runs and the messages of the known keys, and then those of the keys that these name."""
+        searched: set[str] = set()
+        for _ in range(_ROUNDS_MAX):
+            new_keys = self._keys - searched
+            if not new_keys or len(self._tasks) > _TASKS_MAX:
+                break
+            searched |= new_keys
+            for run in self._connections.related_runs(new_keys):
+                self._add_run(run)
+            for found in messages:
+                if not new_keys.isdisjoint((found.head.id, found.head.root_id, found.head.group)):
+                    self._add_message(found)
+
+    def _add_run(self, run: TaskRun) -> None:
+        task = self._add(run.id, run.name, root_id=run.root_id, parent_id=run.parent_id, group_id=run.group_id)
+        self._add_steps(run.steps)
+        if run.ended_at < task.ended_at:  # a later round of the search may find only an earlier run
+            return
+        task.ended_at = run.ended_at
+        task.state = run.state
+        task.runtime_s = run.runtime_s
+        task.failure = _run_step(run) if is_failure(run.state, run.outcome) else None
+
+    def _add_message(self, found: _FoundMessage) -> None:
+        head = found.head
+        # All members of a large group name the same steps.
+        steps = steps_after(self._connections.app, found.message) if len(self._tasks) < _SHOWN_MAX else ()
+        self._add(
+            head.id, head.shadow or head.task, root_id=head.root_id, parent_id=head.parent_id, group_id=head.group
+        )
+        self._add_steps(steps)
+
+    def _set_live_states(self, messages: Sequence[_FoundMessage]) -> None:
+        """Replace the states of earlier runs by what the broker and the workers have now."""
+        live = {found.head.id: found.state for found in messages if found.head.id in self._tasks}
+        if "RESERVED" in live.values() or not all(task.state for task in self._tasks.values()):
+            live |= {task.id: "RUNNING" for task in self._workers.running()}
+        for task in self._tasks.values():
+            if task.state != SUCCESS:
+                task.state = live.get(task.id, task.state)
+
+    def _find_letters(self, known: Mapping[str, DeadLetter]) -> None:
+        """Mark the failed steps that can be retried, and add the later steps that only their messages name."""
+        failed = [task for task in self._tasks.values() if task.failure or task.state in {FAILURE, "DEAD"}]
+        letters = {**known, **self._connections.letters([task.id for task in failed[:_TASKS_MAX]], may_scan=True)}
+        for number, task in enumerate(failed):
+            letter = letters.get(task.id)
+            if task.state not in {*PROPAGATE_STATES, "DEAD"}:  # it was retried, and is waiting or running
+                task.failure = None
+            elif letter is not None and not letter.parked:
+                task.failure = replace(task.failure, can_retry=True) if task.failure else letter_step(letter)
+                if number < _SIBLINGS_MAX:
+                    self._add_steps(steps_after(self._connections.app, letter.message))
+
+    def _messages(self) -> Iterator[_FoundMessage]:
+        try:
+            admin = self._connections.admin()
+        except NotImplementedError:
+            return
+        for depth in admin.depth_up_to((), CountLimits.each(1)):
+            if (depth.ready or depth.delayed or depth.claimed) and self._connections.broker().facts.admin_sees_all:
+                for state in ("delayed", "ready", "claimed"):
+                    views = admin.peek(depth.queue, _MESSAGES_MAX, state)
+                    yield from map(_found_queued, without_spent_timers(self._connections.app, views))
+            if depth.dead or depth.parked:
+                yield from map(_found_letter, admin.dead(depth.queue, _MESSAGES_MAX))
+
+    def _earlier_steps(self, task_id: str, messages: Sequence[_FoundMessage]) -> list[str]:
+        """Return the id of a message that names the task as a later step, if there is one."""
+        ends_at = time.monotonic() + _DECODE_S
+        if any(task_id in {found.head.id, found.head.group} for found in messages):
+            return []
+        for found in messages:
+            later_steps = steps_after(self._connections.app, found.message) if found.head.linked else ()
+            if any(step.id == task_id for step in later_steps):
+                return [found.head.id]
+            if time.monotonic() > ends_at:
+                break
+        return []
+
+    def _task(self, task_id: str) -> _Task:
+        return self._tasks.setdefault(task_id, _Task(task_id))
+
+    def _add(
+        self, task_id: str, name: str, *, root_id: str | None, parent_id: str | None, group_id: str | None
+    ) -> _Task:
+        task = self._task(task_id)
+        if name != ACCUMULATE_TASK:  # it has the id of a replaced task, and the node is that task's
+            task.name = name
+            task.parent_id = parent_id
+            task.group_id = group_id
+        if parent_id:
+            self._task(parent_id)
+        self._keys.update(filter(None, (root_id, parent_id, group_id)))
+        if not root_id:
+            self._keys.add(task_id)
+        return task
+
+    def _add_steps(self, steps: Iterable[WorkflowStep]) -> None:
+        for step in steps:
+            later = self._task(step.id)
+            if step.name != ACCUMULATE_TASK:
+                later.name = later.name or step.name
+            later.after.update(step.after)
+
+
+def _found_queued(view: PeekedMessage) -> _FoundMessage:
+    state = SUSPENDED if is_timer(view) else MESSAGE_STATES[view.state]
+    return _FoundMessage(head_of(view.message), view.message, state)
+
+
+def _found_letter(letter: DeadLetter) -> _FoundMessage:
+    if letter.parked:
+        state = "PARKED"
+    elif letter.failed:
+        state = FAILURE
+    else:
+        state = "DEAD"
+    return _FoundMessage(head_of(letter.message), letter.message, state)
+
+
+def _run_step(run: TaskRun) -> FailedStep:
+    return FailedStep(
+        id=run.id, name=run.name, state=run.state, error=run.outcome or "", failed_at=run.ended_at, can_retry=False
+    )
+
+
+def _resolve_edges(tasks: dict[str, _Task]) -> None:
+    """Make `after` hold only tasks of the graph: the members of its groups, or else the task that sent it."""
+    members: defaultdict[str | None, set[str]] = defaultdict(set)
+    followers: defaultdict[str | None, list[str]] = defaultdict(list)
+    for task in tasks.values():
+        members[task.group_id].add(task.id)
+        for key in (*task.after, task.parent_id):
+            followers[key].append(task.id)
+    for group_id in members.keys() - {None}:
+        # A task in the body of a chord has the group id of the header too, but is no member.
+        later = set[str]()
+        unvisited = list(followers[group_id])
+        while unvisited:
+            if (task_id := unvisited.pop()) not in later:
+                later.add(task_id)
+                unvisited += followers[task_id]
+        members[group_id] -= later
+    for task in tasks.values():
+        after = {each for key in task.after for each in ({key} if key in tasks else members[key])}
+        task.after = (after or ({task.parent_id} if task.parent_id in tasks else set())) - {task.id}
+
+
+def _columns(tasks: dict[str, _Task]) -> dict[str, int]:
+    """Return the length of the longest path to each task. Tasks in a cycle, which reused ids can make, stay early."""
+    followers: defaultdict[str, list[str]] = defaultdict(list)
+    for task in tasks.values():
+        for earlier in task.after:
+            followers[earlier].append(task.id)
+    columns = dict.fromkeys(tasks, 0)
+    open_edges = {task.id: len(task.after) for task in tasks.values()}
+    ready = [task_id for task_id, count in open_edges.items() if not count]
+    while ready:
+        task_id = ready.pop()
+        for later in followers[task_id]:
+            columns[later] = max(columns[later], columns[task_id] + 1)
+            open_edges[later] -= 1
+            if not open_edges[later]:
+                ready.append(later)
+    return columns
+
+
+def _fold_siblings(tasks: dict[str, _Task], kept_id: str) -> list[_Task]:
+    """Return the nodes to draw. Of many equal siblings, the unfinished and failed ones are drawn first."""
+    followers: defaultdict[str, set[str]] = defaultdict(set)
+    for task in tasks.values():
+        for earlier in task.after:
+            followers[earlier].add(task.id)
+    places: defaultdict[object, list[_Task]] = defaultdict(list)
+    for task in tasks.values():
+        places[task.name, frozenset(task.after), frozenset(followers[task.id])].append(task)
+    nodes: list[_Task] = []
+    for siblings in places.values():
+        siblings.sort(
+            key=lambda task: (
+                task.id != kept_id,
+                not task.failure,
+                task.state == SUCCESS,
+                task.state != "RUNNING",
+                task.id,
+            )
+        )
+        if len(siblings) > _SIBLINGS_MAX:
+            rest = siblings[_SIBLINGS_MAX - 1 :]
+            rest[0].folded = dict(Counter(task.state for task in rest))
+        nodes += siblings[:_SIBLINGS_MAX]
+    return nodes
