@@ -281,7 +281,7 @@ def test_the_member_of_a_cancelled_job_is_not_retried(shop, sandbox, did, has_st
 
     report = shop.retry(ALL)
 
-    assert (report.count, warned(report, "revoked"), did) == (0, 1, [])
+    assert (report.count, warned(report, "was cancelled"), did) == (0, 1, [])
 
 
 def test_a_filter_retries_the_failed_clean_up_of_a_cancelled_job(shop, sandbox, did):
@@ -309,7 +309,7 @@ def test_the_failed_step_of_a_revoked_chain_is_not_reported_as_retried(shop, san
     report = shop.retry(result.parent.id)
 
     assert (report.count, shop.ids()) == (0, [result.parent.id])
-    assert "revoked" in report.skipped[result.parent.id]
+    assert "was cancelled" in report.skipped[result.parent.id]
 
 
 def test_a_task_that_a_step_has_sent_with_delay_is_retried_like_any_other(shop, did):
