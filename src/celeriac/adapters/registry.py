@@ -151,6 +151,7 @@ def open_backend_class(
         return _new_backend(url, f"{url.__module__}.{url.__qualname__}", options, app)
     if named := _BACKEND_CLASS.match(url):
         return _new_backend(_load(aliases.get(named[0], named[0]), url, BackendMisconfigured), url, options, app)
+
     scheme = _scheme(url, BackendMisconfigured)
     path = (
         # django-celery-results has its own format for this name, which Celery's processes may still be reading.
@@ -385,6 +386,7 @@ def _load(target: Any, url: str, error: _Misconfigured) -> Any:
         distribution = f" of {target.distribution}"
     if not isinstance(path, str):
         return path
+
     module, _, name = path.rpartition(":" if ":" in path else ".")
     try:
         with _importing:

@@ -128,6 +128,7 @@ class AmqpAdmin(BrokerAdmin):
         """Return the counts of the named queues, or of all known queues, sorted by name."""
         failed = {} if self._broker.failures is None else self._broker.failures.count_by_queue()
         names = sorted(set(queues) or {*self._known(), *failed})
+
         self._broker.sync_acks()
         server_names = [self._server_name(name) for name in names]
         counts = self._browser.counts([*server_names, *self._dead_queues_to_count(server_names), PARKED])
@@ -135,8 +136,10 @@ class AmqpAdmin(BrokerAdmin):
         counts = self._browser.counts(counts)
         has_parked = PARKED in counts and counts[PARKED].messages > 0
         parked = self._count_parked() if has_parked else Counter[str]()
+
         held = Counter(each.message.queue for each in self._broker.held())
         paused = self._broker.state.paused(names)
+
         found: list[Depth] = []
         for name in names:
             ready = counts.get(self._server_name(name))
@@ -206,6 +209,7 @@ class AmqpAdmin(BrokerAdmin):
         """Return dead and parked messages, newest first, from all known queues if `queue` is None."""
         if limit <= 0:
             return []
+
         server_name = None if queue is None else self._server_name(queue)
         newest: list[tuple[float, int, DeadLetter]] = []
         numbers = itertools.count()
@@ -265,8 +269,10 @@ class AmqpAdmin(BrokerAdmin):
         count = 0
         if self._broker.failures is not None:
             count, ids = self._broker.failures.revive(ids, until_at)
+
         if parked_tasks and not ids:
             return count + self._unpark(frozenset(parked_tasks))
+
         tasks = frozenset(parked_tasks)
         wanted = frozenset(ids)
         if not wanted:
@@ -345,6 +351,7 @@ class AmqpAdmin(BrokerAdmin):
         now = time.monotonic()
         if now < seen.pause_until:
             return 0
+
         try:
             self._parking.ensure_parked_queue()
         except DeadLettersRefused as exc:
@@ -352,12 +359,15 @@ class AmqpAdmin(BrokerAdmin):
                 log.warning(_NO_PARKING, exc, extra={"action": "amqp_no_parking"})
             self._is_parking_refused = True
             return 0
+
         found = self._browser.counts([PARKED]).get(PARKED)
         if found is None:
             self._parking.forget()  # the next call declares it again, with its binding
         count = 0 if found is None else found.messages
+        # Skip the scan if a recent one has seen the same messages and tasks.
         if not count or (count == seen.letters and tasks == seen.tasks and now < seen.until):
             return 0
+
         revived = self._scan_parked(tasks)
         end = time.monotonic()
         self._parked = _ParkedScan(

@@ -118,9 +118,11 @@ class _Operation:
             if "exclusive use" in str(exc) or getattr(exc, "code", 0) == NOT_FOUND:
                 raise _Busy from exc
             raise
+
         self._publish(Properties(type=_FENCE, message_id=self._fence_id), b"")
         if self._is_deleted:
             raise _Busy
+
         # More than one value, or another's fence, is left by a process that died.
         self.channel.acknowledge([*self._fence_tags, *(value.tag for value in self._values[:-1])])
         return self._values[-1].stored if self._values else None
@@ -143,6 +145,7 @@ class AmqpBackend(AtomicKeyValueBackend):
         layout = ReplyLayout.of(url, options)
         self._expires_s = layout.expires_s
         self._connection = SharedAmqpConnection(layout.address, "results")
+
         self.facts = BackendFacts(
             "amqp",
             shared=True,
@@ -205,11 +208,13 @@ class AmqpBackend(AtomicKeyValueBackend):
                         raise
                     arguments = wanted if arguments is None else None  # the queue may have another lifetime
                     continue
+
                 try:
                     if not declared.consumers:
                         return act(operation, declared.messages)
                 except _Busy:
                     pass  # as if the declaration had shown the other consumer
+
             time.sleep(random.uniform(0, backoff.next_delay()))
         raise StoreUnavailable(f"the queue {key} is still locked by another consumer; try again")
 

@@ -134,10 +134,12 @@ class AmqpBroker(Broker):
         self.address = address
         merged = AmqpAddress.merged_options(url, options)
         self._options = merged
+
         kind = str(merged.get("queue_type") or "classic")
         max_priority = int(merged.get("queue_max_priority") or 0)
         entities = merged.get("entities") or Entities(missing_kind=kind, max_priority=max_priority or None)
         self.dead_keep_s = float(merged.get("dead_expires_s") or 30 * _DAY_S)
+
         self.consume_connection = SharedAmqpConnection(address, "celeriac")
         self.publish_connection = SharedAmqpConnection(address, "celeriac")
         # A producer needs only one connection, so it takes over the one that open() made.
@@ -146,8 +148,10 @@ class AmqpBroker(Broker):
         self._unconfirmed = UnconfirmedPublisher(self.publisher)
         confirms = merged.get("confirm_publish")
         self._confirms = confirms is None or parse_flag("confirm_publish", confirms)
+
         self.consume_topology = AmqpTopology(self.consume_connection, entities)
         self.publish_topology = AmqpTopology(self.publish_connection, entities)
+
         kv = merged.get("state")
         namespace = options.get("state_namespace")
         default_queue = options.get("task_default_queue", "")
@@ -155,18 +159,21 @@ class AmqpBroker(Broker):
         self.state = BrokerState(self._store)
         self._is_state_optional = bool(options.get("is_state_optional"))
         self.failures = StateFailures.of(self, self._store)
+
         self._dead = DeadLetterQueues(self.publish_connection, self.publish_topology)
         self._due_times = DueTimes()
         self.delayed_ids = DelayedIds(self._store)
         self.refused = RefusedTasks(self._store, self.publish_topology)
         self._known: dict[str, None] = {}
         self._is_open = False
+
         self.topology = self.consume_topology
         self.wakeups = AmqpWakeups(self.consume_connection, self._due_times, self._check_open)
         self.missing_queues = MissingQueueCheck(address)
         self.admin = AmqpAdmin(self)
         self.bus = AmqpBus(self.consume_connection, self.publish_connection, options)
         self._reset_consumers()
+
         self.facts = BrokerFacts(
             name="amqp",
             lease="connection",
@@ -201,6 +208,7 @@ class AmqpBroker(Broker):
         copies = Republisher(
             self.publisher, self.publish_topology, deduplicator, self._dead, self.dead_keep_s, self.delayed_ids
         )
+
         self._table = table
         self._dispatcher = dispatcher
         self._deduplicator = deduplicator
@@ -208,6 +216,7 @@ class AmqpBroker(Broker):
         self._settler = AmqpSettler(
             table, dispatcher, copies, Rejections(self.publisher, exchange_of_policy(self._options))
         )
+
         self._push = PushConsumer(self.consume_connection, table, dispatcher, self.consume_topology)
         ttl_s = float(self._options.get("amqp_hold_ttl_s") or _HOLD_TTL_S)
         fronts = FrontQueues(dispatcher, self._push)
@@ -221,6 +230,7 @@ class AmqpBroker(Broker):
             deduplicator=deduplicator,
             holds=holds,
         )
+
         node = NodeConsumer(
             publish_connection=self.publish_connection,
             push=self._push,
@@ -233,9 +243,11 @@ class AmqpBroker(Broker):
         self._node = node
         self.wakeups.node = node
         node.relay_s = float(self._options.get("amqp_relay_s") or RELAY_S)
+
         keeps_queues = self._options.get("amqp_keep_queues", os.environ.get("CELERIAC_AMQP_KEEP_QUEUES") or True)
         if parse_flag("amqp_keep_queues", keeps_queues):
             node.keep_alive = QueueKeepAlive(self.address, self.publish_topology)
+
         self._settler.await_copies = self._await_copies
         self._settler.wake_maintenance = node.wake_maintenance
         self._pid = os.getpid()
@@ -279,9 +291,11 @@ class AmqpBroker(Broker):
         publisher.unregister(self.address, self.publisher)
         self.bus.close()
         self.missing_queues.close()
+
         if not self._is_open:
             return
         self._is_open = False
+
         self._unconfirmed.flush()
         self._node.stop()
         if self.consume_connection.is_open:
@@ -298,9 +312,11 @@ class AmqpBroker(Broker):
                 self.sync_acks(_ACK_SYNC_S)
             with suppress(*STORE_ERRORS):
                 self._relay.delete_queues()
+
         self.consume_connection.close()
         self.publish_connection.close()
         self.state.close()
+
         with self._table.lock:
             self._push.process_incoming()
             self._relay.holds.process_incoming()
@@ -336,6 +352,7 @@ class AmqpBroker(Broker):
         with self._table.lock:
             found = [self._table.find(receipt) for receipt, _ in follow_ups]
         is_shared = self._deduplicator.can_claim and all(held is None or held.lineage is None for held in found)
+
         for some in [follow_ups] if is_shared else [[one] for one in follow_ups]:
             parents: list[tuple[UnackedDelivery, list[Message]]] = []
             with self._table.lock:
@@ -345,6 +362,7 @@ class AmqpBroker(Broker):
                         messages.clear()
                     else:
                         parents.append((held, messages))
+
             published = [message for _, messages in parents for message in messages]
             self._copies.publish_follow_ups(parents)
             self._note_published(published)
@@ -388,11 +406,13 @@ class AmqpBroker(Broker):
             try:
                 revoked_at = self.state.known_cancelled([one.message for one in held])
             except BaseException:
+                # The caller gets none of the deliveries, so they return to the front of their feeds, in order.
                 with self._table.lock:
                     for one in reversed(held):
                         one.is_handed_out = False
                         one.consumer.feed.ready.appendleft(one)
                 raise
+
         # Keywords, and the constructor of a named tuple, take several times as long.
         new_tuple = tuple.__new__
         stored_at = None
@@ -526,6 +546,7 @@ class AmqpBroker(Broker):
                 "broker_native_delayed_delivery_queue_type is 'classic', so delayed tasks that become due while "
                 "RabbitMQ is down are lost; use 'quorum'"
             )
+
         version = server_version(self.consume_connection.server or self.publish_connection.server)
         if len(self.address.endpoints) > 1 and version and version < _CLUSTER_VERSION:
             notices.append(

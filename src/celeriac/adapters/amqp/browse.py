@@ -127,6 +127,7 @@ class QueueBrowser:
                 found = self._count(known)
             except ChannelRefused:
                 self._existing.difference_update(known)
+
             # A missing queue closes the channel, so unknown queues are checked one at a time.
             for name in wanted:
                 if name not in found:
@@ -182,6 +183,7 @@ class QueueBrowser:
         """
         if queue_name not in self.counts([queue_name]):
             return 0
+
         make_copy = _dead_letter_copy if self.needs_copies(queue_name) else None
         removed_count = 0
         deadline = time.monotonic() + _VISIT_S
@@ -198,8 +200,10 @@ class QueueBrowser:
                 else:
                     reader.remove(list(selection))
                     removed_count += len(selection)
+
                 if len(letters) < _BATCH:
                     break
+
             if removed_count:
                 reader.fetch(1)  # its reply shows that the queue has caught up; see `_COPY_BATCH`
         return removed_count
@@ -278,6 +282,7 @@ class QueueBrowser:
         """Publish copies, given by their originals' tags. Remove the originals of those stored, and return their number."""
         if not copies:
             return 0
+
         messages = [fit_headers(copy, self._connection.frame_max) for copy in copies.values()]
         try:
             self._publisher.publish(messages)
@@ -288,6 +293,7 @@ class QueueBrowser:
             # The destination queue was just deleted.
             self._topology.forget({messages[at].routing_key for at in exc.unsent})
             return len(copies) - len(exc.unsent)
+
         reader.remove(list(copies))
         return len(copies)
 
@@ -297,6 +303,7 @@ class QueueBrowser:
         digest = sha256(queue_name.encode()).hexdigest()[:_DIGEST_CHARS]
         lock = LOCK_PREFIX + digest
         until = time.monotonic() + _LOCK_S
+
         channel = self._connection.open_channel()
         try:
             while True:
@@ -309,6 +316,7 @@ class QueueBrowser:
                         break
                     if refused.code != RESOURCE_LOCKED:
                         raise
+                    # The refusal has closed the channel.
                     channel = self._connection.open_channel()
                     if time.monotonic() >= until:
                         break

@@ -129,6 +129,7 @@ def destination_of(topic: str, names: BusOptions) -> BusDestination:
             destination = BusDestination(BusExchange(exchange, "topic", True), key)
         else:
             destination = BusDestination(BusExchange(TOPICS_EXCHANGE, "topic", True), topic)
+
     if max(len(destination.exchange.name.encode()), len(destination.routing_key.encode())) > NAME_BYTES_MAX:
         raise StoreRejected(f"topic {topic[:40]!r}... is too long: AMQP allows {NAME_BYTES_MAX} bytes")
     return destination
@@ -190,7 +191,10 @@ def _binding(topic: str, names: BusOptions) -> BusBinding:
 
 
 def _pattern(prefix: str) -> str:
-    """Return the narrowest binding pattern for all keys with this prefix. Patterns match whole segments only."""
+    """Return the narrowest binding pattern for all keys with this prefix. Patterns match whole segments only.
+
+    The prefix ``task.suc`` therefore gives ``task.#``.
+    """
     segments, dot, _ = prefix.rpartition(".")
     if not dot or not _WILD.isdisjoint(segments.split(".")):
         return _EVERYTHING
@@ -269,6 +273,7 @@ class AmqpBus(Bus):
                 body,
                 timeout_s=_SEND_TIMEOUT_S,
             )
+
             self._is_synced = False
             self._sent_at = time.monotonic()
             if destination.exchange.name not in self._tried:
@@ -301,6 +306,7 @@ class AmqpBus(Bus):
                 f"{connection.peer} blocks publishing because of a resource alarm ({connection.blocked_by})",
                 maybe_done=False,
             )
+
         while True:  # at most twice: a refused exchange is then marked undeclarable
             channel = self._channel
             if channel is None or not channel.is_open:
@@ -405,11 +411,13 @@ class _BusSubscription:
         """Start consuming, and add exchanges that cannot be declared to `undeclarable`. Raises a store error."""
         is_taken = False
         denied: QueueDenied | None = None
+
         for attempt in range(_TRIES):
             # A refusal closes the channel. The attempt number keeps its late events apart from the next channel's.
             channel = self._connection.open_channel(partial(self._on_event, attempt=attempt))
             self._attempt = attempt
             self._error = None
+
             try:
                 channel.calls(self._setup_requests(channel.number, undeclarable, is_taken))
             except (ChannelRefused, StoreMisconfigured) as exc:
@@ -417,6 +425,7 @@ class _BusSubscription:
                     # The exchange is missing, so the next subscription has to try the declaration again.
                     undeclarable.difference_update(binding.exchange.name for binding in self._plan.bindings)
                     raise denied from exc
+
                 denied = exc if isinstance(exc, QueueDenied) else denied
                 if attempt + 1 == _TRIES or not (_is_undeclarable(exc) or _is_locked(exc)):
                     raise
@@ -434,6 +443,7 @@ class _BusSubscription:
         plan = self._plan
         queue = plan.queue(random_id(), is_taken)
         exchanges = dict.fromkeys(binding.exchange for binding in plan.bindings)
+
         requests: list[tuple[bytes, replies.Kind]] = [
             (
                 methods.exchange_declare(number, each.name, each.kind, durable=each.durable),
@@ -442,10 +452,12 @@ class _BusSubscription:
             for each in exchanges
             if each.name not in undeclarable
         ]
+
         declare = methods.queue_declare(
             number, queue, durable=False, exclusive=True, auto_delete=True, arguments=plan.arguments
         )
         requests.append((declare, spec.Queue.DeclareOk))
+
         for binding in plan.bindings:
             bind = methods.queue_bind(number, queue, binding.exchange.name, binding.routing_key)
             requests.append((bind, spec.Queue.BindOk))
@@ -471,6 +483,7 @@ class _BusSubscription:
             self._error = connection_error(
                 f"{self._connection.peer} has deleted the queue of a subscription", maybe_done=False
             )
+
         wakeup = self._wakeup
         if wakeup is not None:
             wakeup.resolve()
@@ -486,11 +499,13 @@ class _BusSubscription:
                 got = self._drain()
                 if got or self._is_closed:
                     return got
+
                 left_s = deadline - time.monotonic()
                 if self._error is not None:
                     raise copy_error(self._error)
                 if left_s <= 0:
                     return ()
+
                 wakeup = PendingReply()
                 self._wakeup = wakeup
                 # Events that arrived before the wakeup was installed did not trigger it.
@@ -517,6 +532,7 @@ class _BusSubscription:
             self._bytes -= sum(len(deliver.body) for deliver in taken)
             dropped = self._lost
             self._lost = 0
+
         got: list[tuple[str, bytes]] = []
         for deliver in taken:
             topic = self._plan.topic_of(deliver.exchange, deliver.routing_key)
@@ -524,6 +540,7 @@ class _BusSubscription:
                 # Skip messages that cannot be decoded.
                 with suppress(ProtocolError):
                     got.append((topic, decode_broadcast(deliver)))
+
         if dropped:
             text = "%d broadcast messages were lost: they arrive faster than the subscriber reads them"
             log.warning(text, dropped, extra={"action": "broadcasts_dropped"})

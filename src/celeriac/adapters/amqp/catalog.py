@@ -132,6 +132,7 @@ def _drain(channel: AmqpChannel, queues: Sequence[str]) -> dict[str, list[str]]:
         # A queue usually has one message at most, so two requests show in one round trip that it is empty.
         asked = [*queues, *queues]
         requests = [(methods.basic_get(channel.number, queue, no_ack=True), spec.Basic.GetOk) for queue in asked]
+
         emptied: set[str] = set()
         for queue, reply in zip(asked, channel.calls(requests), strict=True):
             if isinstance(reply, GetOk):

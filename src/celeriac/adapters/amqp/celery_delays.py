@@ -29,7 +29,10 @@ _ANY_DELAY = "*." * LEVELS
 
 
 def delay_key(queue: str, delay_s: float) -> str:
-    """Return the routing key that delivers a message to `queue` after `delay_s`, rounded down to whole seconds."""
+    """Return the routing key that delivers a message to `queue` after `delay_s`, rounded down to whole seconds.
+
+    The key has the seconds as 28 binary digits, and then the queue: ``0.0.[...].0.1.0.1.0.mail`` for 10 seconds.
+    """
     return _bits(delay_s) + _key_suffix(queue)
 
 
@@ -69,8 +72,11 @@ def level_declarations(kind: str) -> list[Declaration]:
             DeclareQueue(name, arguments=queue_arguments(level, kind, _level(level - 1) if level else DELIVERY)),
             BindQueue(name, name, f"{stars}1.#"),
         ]
+
+    # A message with 0 as the digit of a level skips the queue of that level.
     for level in range(LEVELS - 1, 0, -1):
         declarations.append(BindExchange(_level(level - 1), _level(level), "*." * (LEVELS - 1 - level) + "0.#"))
+
     declarations.append(DeclareExchange(DELIVERY, "topic"))
     declarations.append(BindExchange(DELIVERY, _level(0), "*." * (LEVELS - 1) + "0.#"))
     return declarations

@@ -119,6 +119,7 @@ def dead_copy(
     if not death_info.parked:
         # The call has ended. If it is revived, it is a new one, whose follow-ups must run again.
         marks = structs.replace(marks, copy=original_copy())
+
     reason = death_info.reason.encode("utf-8", "replace")
     max_bytes = max(_REASON_BYTES_MIN, min(_REASON_BYTES_MAX, _HEADER_BYTES_MAX - len(header)))
     headers = {
@@ -127,15 +128,18 @@ def dead_copy(
         _CRASHES: death_info.crashes,
         _QUEUE: queue,
     }
+
     expires_at = None
     if keep_s:
         expires_at = float(death_info.buried_at + keep_s)
         headers[_EXPIRES_AT] = expires_at
+
     try:
         properties = copy_properties(header, marks, headers, routing=routing)
     except (EncodeError, DecodeError):
         known, _ = encode_message(arrival.message, marks)
         properties = copy_properties(CONTENT_HEAD + known, marks, headers)
+
     to = PARKED if death_info.parked else dead_queue(queue)
     return Outgoing("", to, _with_retention(properties, expires_at), body)
 
@@ -191,10 +195,12 @@ def parse_dead_letter(header: bytes, body: bytes, queue_name: str) -> StoredDead
         table = properties.table()
     except ProtocolError:
         table = {}
+
     # A worker's copy does not have the headers of a delay.
     delayed_for = _text(table.get(delays.QUEUE_HEADER)) if queue_name == PARKED else ""
     queue = delayed_for or _text(table.get(_QUEUE)) or _death_queue(table) or queue_name.removesuffix(_SUFFIX)
     arrival = decode_message(header, body, queue)
+
     crashes = table.get(_CRASHES)
     death_info = DeadLetterInfo(
         _UNROUTED_REASON if delayed_for else _text(table.get(_REASON)) or _death_reason(table),
@@ -202,6 +208,7 @@ def parse_dead_letter(header: bytes, body: bytes, queue_name: str) -> StoredDead
         crashes if type(crashes) is int and crashes >= 0 else 0,
         queue_name == PARKED,
     )
+
     return StoredDeadLetter(
         header=header,
         body=body,
@@ -307,10 +314,12 @@ class DeadLetterQueues:
         refusal, retry_at = self._refusals.get(queue_name, ("", 0.0))
         if time.monotonic() < retry_at:
             raise DeadLettersRefused(refusal)
+
         arguments = {"x-queue-type": "quorum"} if kind == "quorum" else {}
         if queue_name == PARKED:
             # Under the policy max-length, the server would otherwise drop tasks that have yet to run.
             arguments["x-overflow"] = "reject-publish"
+
         try:
             self._declarer.declare_each([DeclareQueue(queue_name, arguments=arguments)])
         except (ChannelRefused, StoreMisconfigured) as exc:
@@ -324,12 +333,15 @@ class DeadLetterQueues:
                 raise
             self._refusals[queue_name] = (refusal, time.monotonic() + REFUSED_S)
             raise DeadLettersRefused(refusal) from exc
+
         if kind == "quorum":
             self._declarer.flush_if_new([queue_name])
+
         if queue_name == PARKED:
             self._declarer.declare_each(delays.unrouted_declarations(PARKED))
         elif queue_name not in self._listed or not self._declarer.counts([queue_name])[0].messages:
             # Only if the entry may be missing, because a cluster with a silent node adds no binding.
             catalog.add_entry(self._declarer, queue_name)
             self._listed.add(queue_name)
+
         self._declared[queue_name] = self._connection.epoch

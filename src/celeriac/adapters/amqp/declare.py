@@ -265,10 +265,12 @@ class Declarer:
         record at once, so this creates and deletes a scratch queue.
         """
         persisted_at = time.monotonic() + _PERSIST_DELAY_S
+
         # Use few distinct names, because the server keeps each one in memory until it stops.
         scratch = SCRATCH_PREFIX + secrets.token_hex(2)
         channel = self._opened()
         made = DeclareQueue(scratch, arguments=_SCRATCH).frames(channel.number)
+
         try:
             channel.calls([made, (methods.queue_delete(channel.number, scratch), spec.Queue.DeleteOk)])
         except (ChannelRefused, StoreMisconfigured) as exc:
@@ -326,6 +328,7 @@ class Declarer:
         has_default_type = server_version(self._connection.server) >= _DEFAULT_TYPE_VERSION
         guess = DeclareQueue(name, arguments={_TYPE: "classic"} if has_default_type else {})
         declaration = self._learned.get(name, guess)
+
         for _ in range(_DIFFERENCES_MAX):
             try:
                 self.declare_all([declaration])
@@ -450,6 +453,7 @@ class Declarer:
                 declaration = learned
             else:
                 break
+
         if declaration != wanted:
             log.info(
                 "queue exists with other arguments and is used as it is",
@@ -481,10 +485,12 @@ def correct_declaration(declaration: DeclareQueue, reason: str) -> DeclareQueue 
     match = _DIFFERENT.search(reason)
     if match is None:
         return None
+
     name = match["name"]
     flag: Any = match["plain"] == "true"
     if name in _FLAGS:
         return declaration._replace(**{name: flag})
+
     arguments = dict(declaration.arguments)
     if match["none"]:
         arguments.pop(name, None)
@@ -508,6 +514,7 @@ def _as_known(entity: Queue, found: DeclareQueue) -> KnownQueue:
             f"queue {found.name!r} is a stream, which retains consumed messages: tasks need a classic or a quorum queue; "
             "use another name, or delete it"
         )
+
     limit = found.arguments.get("x-max-priority")
     return KnownQueue(
         found.name,
@@ -533,6 +540,6 @@ def _expires_soon(arguments: Mapping[str, object]) -> bool:
 
 
 def server_version(server: Mapping[str, Any]) -> tuple[int, ...]:
-    """Return the major and the minor version in the properties of a server."""
+    """Return the major and the minor version in the properties of a server: (4, 1) for ``4.1.2``."""
     words = str(server.get("version", "")).split(".")
     return tuple(int(word) for word in words[:2] if word.isdigit())

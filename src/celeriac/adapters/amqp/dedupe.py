@@ -85,7 +85,7 @@ class CopyId(NamedTuple):
         return self.root.startswith(_LATE_PREFIX)
 
     def text(self) -> str:
-        """Return the wire format."""
+        """Return the wire format, such as ``60e4bec8e349:1:5512b64b7066``."""
         return f"{self.root}:{self.generation}:{self.nonce}"
 
 
@@ -97,7 +97,7 @@ class CopyClaim(NamedTuple):
     """Whether its task may start without the knowledge of a later copy, which must then be marked as a repeat."""
 
     def value(self) -> bytes:
-        """Return the stored format."""
+        """Return the stored format, such as ``60e4bec8e349:1:5512b64b7066?`` for a claim that is in doubt."""
         return self.copy.text().encode("ascii") + _IN_DOUBT * self.is_in_doubt
 
 
@@ -310,7 +310,10 @@ def _parse_claim(value: bytes) -> CopyClaim | None:
 
 
 def claim_name(request: ClaimRequest) -> str:
-    """Return the name under which a delivery is claimed."""
+    """Return the name under which a delivery is claimed.
+
+    ``mail:7f3a:0:0:60e4bec8e349`` has the queue, the task id, the retries, the nesting of replaced tasks and the root.
+    """
     root = "" if request.copy.has_late_root else request.copy.root
     return f"{_run_name(request.message)}:{root}"
 

@@ -37,11 +37,13 @@ class DelayedIds:
         store = self._store
         if store is None:
             return
+
         by_lifetime: defaultdict[float, list[str]] = defaultdict(list)
         for message in messages:
             if message.eta_at is not None:
                 left_s = min(message.eta_at - time.time(), CANCEL_KEEP_S)
                 by_lifetime[math.floor(left_s) - _MARGIN_S].append(message.id)
+
         try:
             for lifetime_s, ids in by_lifetime.items():
                 if lifetime_s > 0 and time.monotonic() >= self._resumes_at:

@@ -94,6 +94,7 @@ def tier_declarations(levels: range, kind: str) -> list[Declaration]:
         DeclareExchange(DUE, "headers", arguments={"alternate-exchange": DELIVERY}),
         DeclareExchange(ENTRY, "headers"),
     ]
+
     for level in levels:
         name = QUEUES[level]
         onward = QUEUES[level - 1] if level else DUE

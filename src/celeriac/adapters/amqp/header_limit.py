@@ -32,15 +32,19 @@ def fit_headers(copy: Outgoing, frame_max: int) -> Outgoing:
     excess_bytes = OVERHEAD + len(CONTENT_HEAD) + len(copy.properties) - frame_max
     if excess_bytes <= 0:
         return copy
+
     _, sent = decode_properties(CONTENT_HEAD + copy.properties)
     try:
         table = dict(sent.table())
     except ProtocolError:
         table = {}
     task_id = sent.correlation_id or table.get("id")
+
     bare_bytes = len(encode_table({}))
     sizes = sorted((len(encode_table({name: value})) - bare_bytes, name) for name, value in table.items())
+    # Headers are dropped from the end of the list, so the needed ones move to its front.
     sizes.sort(key=lambda each: not _is_needed(*each))
+
     # Re-encoding may change a value's size from what its sender wrote.
     excess_bytes += len(encode_properties(replace(sent, headers=encode_table(table)))) - len(copy.properties)
     gone: list[str] = []
@@ -49,6 +53,7 @@ def fit_headers(copy: Outgoing, frame_max: int) -> Outgoing:
         excess_bytes -= size_bytes
         gone.append(name)
         del table[name]
+
     text = "message %.100s is republished without its headers %.200s: headers must fit into %d bytes; send large values as arguments"
     log.warning(text, task_id, gone, frame_max, extra={"action": "amqp_headers_dropped"})
     return replace(copy, properties=encode_properties(replace(sent, headers=encode_table(table))))

@@ -41,11 +41,14 @@ def requirements_of(
     found = [resource for name in names for resource in _of_queue(entities.queue(name), options)]
     found += [Resource("exchange", name, ("configure", "write"), "routing") for name in usage.exchanges]
     found += _shared(usage, BusOptions.of(options))
+
     first, *others = address.endpoints
     if others:
         found.append(Resource("queue", PROBE_QUEUE, ("configure",), "health of nodes"))
+
     resources = list(dict.fromkeys(found))
     patterns = [_pattern(resources, right) for right in _ALL]
+
     is_user_in_url = address.credentials is None and address.login_method != "EXTERNAL"
     user = shlex.quote(first.user) if is_user_in_url else '"${RABBITMQ_USER:?}"'
     command = f"rabbitmqctl set_permissions -p {shlex.quote(address.vhost)} {user} {shlex.join(patterns)}"
@@ -75,6 +78,7 @@ def _shared(usage: BrokerUsage, bus: BusOptions) -> Iterator[Resource]:
     yield Resource("exchange", f"{celery_delays.PREFIX}*", _ALL, "delays")
     yield Resource("exchange", bus.event_exchanges[0], _ALL, "events")
     yield Resource("queue", f"{bus.event_prefix}.*", _ALL, "events")
+
     if usage.control_topic:
         yield Resource("exchange", usage.control_topic, _ALL, "remote control")
         yield Resource("exchange", f"reply.{usage.control_topic}", _ALL, "remote control")

@@ -133,6 +133,7 @@ class AmqpTopology(Topology):
         missing = {m.queue for m in messages if not m.exchange and m.queue not in ready}
         if missing:
             ready = self._declare_queues(sorted(missing)).routes
+
         found: list[Route] = []
         for message in messages:
             # A message addressed to an exchange is delayed by the worker of each queue that receives it.
@@ -232,6 +233,7 @@ class AmqpTopology(Topology):
                 return
             for name in queues:
                 cache.routes.pop(name, None)
+
             cache.delayed.clear()
             cache.consumed.clear()
             cache.exchanges.clear()
@@ -263,6 +265,7 @@ class AmqpTopology(Topology):
                     alias = entities[known.name].alias
                     if alias:
                         cache.routes[alias] = route
+
             for name in queues:
                 # Covers an alias that was added later, or taken over by another queue.
                 cache.routes.setdefault(name, cache.routes[self.entities.queue(name).name])
@@ -292,6 +295,7 @@ class AmqpTopology(Topology):
             return True
         if time.monotonic() < self._slow_until:
             return False
+
         try:
             self._lock.run_briefly(self._bind_to_delays, known, delay_s)
         except DelaysRefused:
@@ -324,6 +328,7 @@ class AmqpTopology(Topology):
         key = (known.name, group)
         if time.monotonic() < self._undelayed_until.get(key, 0.0):
             raise DelaysRefused(_REFUSED)
+
         try:
             yield
         except (ChannelRefused, StoreMisconfigured) as exc:
@@ -341,6 +346,7 @@ class AmqpTopology(Topology):
         are_new = self._declarer.is_missing(queues[-1])
         if are_new and self._declarer.is_missing(queues[0]):
             self._declarer.check_room(len(queues) + _SPARE_QUEUES)
+
         try:
             self._declarer.declare_all(declarations)
         except (ChannelRefused, StoreMisconfigured) as exc:
@@ -350,6 +356,7 @@ class AmqpTopology(Topology):
             if is_not_permitted(exc):
                 self._declarer.declare_all(declarations[-1:])
             self._declarer.declare_each(declarations)
+
         catalog.add_entry(self._declarer, queues[-1])
         if are_new and kind == "quorum":
             self._declarer.flush()
@@ -364,6 +371,7 @@ class AmqpTopology(Topology):
                 self._writable_cache().exchanges.add(message.exchange)
 
             self._lock.run(declare)
+
         # A call that names no queue has its routing key in `queue`.
         target = (message.exchange, message.queue if self.entities.knows(message.queue) else "")
         receivers = self._current_cache().receivers
@@ -406,6 +414,7 @@ class AmqpTopology(Topology):
         self._warned.add(queue.name)
         if queue.kind == "quorum" and self._declarer.has_quorum_priorities:
             return
+
         advice = (
             "quorum queues have them from RabbitMQ 4.0 on"
             if queue.kind == "quorum"

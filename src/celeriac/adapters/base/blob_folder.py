@@ -41,6 +41,7 @@ class BlobFolder:
         now = self._clock.wall()
         until = _NO_EXPIRY if keep_s is None else now + keep_s
         new = self._folder / f"{_UNFINISHED}{secrets.token_hex(8)}"
+
         with self._translate_errors():
             self._folder.mkdir(parents=True, exist_ok=True)
             self._sweep()

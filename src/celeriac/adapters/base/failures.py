@@ -66,6 +66,7 @@ def make_group(name: str, count: int, first: int, last: int, newest: tuple[str, 
     """Build a group from its first and last positions, and the task id, task, error and `failed` of its newest member."""
     task_id, task, error, failed = newest
     summary = decode_error(error) or ErrorSummary("", "")
+
     return FailureGroup(
         id=name,
         task=task,
@@ -86,7 +87,9 @@ def count_outside(
     expired = 0
     dropped = 0
     size_bytes = totals.size_bytes
+    # Without `expires_s`, this is the time 0, so that nothing has expired.
     expired_until = position_at(now - (limits.expires_s or now))
+
     for position, its_bytes in oldest:
         if position <= expired_until:
             expired += 1

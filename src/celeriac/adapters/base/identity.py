@@ -210,14 +210,17 @@ class BrokerIdentity:
             found = self._recognize(broker, records)
             is_own_store = self.is_own_store or self._is_in_store(found)
             addresses = [_OWN_STORE, self.address] if is_own_store else [self.address]
+
             former = self._read_addresses(addresses) or (found.identity if _find(records, found.identity) else identity)
             if former != identity and not replaces:
                 return False
+
             record = _find(records, identity) or BrokerRecord(identity)
             record = replace(record, names=tuple(dict.fromkeys(record.names + found.names)))
             markers = broker.markers()
             if markers is not None and found.marker:
                 record = self._with_marker(markers, record)
+
         self._registry.update(lambda now: _with_record([each for each in now if each.identity != former], record))
         with self.session() as kv:
             for address in addresses:
@@ -274,9 +277,11 @@ class BrokerIdentity:
         name = broker.default_identity()
         namesake = next((record for record in records if name in record.names), None)
         record = namesake or BrokerRecord(name, (name,))
+
         markers = broker.markers()
         if markers is None:
             return record
+
         try:
             marked = next(_marked(markers, records), None)
             if marked is None:
@@ -292,6 +297,7 @@ class BrokerIdentity:
             if not record.marker:
                 log.warning(MARKER_REFUSED, self.address, exc, extra={"action": "broker_identity"})
             return record
+
         return marked if namesake else replace(marked, names=tuple(dict.fromkeys((*marked.names, name))))
 
     def _with_marker(self, markers: Markers, record: BrokerRecord) -> BrokerRecord:
@@ -331,6 +337,7 @@ def _with_record(records: Sequence[BrokerRecord], record: BrokerRecord) -> list[
 
 
 def _address_key(address: str) -> str:
+    """Return the key of an address's identity, such as ``scope:address:d771e24d9e0c``."""
     return f"{SCOPE_PREFIX}address:{short_digest(address)}"
 
 

@@ -244,7 +244,7 @@ class ExpiringKvStore(KvStore):
         return f"{self._backend.prefix}{KV_PREFIX}{self._backend._escape(key)}"
 
     def _wrap(self, key: str, value: bytes, ttl_s: float | None) -> tuple[bytes, float | None]:
-        """Return the bytes and the lifetime to store for a value."""
+        """Return the bytes and the lifetime to store for a value. The bytes begin with the expiry: ``1767225600.500 text``."""
         wrapped = b"%.3f %b" % (math.inf if ttl_s is None else time.time() + ttl_s, value)
         self._backend._check_size(f"the value of {key!r}", wrapped)
         return wrapped, None if ttl_s == math.inf else ttl_s

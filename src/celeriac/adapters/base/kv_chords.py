@@ -67,6 +67,7 @@ def _failure(task_id: str, reason: str) -> bytes:
 
 
 def _key(group_id: str, kind: str, name: object = "") -> str:
+    """Return a key such as ``chord:4:7f3a:slot:0``, where 4 is the length of the group id."""
     return f"chord:{len(group_id)}:{group_id}:{kind}:{name}"
 
 
@@ -160,6 +161,7 @@ class CountedChords(ChordStore):
         chord = self._change(group_id, extend)
         if chord.size is None:
             chord = self._adopt(group_id) or self._change(group_id, partial(replace, has_early_results=True))
+
         if not chord.completed_by:
             taken = self._take_slot(part, _ttl_s(chord.until)) + 1
             if chord.has_early_results:
@@ -171,8 +173,10 @@ class CountedChords(ChordStore):
                 return replace(old, size=size, completed_by=part.task_id) if is_last else old
 
             chord = self._change(group_id, complete)
+
         if chord.completed_by != part.task_id:
             return None
+
         ids = self._kv.get_many([_key(group_id, "slot", slot) for slot in range((chord.size or 0) + len(chord.added))])
         keys = [_key(group_id, "result", (task_id or b"").decode()) for task_id in ids]
         values = dict(zip(keys, self._kv.get_many(keys), strict=True))
@@ -199,6 +203,7 @@ class CountedChords(ChordStore):
         me = part.task_id.encode()
         key = _key(group_id, "result", part.task_id)
         next_key = _key(group_id, "next")
+
         for _ in range(_SWAPS_MAX):
             stored, hint = kv.get_many([key, next_key])
             free = int(hint or 0)  # all slots below it are taken
@@ -206,12 +211,15 @@ class CountedChords(ChordStore):
                 first = _Result(part.task_id, part.index, part.entry, free)
                 _store_result(lambda value: kv.add_if_absent(key, value, ttl_s), first)
                 continue
+
             result = _decode_result(stored)
             slot_key = _key(group_id, "slot", result.slot)
             if kv.add_if_absent(slot_key, me, ttl_s) or kv.get_many([slot_key])[0] == me:
                 if free <= result.slot:
                     kv.set(next_key, b"%d" % (result.slot + 1), ttl_s)
                 return result.slot
+
+            # Another task has this slot, so the next round tries a later one.
             kv.compare_and_set(key, stored, _encode(replace(result, slot=max(result.slot + 1, free))), ttl_s)
         raise StoreUnavailable(f"task {part.task_id} found no free slot in chord {group_id}")
 
@@ -258,15 +266,18 @@ class PolledChords(ChordStore):
         group_id = part.group_id
         elected = _key(group_id, "completed_by")
         me = part.task_id.encode()
+
         chord, completed_by = self._read(part)
         if completed_by not in {None, me}:
             return None
+
         if completed_by is None:
             self._store(part, chord)
         if chord.size == SIZE_UNKNOWN:  # the last task may have polled in the meantime, and missed this result
             chord, completed_by = self._read(part)
         if chord.size == SIZE_UNKNOWN:
             return None
+
         if completed_by is None:
             if not self._has_all_results(group_id, chord):
                 return None
@@ -275,6 +286,7 @@ class PolledChords(ChordStore):
                 time.sleep(_ELECTION_S)
         if kv.get_many([elected])[0] != me:
             return None
+
         keys = list(self._keys_to_poll(group_id, chord))
         if not chord.saved:
             keys = [_key(group_id, "result", (task_id or b"").decode()) for task_id in kv.get_many(keys)]

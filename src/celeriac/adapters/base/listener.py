@@ -115,6 +115,7 @@ class ResultMailbox(Generic[E]):
         self._reading = False
         self._has_waiters = False
         """Whether a thread may be waiting for the reader."""
+
         self._holds: dict[str, int] = {}
         """By id, the number of waits and watches that want it."""
         self._waits: dict[str, int] = {}
@@ -124,6 +125,7 @@ class ResultMailbox(Generic[E]):
         self._watches: list[WatchState] = []
         self._orphans: deque[tuple[WatchState, set[str]]] = deque()
         """Watches that were garbage collected without being closed."""
+
         self.listener = self._make_listener(self._holds, self._dispatch)
         self._listener = self.listener
 
@@ -158,6 +160,7 @@ class ResultMailbox(Generic[E]):
         """
         deadline = time.monotonic() + wait_s
         wanted = list(dict.fromkeys(ids))
+
         # Task time limits may interrupt the waiting, but not the bookkeeping around it.
         guard = shield.mine
         guard.enter()
@@ -258,12 +261,14 @@ class ResultMailbox(Generic[E]):
         while True:
             if guard.pending_interrupt is not None:
                 guard.opened(bool)
+
             with self.lock:
                 while self._orphans:
                     self.end(*self._orphans.popleft())
                 found = check()
                 if found is not None:
                     return found
+
                 if not self._is_open:
                     raise StoreUnavailable(
                         f"the {self._listener.kind} backend was closed while waiting for results; open it again"
@@ -271,11 +276,13 @@ class ResultMailbox(Generic[E]):
                 left_s = deadline - time.monotonic()
                 if left_s <= 0:
                     return []
+
                 if self._reading:
                     self._has_waiters = True
                     self._changed.wait(min(left_s, _SLEEP_S_MAX))
                     continue
                 self._reading = True
+
             try:
                 self._read(deadline)
             finally:
@@ -297,6 +304,7 @@ class ResultMailbox(Generic[E]):
             self._pipe = pipe
             wake_end = pipe.fileno()
             fds = [wake_end] if listener_fd is None else [wake_end, listener_fd]
+
         if listener_fd is None and wait_s <= 0:
             made = listener.connect(min(deadline - time.monotonic(), listener.connect_timeout_s))
             if made is not None:
@@ -306,6 +314,7 @@ class ResultMailbox(Generic[E]):
                     else:
                         made.close()
             return
+
         ready = shield.mine.opened(partial(wait_readable, fds, max(0.0, wait_s)))
         with self.lock:
             if wake_end in ready:

@@ -34,6 +34,7 @@ class ConnectionLock:
                 raise self._in_use("other threads for the whole timeout")
             if self.owner:
                 raise self._in_use("this thread (in a signal handler?)")
+
             try:
                 self.owner = threading.get_ident()
                 return call(*args)

@@ -48,12 +48,14 @@ def parse_seconds_option(options: Mapping[str, Any], names: tuple[str, ...], def
         value = options.get(name)
         if value is None or value == "":
             continue
+
         try:
             seconds = float(value)
         except (TypeError, ValueError) as exc:
             raise StoreMisconfigured(f"{name}={value!r} is not a number of seconds") from exc
         if not math.isfinite(seconds):
             raise StoreMisconfigured(f"{name}={value!r} is not finite; use a number of seconds")
+
         if seconds > 0:
             return seconds
     return default
@@ -66,6 +68,7 @@ def load_credential_provider(provider: Any) -> Callable[[], tuple[str, str]] | N
     """
     if not provider:
         return None
+
     try:
         if isinstance(provider, str):
             module, _, name = provider.replace(":", ".").rpartition(".")

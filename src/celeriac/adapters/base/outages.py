@@ -38,6 +38,7 @@ class OutageWatch:
         token = object()
         began = time.monotonic()
         self._pending[token] = began
+
         try:
             yield
         except (StoreUnavailable, StoreMisconfigured):

@@ -65,6 +65,7 @@ def value_of(record: Record, formats: ResultFormats = JSON_ONLY) -> bytes:
     start = _json_start(record.state)
     if record.content_type == _JSON and payload[: len(start)] == start:
         return payload
+
     custom = formats.custom()
     if (
         record.id.startswith(SAVED_GROUP)
@@ -73,6 +74,7 @@ def value_of(record: Record, formats: ResultFormats = JSON_ONLY) -> bytes:
         or (built_in_type(payload) == record.content_type and _state(payload, record.content_type) == record.state)
     ):
         return payload
+
     state = record.state.encode()
     content_type = record.content_type.encode()
     return b"".join((_OWN_MARK, state, b"\0", content_type, b"\0", payload))
@@ -84,9 +86,11 @@ def record_of(task_id: str, value: bytes, formats: ResultFormats = JSON_ONLY) ->
     An unreadable value becomes a FAILURE record that reports the problem when decoded, so that callers stop waiting.
     """
     if formats.written == "json" and value.startswith(_JSON_HEAD):
+        # In b'{"status": "SUCCESS", ...', the state begins at offset 12.
         end = value.find(b'"', 12, 80)
         if end > 0 and b"\\" not in value[12:end]:
             return Record(task_id, value[12:end].decode("utf-8", "replace"), value)
+
     if value.startswith(_OWN_MARK):
         parts = value[len(_OWN_MARK) :].split(b"\0", 2)
         if len(parts) == 3:
@@ -94,12 +98,14 @@ def record_of(task_id: str, value: bytes, formats: ResultFormats = JSON_ONLY) ->
             return Record(
                 task_id, state.decode("utf-8", "replace"), payload, content_type=kind.decode("utf-8", "replace")
             )
+
     plain = value
     if value.startswith(COMPRESSED_MARK):
         try:
             plain = decompress_record(value)
         except DecodeError:
             return Record(task_id, FAILURE, value)
+
     tried: list[str] = []
     for candidate in formats.candidates(plain):
         if isinstance(candidate, str):

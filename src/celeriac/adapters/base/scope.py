@@ -60,6 +60,7 @@ def identity_in(
 
 @lru_cache(maxsize=16)
 def _suffix_of(identity: str) -> str:
+    """Return the ending of a broker's scoped keys, such as ``@0a7651f82b16``."""
     return f"@{short_digest(identity)}"
 
 

@@ -59,6 +59,7 @@ class ServerOrder(Generic[S]):
         ordered = sorted(dict.fromkeys(servers), key=lambda server: self._failed_at.get(server, -math.inf))
         attempts: dict[S, Future[C]] = {}
         chosen = None
+
         try:
             for position, server in enumerate(ordered):
                 attempts[server] = run_within(0.0, partial(connect_to, server), "connect")
@@ -92,6 +93,7 @@ def _first_connected(attempts: Mapping[S, Future[C]], wait_s: float, until_faile
                 pending.append(attempt)
             elif attempt.exception() is None:
                 return server
+
         left_s = deadline - time.monotonic()
         has_failed = until_failed is not None and until_failed not in pending
         if has_failed or not pending or left_s <= 0:

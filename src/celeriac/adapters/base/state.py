@@ -60,6 +60,7 @@ class _Cancellation(NamedTuple):
 
     @classmethod
     def decode(cls, value: bytes) -> _Cancellation:
+        """Read a value such as ``1767225600.5 86400.0``, which has `revoked_at` and `keep_s`."""
         try:
             revoked_at, keep_s = map(float, value.split())
         except ValueError:  # written by another program
@@ -98,6 +99,7 @@ class StateStore:
             namespace,
             default_queue,
         )
+
         self._opening = threading.Lock()
         self._is_open = False
         self._broker: Broker | None = None
@@ -259,6 +261,7 @@ class BrokerState(OptionalState):
                 unstored_ids = list(self._unstored_ids)
                 self.cancel(unstored_ids, _SEEN_KEEP_S)
                 self._unstored_ids.difference_update(unstored_ids)
+
             values = self._read("cancelled", ids)
             if values:
                 self._begin_expiry(values, {message.id for message in messages if _is_last_with_id(message)})
@@ -266,6 +269,7 @@ class BrokerState(OptionalState):
             if not self.confirm_outage():
                 raise
             return self._revoked_ids.among(ids)
+
         return {task_id: _Cancellation.decode(value).revoked_at for task_id, value in values.items()}
 
     def _begin_expiry(self, values: dict[str, bytes], ended_ids: Container[str]) -> None:
@@ -356,6 +360,7 @@ class BrokerState(OptionalState):
         store = self._store
         if store is None:
             return
+
         names = [store.key("cancelled", each) for each in ids]
         value = _Cancellation(time.time(), max(keep_s, _SEEN_KEEP_S)).encode()
         try:
@@ -377,6 +382,7 @@ class BrokerState(OptionalState):
                     "set state_backend to a Redis URL"
                 )
             return
+
         name = store.key("paused", queue)
         if paused:
             note_lasting(store.identity, name)
@@ -385,6 +391,7 @@ class BrokerState(OptionalState):
                 kv.set(name, b"1", None)
             else:
                 kv.delete_many([name])
+
         self._note_paused((queue,), (b"1" if paused else None,))
 
 

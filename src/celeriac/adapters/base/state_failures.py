@@ -139,6 +139,7 @@ class StateFailures(BaseFailureStore):
         except (BrokerRejected, BrokerMisconfigured) as exc:
             if len(failures) > 1:
                 return [self._keep_or_bury([each])[0] for each in failures]
+
             message, verdict = failures[0]
             consequence = "becomes a dead letter" if verdict.message is None else "cannot be retried"
             text = "Task %s[%s] %s, because its failure was refused by %s"
@@ -149,17 +150,21 @@ class StateFailures(BaseFailureStore):
     def _add(self, failures: Sequence[tuple[Message, Bury]]) -> None:
         key = self._used_key()
         ids = [self._tag_of(message) + message.id for message, _ in failures]
+
         with self._archive() as archive:
             earlier = [_unpack(each) for each in archive.failures.find(ids)]
+
         packed = [
             Settlement(None, replace(verdict, message=_pack(message, self._tag_of(message))))
             for message, verdict in failures
         ]
         with self._store.as_broker() as broker:
             broker.settle(packed)
+
         with self._store.session() as kv:
             # Every time, because the store may have been emptied. A full Redis would refuse `set`.
             kv.add_if_absent(key, b"1", None)
+
         # A repeated commit or delivery replaces its failure. It cannot rely on the earlier one, which a retry may be removing.
         calls = {_call_of(message) for message, _ in failures}
         reused_ids = {each.message.id for each in earlier if _call_of(each.message) not in calls}
@@ -243,6 +248,7 @@ class StateFailures(BaseFailureStore):
     def _groups(self) -> list[FailureGroup]:
         if not self._has_archive():
             return []
+
         tags = self._tags()
         with self._archive() as archive:
             stored = archive.failures.groups()
@@ -251,6 +257,7 @@ class StateFailures(BaseFailureStore):
             for each in stored
             if each.task.startswith(tags) and not each.is_mixed
         ]
+
         # Only a mixed group can have members from several brokers.
         for mixed in (each for each in stored if each.is_mixed):
             for newest in self.page(mixed.id, limit=1).letters:

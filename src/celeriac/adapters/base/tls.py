@@ -58,6 +58,7 @@ class TlsOptions(Struct, frozen=True, kw_only=True):
             made.minimum_version = self.min_version
         if self.max_version:
             made.maximum_version = self.max_version
+
         loading = f"ssl_ca_certs: {self.ca_certs or self.ca_path or 'the given CA data'!r}"
         try:
             if self.ca_certs or self.ca_path or self.ca_data:
@@ -153,6 +154,7 @@ def parse_tls_options(
     """
     found: dict[str, Any] = {}
     switched_off = ""
+
     for given, value in _flatten(url, options):
         if given in TLS_SWITCHES:
             if parse_flag(given, value):
@@ -160,6 +162,7 @@ def parse_tls_options(
             else:
                 switched_off = given
             continue
+
         name = given.removeprefix("ssl_")
         name = _ALIASES.get(name, name)
         if name not in supported:
@@ -175,6 +178,7 @@ def parse_tls_options(
             raise StoreMisconfigured(f"{given} must be a string, not {type(value).__name__}")
     if not wanted and not found:
         return None
+
     tls = TlsOptions(**found)
     if switched_off:
         other = f"ssl_{next(iter(found))}" if found else "the URL scheme or another option"

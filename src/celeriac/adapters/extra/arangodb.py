@@ -47,12 +47,14 @@ class ArangoBackend(AtomicKeyValueBackend):
             **options.get("arangodb_backend_settings", {}),
             **{name: value for name, value in in_url.items() if value},
         }
+
         # A flag is harmless without HTTPS, and Celery's users set it for both. A path asks for a verified server.
         is_applied = self._given.get("http_protocol") == "https" or not isinstance(self._given.get("verify"), str)
         unused = {**self._given, "verify": None} if is_applied else self._given
         refuse_tls_options(
             "", unused, "ArangoDB", "set http_protocol to https, and verify to the file of its authority"
         )
+
         self._client: Any = None
         self._database: Any = None
         self._documents: Any = None
@@ -69,6 +71,7 @@ class ArangoBackend(AtomicKeyValueBackend):
         self._database = self._client.db(
             given["database"], given.get("username") or "root", given.get("password") or ""
         )
+
         if not self._database.has_collection(name):
             try:
                 self._database.create_collection(name)

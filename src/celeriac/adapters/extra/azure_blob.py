@@ -53,6 +53,7 @@ class AzureBlobBackend(AtomicKeyValueBackend):
         }
         given["transport"] = self._transport = RequestsTransport(**timeouts)
         given["logger"] = REQUEST_LOGGER
+
         target = self.url.partition("://")[2]
         credential, _, account_url = target.partition("@")
         try:

@@ -95,6 +95,7 @@ class AzureQueuesBroker(SimpleBroker):
             return self._secret
         if identity := find_identity(self._secret):
             return identity
+
         key = unquote(self._secret)
         try:
             base64.b64decode(key, validate=True)

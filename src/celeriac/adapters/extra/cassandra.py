@@ -62,6 +62,7 @@ def _row_ms(row: Any) -> int:
 
 
 def _version_ms(version: str | None) -> int:
+    """Return the POSIX milliseconds in a version such as ``1767225600000-<random hex>``, or 0 without one."""
     return int(version.partition("-")[0]) if version else 0
 
 
@@ -75,6 +76,7 @@ class CassandraBackend(AtomicKeyValueBackend):
                 raise StoreMisconfigured(f"{name} must be set to a name of letters, digits and underscores")
         self._table = f"{options['cassandra_keyspace']}.{options['cassandra_table']}"
         self._serializer = find_serializer(self.formats.written) or JSON
+
         servers = options.get("cassandra_servers")
         bundle = options.get("cassandra_secure_bundle_path")
         if bool(servers) == bool(bundle):
@@ -83,9 +85,11 @@ class CassandraBackend(AtomicKeyValueBackend):
         if servers:
             hosts = [servers] if isinstance(servers, str) else list(servers)
             self._where = {"contact_points": hosts, "port": int(options.get("cassandra_port", 9042))}
+
         self._reads = self._member(cassandra.ConsistencyLevel, "cassandra_read_consistency", "LOCAL_QUORUM")
         self._writes = self._member(cassandra.ConsistencyLevel, "cassandra_write_consistency", "LOCAL_QUORUM")
         self._session: Any = None
+
         self.facts = BackendFacts(
             "cassandra",
             shared=True,
@@ -109,9 +113,11 @@ class CassandraBackend(AtomicKeyValueBackend):
         if _ROUTING_OPTIONS.isdisjoint(own):  # this is the driver's default, but it warns unless that is named
             routing = policies.TokenAwarePolicy(policies.DCAwareRoundRobinPolicy())
             given["execution_profiles"] = {EXEC_PROFILE_DEFAULT: ExecutionProfile(routing)}
+
         if self.options.get("cassandra_auth_provider"):
             provider = self._member(auth, "cassandra_auth_provider")
             given["auth_provider"] = provider(**self.options.get("cassandra_auth_kwargs", {}))
+
         cluster = Cluster(**{**given, **own})
         try:
             self._session = cluster.connect()
@@ -166,14 +172,17 @@ class CassandraBackend(AtomicKeyValueBackend):
             last = self._last_row(record.id)
             if last is not None and last.status == SUCCESS:
                 return
+
             super()._write(record)
             if record.id.startswith(SAVED_GROUP):
                 return
+
             # Copy the state that won. This also completes an earlier write that was interrupted here.
             query = "SELECT value, version, TTL(version) AS ttl FROM {keys} WHERE id = %s"
             current = self._run(query, self._record_key(record.id)).one()
             if current is None:
                 return
+
             record = record_of(record.id, bytes(current.value), self.formats)
             at_ms = _version_ms(current.version)
             query = (
@@ -182,6 +191,7 @@ class CassandraBackend(AtomicKeyValueBackend):
             )
             ttl = 0 if current.ttl is None else max(1, current.ttl)
             self._run(query, record.id, record.state, *self._blobs(record), at_ms, ttl)
+
             if last is not None:
                 # An older row would reappear if it outlived this one, and a worker's clock may be ahead of ours.
                 self._run("DELETE FROM {tasks} WHERE task_id = %s AND date_done < %s", record.id, at_ms)
@@ -213,6 +223,7 @@ class CassandraBackend(AtomicKeyValueBackend):
             return own
         if stored is not None and row.status != SUCCESS and _row_ms(row) <= _version_ms(stored.version):
             return own
+
         try:
             meta = {"status": row.status} | {name: self._loads(bytes(getattr(row, name) or b"")) for name in _BLOBS}
             meta |= {"task_id": task_id, "date_done": _done_at(row).isoformat() if row.status in READY_STATES else None}

@@ -40,6 +40,7 @@ class CosmosBackend(AtomicKeyValueBackend):
         parsed = parse_url(url)
         if not (parsed.host and parsed.password):
             raise StoreMisconfigured("result_backend: write cosmosdbsql://:KEY@host:443")
+
         self._key = parsed.password
         port = parsed.port or 443
         self._endpoint = f"{'https' if port == 443 else 'http'}://{netloc(parsed.host, port)}"
@@ -47,6 +48,7 @@ class CosmosBackend(AtomicKeyValueBackend):
         self._name = options.get("cosmosdbsql_collection_name", "celerycol")
         self._client: Any = None
         self._items: Any = None
+
         self.facts = BackendFacts(
             "cosmosdb",
             shared=True,
@@ -68,6 +70,7 @@ class CosmosBackend(AtomicKeyValueBackend):
             retry_throttle_backoff_max=self.options.get("cosmosdbsql_max_retry_wait_time", 30),
             enable_endpoint_discovery=self._endpoint.startswith("https"),
         )
+
         # Another process may create either between the client's check and its request.
         with suppress(exceptions.CosmosResourceExistsError):
             self._client.create_database_if_not_exists(self._database)

@@ -60,22 +60,26 @@ class CouchbaseBackend(AtomicKeyValueBackend):
         parsed = parse_url(url)
         given = options.get("couchbase_backend_settings", {})
         refuse_tls_options("", given, "Couchbase", "connect through a tunnel")
+
         host = parsed.host or given.get("host", "localhost")
         port = int(parsed.port or given.get("port", _CONSOLE_PORT))
         self._address = f"couchbase://{host}" + ("" if port == _CONSOLE_PORT else f":{port}")
         self._bucket = parsed.path.strip("/") or given.get("bucket", "default")
         self._login = (parsed.user or given.get("username"), parsed.password or given.get("password"))
+
         if not all(self._login):
             raise StoreMisconfigured("result_backend: write couchbase://user:password@host/bucket")
         if not all(_NAME.fullmatch(str(name)) for name in (self._login[0], self._bucket)):
             raise StoreMisconfigured("result_backend: use ASCII letters, digits and _.@%+- in the user and the bucket")
         if len(self.prefix.encode()) > _PREFIX_BYTES_MAX:
             raise StoreMisconfigured(f"global_keyprefix: use fewer than {_PREFIX_BYTES_MAX} bytes with Couchbase")
+
         self._cluster: Any = None
         self._documents: Any = None
         self._requests = 0
         self._request_ended = threading.Condition()
         _backends.add(self)
+
         self.facts = BackendFacts(
             "couchbase",
             shared=True,
@@ -132,6 +136,7 @@ class CouchbaseBackend(AtomicKeyValueBackend):
             if documents is None:
                 raise StoreUnavailable("the Couchbase result backend was closed")
             self._requests += 1
+
         try:
             with _releasing_frames():
                 return getattr(documents, method)(*arguments, **options)

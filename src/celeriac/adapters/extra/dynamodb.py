@@ -33,16 +33,19 @@ class DynamoBackend(AtomicKeyValueBackend):
         parsed = parse_url(url)
         self._parsed = parsed
         self._table = parsed.path or "celery"
+
         self._region = parsed.host
         self._endpoint = options.get("dynamodb_endpoint_url")
         if parsed.host == "localhost" or parsed.port:
             self._region = "us-east-1"
             self._endpoint = self._endpoint or f"http://{netloc(parsed.host or 'localhost', parsed.port or 8000)}"
+
         try:
             self._read, self._written = (int(parsed.query.get(name, 1)) for name in ("read", "write"))
             self._ttl_s = int(parsed.query["ttl_seconds"]) if "ttl_seconds" in parsed.query else None
         except ValueError:
             raise StoreMisconfigured("result_backend: read, write and ttl_seconds must be whole numbers") from None
+
         self._client: Any = None
         self.facts = BackendFacts(
             "dynamodb",
@@ -58,12 +61,14 @@ class DynamoBackend(AtomicKeyValueBackend):
         keys = {"aws_access_key_id": self._parsed.user, "aws_secret_access_key": self._parsed.password}
         client = aws.make_client("dynamodb", self._endpoint, self.timeout_s, region_name=self._region, **keys)
         self._client = client
+
         wants_expiry = self._ttl_s is not None and self._ttl_s >= 0
         try:
             self._get("celeriac-probe")
         except client.exceptions.ResourceNotFoundException:
             self._create_table()
             wants_expiry = True
+
         if wants_expiry and not self._has_expiry():
             expiry = {"Enabled": True, "AttributeName": "ttl"}
             try:

@@ -55,6 +55,7 @@ class ElasticsearchBackend(AtomicKeyValueBackend):
         self._index = "/" + quote(parsed.path.strip("/").partition("/")[0] or "celery", safe="")
         self._request_timeout_s = parse_seconds_option(options, ("elasticsearch_timeout",), 10.0)
         self._transport: Any = None
+
         self.facts = BackendFacts(
             "elasticsearch",
             shared=True,
@@ -70,6 +71,7 @@ class ElasticsearchBackend(AtomicKeyValueBackend):
         tls = dict[str, Any]()
         if at.tls is not None:
             tls = {"ssl_context": at.tls.new_context(), "verify_certs": at.tls.verifies}
+
         node = elastic_transport.NodeConfig(at.scheme, at.host, at.port, request_timeout=self._request_timeout_s, **tls)
         self._transport = elastic_transport.Transport(
             [node],
@@ -77,6 +79,7 @@ class ElasticsearchBackend(AtomicKeyValueBackend):
             retry_on_timeout=bool(self.options.get("elasticsearch_retry_on_timeout")),
             meta_header=False,
         )
+
         if at.tls is not None:
             # Only the context decides. The library would add certifi's authorities, lower the minimum version,
             # and check the host name itself.
@@ -84,6 +87,7 @@ class ElasticsearchBackend(AtomicKeyValueBackend):
             pool.conn_kw["ssl_context"] = at.tls.new_context()
             pool.ca_certs = None
             pool.assert_hostname = None if at.tls.check_hostname else False
+
         if self._request("GET", f"{self._index}/_doc/celeriac-probe", None, {404}).get("error"):
             # A user who may not create the index can still read it, and may create it by a write.
             error = self._request("PUT", self._index, None, {400, 403}).get("error") or {}
@@ -169,6 +173,7 @@ def _stored(found: Mapping[str, Any]) -> Stored | None:
         raise StoreUnavailable(f"cannot read {found.get('_id')}: {error['type']}: {error.get('reason')}")
     if not found.get("found"):
         return None
+
     source = found["_source"]
     result = source.get("result")
     if isinstance(result, dict):
@@ -176,5 +181,7 @@ def _stored(found: Mapping[str, Any]) -> Stored | None:
             result |= {name: json.loads(result[name]) for name in _ENCODED if isinstance(result.get(name), str)}
         result = json.dumps(result)
     value = base64.b64decode(source.get(_VALUE, "")) if result is None else str(result).encode()
+
+    # The version is the query of a conditional write, such as if_seq_no=7&if_primary_term=1.
     version = f"if_seq_no={found['_seq_no']}&if_primary_term={found['_primary_term']}"
     return Stored(value, version, source[_EXPIRY] / 1000 if _EXPIRY in source else None)

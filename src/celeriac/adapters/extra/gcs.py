@@ -34,15 +34,18 @@ class GcsBackend(AtomicKeyValueBackend):
         self._name, self._project = parsed.host or given.get("gcs_bucket"), given.get("gcs_project")
         if not self._name:
             raise StoreMisconfigured("result_backend names no bucket; write gs://BUCKET/PATH or set gcs_bucket")
+
         try:
             self._ttl_s = float(given.get("gcs_ttl") or 0)
         except ValueError:
             raise StoreMisconfigured("gcs_ttl must be a number of seconds") from None
+
         path = (parsed.path or given.get("gcs_base_path", "")).strip("/")
         self.prefix = f"{path}/{self.prefix}" if path else self.prefix
         self._bucket: Any = None
         # By default, the client retries for two minutes.
         self._limits = {"timeout": (self.timeout_s, 60), "retry": DEFAULT_RETRY.with_timeout(self.timeout_s)}
+
         store_id = f"gs://{self._name}/{self.prefix}"
         self.facts = BackendFacts(
             "gcs", shared=True, durability="replicas", expires=False, pushes=False, store_id=store_id

@@ -32,10 +32,12 @@ class IronCacheBackend(KeyValueBackend):
         self._token = parsed.password or os.environ.get("IRON_TOKEN")
         if not (project and self._token):
             raise StoreMisconfigured("result_backend: write ironcache://PROJECT:TOKEN@")
+
         scheme = "https" if options.get("is_secure", True) else "http"
         address = netloc(parsed.host or "cache-aws-us-east-1.iron.io", parsed.port)
         cache = quote(parsed.path or "Celery", safe="")
         self._base = f"{scheme}://{address}/1/projects/{quote(project, safe='')}/caches/{cache}/items/"
+
         self._client: Any = None
         self.facts = BackendFacts(
             "ironcache",

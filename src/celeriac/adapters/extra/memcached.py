@@ -59,6 +59,7 @@ class MemcachedBackend(AtomicKeyValueBackend):
         super().__init__(url, options)
         given = {**options.get("cache_backend_options", {}), "tls_context": None}
         refuse_tls_options("", given, "memcached", "put an ssl.SSLContext into cache_backend_options as tls_context")
+
         servers = {(each.host or "localhost", each.port or 11211) for each in parse_urls(url)}
         self._servers = {f"{host}:{port}": (host, port) for host, port in sorted(servers)}
         self._ring = RendezvousHash(list(self._servers))
@@ -66,6 +67,7 @@ class MemcachedBackend(AtomicKeyValueBackend):
         self._down_since: dict[str, float] = {}
         self._retry_at: dict[str, float] = {}
         """Both are monotonic times, for the servers that do not answer while another one does."""
+
         self.facts = BackendFacts(
             "memcached",
             shared=True,
@@ -130,6 +132,7 @@ class MemcachedBackend(AtomicKeyValueBackend):
             else:
                 self._down_since.pop(server, None)
                 return reply
+
         lost = _ServerLost(f"the memcached server {server} is lost; restart it, or remove it from result_backend")
         lost.substitute = self._substitute(server)
         raise lost
@@ -166,6 +169,7 @@ class MemcachedBackend(AtomicKeyValueBackend):
         by_server: dict[str, list[str]] = defaultdict(list)
         for key in keys:
             by_server[self._server_of(key)].append(key)
+
         found: dict[str, bytes] = {}
         for server, names in by_server.items():
             for some in batched(names, _KEYS_PER_GET):

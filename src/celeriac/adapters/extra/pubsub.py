@@ -122,6 +122,7 @@ class PubSubBroker(LongPollBroker):
         project = parsed.path.strip("/")
         if parsed.host != "projects" or not project or "/" in project:
             raise StoreMisconfigured(f"broker_url: {mask_url(url)} names no project; write gcpubsub://projects/PROJECT")
+
         self._project = f"projects/{project}"
         self._emulator = options.get("emulator_host") or os.environ.get("PUBSUB_EMULATOR_HOST") or ""
         self._prefix = str(options.get("queue_name_prefix", "kombu-") or "")
@@ -130,10 +131,12 @@ class PubSubBroker(LongPollBroker):
             raise StoreMisconfigured(
                 f"worker_lease_s={self._lease_s:g} is more than Pub/Sub allows; use at most {_DEADLINE_S_MAX - self._wait_s}"
             )
+
         self._deadline_s = parse_seconds_option(options, ("ack_deadline_seconds",), self._lease_s)
         self._is_exactly_once = parse_flag("enable_exactly_once_delivery", options.get("enable_exactly_once_delivery"))
         # With retries, the library would repeat a send whose reply was lost.
         self._limits = {"retry": None, "timeout": self.timeout_s}
+
         self._subscriptions: dict[str, _Subscription] = {}
         self._inspected: set[str] = set()
         self._channel: Any = None
@@ -214,6 +217,7 @@ class PubSubBroker(LongPollBroker):
             "expiration_policy": {},  # never; by default, an idle subscription is deleted with its messages
             "enable_exactly_once_delivery": self._is_exactly_once,
         }
+
         with suppress(exceptions.AlreadyExists):
             try:
                 self._subscriber.create_subscription(request=request, **self._limits)
@@ -238,6 +242,7 @@ class PubSubBroker(LongPollBroker):
         subscription = self._subscription(queue)
         name = _id_of(subscription.path)
         found = subscription.description
+
         if subscription.routing_key != queue:
             yield (
                 f"{name} selects the routing key {subscription.routing_key!r}, so Pub/Sub drops the tasks that Celery sends "
@@ -250,6 +255,7 @@ class PubSubBroker(LongPollBroker):
             yield f"Pub/Sub deletes the tasks in {name} after {retention}, even if they have not run; raise its retention"
         if not subscription.is_countable:
             yield f"{name} has a dead-letter or retry policy, so its tasks cannot be counted and it is shown as empty"
+
         with suppress(exceptions.PermissionDenied, exceptions.NotFound):
             for path in self._publisher.list_topic_subscriptions(topic=found.topic, **self._limits):
                 if path == found.name:
@@ -301,6 +307,7 @@ class PubSubBroker(LongPollBroker):
             return [
                 Received(_Handle(each.ack_id, ""), each.message.data, each.delivery_attempt or 1) for each in pulled
             ]
+
         keys = [
             self._store.key("deliveries", f"{_id_of(subscription.path)}:{each.message.message_id}") for each in pulled
         ]
@@ -308,6 +315,7 @@ class PubSubBroker(LongPollBroker):
         with self._store.session() as kv:
             are_first = kv.add_many([(key, b"1") for key in keys], keep_s)
             counts = [1 if is_first else kv.incr(key, 1, keep_s) for key, is_first in zip(keys, are_first, strict=True)]
+
         return [
             Received(_Handle(each.ack_id, key), each.message.data, count)
             for each, key, count in zip(pulled, keys, counts, strict=True)
@@ -319,6 +327,7 @@ class PubSubBroker(LongPollBroker):
         # an empty queue is to cancel the request, which would hide the messages that are on their way.
         pull = gapic_v1.method.wrap_method(self._subscriber.transport.pull)
         routing = gapic_v1.routing_header.to_grpc_metadata([("subscription", subscription.path)])
+
         found: list[Any] = []
         until = time.monotonic() + _SKIPPING_S_MAX
         while True:
@@ -331,6 +340,7 @@ class PubSubBroker(LongPollBroker):
                 if not wait_s:
                     raise
                 return found
+
             others = {each.ack_id for each in pulled if _is_for_another(each.message, subscription)}
             found += [each for each in pulled if each.ack_id not in others]
             self._for_ack_ids(self._subscriber.acknowledge, subscription.path, list(others))
@@ -400,6 +410,7 @@ def _is_for_another(message: Any, subscription: _Subscription) -> bool:
 
 
 def _id_of(path: str) -> str:
+    """Return the last part of a path such as ``projects/shop/subscriptions/kombu-mail``."""
     return path.rpartition("/")[2]
 
 

@@ -70,6 +70,7 @@ class _Connection:
         self._receivers: dict[str, Any] = {}
         self._receiving: dict[str, threading.Lock] = defaultdict(threading.Lock)
         self._claimed: dict[int, Any] = {}
+
         host = url.host or "localhost"
         context = tls and tls.context()
         engine = proton.Connection()
@@ -77,20 +78,24 @@ class _Connection:
         engine.container, engine.hostname = f"celeriac-{uuid.uuid4()}", url.path.strip("/") or host
         self._transport = proton.Transport()
         self._transport.idle_timeout = 2 * parse_seconds_option(options, ("heartbeat",), 30.0)
+
         sasl = self._transport.sasl()
         sasl.allow_insecure_mechs = True
         sasl.allowed_mechs(options.get("login_method") or ("PLAIN" if url.user else "ANONYMOUS"))
         if url.user:
             engine.user = url.user
             engine.password = url.password or ""
+
         self._transport.bind(engine)
         self._session = engine.session()
         engine.open()
         self._session.open()
+
         self._socket = socket.create_connection((host, url.port or (5671 if tls else 5672)), timeout_s)
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if tls and context:
             self._socket = context.wrap_socket(self._socket, server_hostname=tls.server_hostname or host)
+
         threading.Thread(target=self._read, name="celeriac-qpid", daemon=True).start()
         with self._changed:
             self._wait(lambda: self._session.state & proton.Endpoint.REMOTE_ACTIVE)
@@ -139,17 +144,20 @@ class _Connection:
                 data = self._socket.recv(1 << 18)
                 is_over = not data
             self._socket.settimeout(self._timeout_s)
+
         while data and (size := self._transport.capacity()) > 0:
             self._transport.push(data[:size])
             data = data[size:]
         self._transport.tick(time.monotonic())
         self._flush()
+
         ended = [each for each in (self._engine, self._session) if each.state & proton.Endpoint.REMOTE_CLOSED]
         if ended or is_over or self._transport.condition:
             self._fail(_error(ended[0].remote_condition if ended else self._transport.condition, "the connection"))
         for link in self._receivers.values():
             if link.state & proton.Endpoint.REMOTE_CLOSED:  # its messages are no longer held
                 self._fail(_error(link.remote_condition, f"receiving from {link.source.address}"))
+
         self._changed.notify_all()
 
     def _wait(self, is_done: Callable[[], object], link: Any = None) -> None:
@@ -214,6 +222,7 @@ class _Connection:
             receiving = self._receiving[queue]
         if not receiving.acquire(timeout=wait_s or self._timeout_s):  # a link has one credit for all threads
             return ()
+
         try:
             with self._using():
                 if queue in self._receivers:
@@ -233,6 +242,7 @@ class _Connection:
             link.drain_mode = False
             self._flush()
             self._changed.wait_for(lambda: link.queued or self.error, wait_s)
+
         link.drain(0)
         received: list[Received] = []
 

@@ -44,11 +44,13 @@ class SlmqBroker(SimpleBroker):
         key = env.get("SL_API_KEY", parsed.password)
         if not (account and host and user and key):
             raise StoreMisconfigured("broker_url: write slmq://USER:API_KEY@host/ACCOUNT")
+
         port = env.get("SLMQ_PORT", parsed.port)
         scheme = "http" if options.get("secure") is False else "https"
         address = f"{host}:{port}" if port else host
         self._base_url = f"{scheme}://{address}/v1/{quote(account, safe='')}/"
         self._credentials = {"X-Auth-User": user, "X-Auth-Key": key}
+
         self._token = ""
         self._prefix = str(options.get("queue_name_prefix") or "")
         self._client: Any = None

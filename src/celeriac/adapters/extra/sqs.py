@@ -95,6 +95,7 @@ class SqsBroker(LongPollBroker):
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         parsed = parse_url(url)
         self._keys_in_url = {"aws_access_key_id": parsed.user, "aws_secret_access_key": parsed.password}
+
         self._endpoint = None
         wants_tls = parse_tls_options(url, options, supported=()) is not None  # boto3 has AWS_CA_BUNDLE
         if parsed.host:
@@ -102,6 +103,7 @@ class SqsBroker(LongPollBroker):
             is_secure = options.get("is_secure")
             scheme = "https" if wants_tls or is_secure or (is_secure is None and port in {None, 443}) else "http"
             self._endpoint = f"{scheme}://{netloc(parsed.host, port)}"
+
         self._region = options.get("region") or make_session().region_name or "us-east-1"
         self._prefix = str(options.get("queue_name_prefix") or "")
         self._predefined: Mapping[str, Mapping[str, Any]] = options.get("predefined_queues") or {}
@@ -111,6 +113,7 @@ class SqsBroker(LongPollBroker):
         self._policies: dict[str, _Policy] = {}
         self._unblocked: set[str] = set()
         """FIFO queues in which a group may have become free. A long poll that began earlier may miss that."""
+
         super().__init__(url, options, _TRAITS, f"sqs://{parsed.host or ''}/{self._region}/{self._prefix}")
         if self.failures is not None and self._predefined:
             # By queue, because the processes of one app may list different ones.
@@ -156,6 +159,7 @@ class SqsBroker(LongPollBroker):
         """Return the queues that an app needs, and an IAM policy for them."""
         purposes = {source: "tasks" for queue in usage.queues for source in self._sources(queue)}
         purposes |= {DEAD_QUEUE: "dead letters", PARKED_QUEUE: "unknown tasks"}
+
         actions: tuple[str, ...] = _MESSAGE_ACTIONS
         if self._predefined:
             by_arn = {self._arn(name): "tasks" for name in self._predefined}
@@ -167,6 +171,7 @@ class SqsBroker(LongPollBroker):
             actions += ("sqs:GetQueueUrl", "sqs:CreateQueue")
             if self.options.get("queue_tags"):
                 actions += ("sqs:TagQueue",)
+
         resources = [Resource("queue", arn.rpartition(":")[2], actions, purpose) for arn, purpose in by_arn.items()]
         statements = [{"Effect": "Allow", "Action": actions, "Resource": list(by_arn)}]
         if not self._predefined:
@@ -175,7 +180,10 @@ class SqsBroker(LongPollBroker):
         return Requirements(resources, json.dumps({"Version": "2012-10-17", "Statement": statements}, indent=2))
 
     def _arn(self, queue: str) -> str:
-        """Return the name of a queue in IAM policies. Only the URL of a predefined queue tells its account."""
+        """Return the name of a queue in IAM policies. Only the URL of a predefined queue tells its account.
+
+        The name of any other queue looks like ``arn:aws:sqs:us-east-1:*:mail``.
+        """
         entry = self._entry(queue)
         account, name = f"/{entry['url']}".split("/")[-2:] if entry else ("*", self._name(queue))
         region = entry.get("region") or self._region
@@ -213,6 +221,7 @@ class SqsBroker(LongPollBroker):
         config = Config(**{**settings, **self.options.get("client-config", {})})
         if wait_s:
             config = config.merge(Config(read_timeout=wait_s + self.timeout_s))
+
         session = make_session(region_name=region, **keys)
         until = math.inf
         if role := self.options.get("sts_role_arn"):
@@ -250,6 +259,7 @@ class SqsBroker(LongPollBroker):
             given = self.options.get("sqs-creation-attributes", {})
             if queue in {DEAD_QUEUE, PARKED_QUEUE}:
                 given = {key: value for key, value in given.items() if not _TASK_QUEUES_ONLY.search(key)}
+
             attributes = {
                 "VisibilityTimeout": str(int(self.options.get("visibility_timeout") or _VISIBILITY_S)),
                 "MessageRetentionPeriod": str(_RETENTION_S),
@@ -310,6 +320,7 @@ class SqsBroker(LongPollBroker):
             return super()._return(claim, verdict)
         if verdict == Release() and not self._policy(claim.source).redrives:
             return self._leave(claim, 0.0)
+
         # A copy would go to the end of its group, so this process delivers the message again.
         receipt = Receipt(next(self._keys), claim.receipt.attempt + 1)
         old = claim.envelope
@@ -385,6 +396,7 @@ class SqsBroker(LongPollBroker):
             WaitTimeSeconds=wait_s,
             AttributeNames=["ApproximateReceiveCount", "MessageGroupId"],
         )
+
         got: list[Received] = []
         for each in reply.get("Messages", ()):
             count = int(each["Attributes"]["ApproximateReceiveCount"])
@@ -436,6 +448,7 @@ def _entry_of(outgoing: QueueItem, is_fifo: bool) -> dict[str, Any]:
     text = outgoing.data.decode(errors="replace")
     if text.encode() != outgoing.data or _NOT_ALLOWED.search(text):
         text = base64.b64encode(outgoing.data).decode()
+
     message = outgoing.message
     properties = json.loads(message.properties or b"{}") if message is not None else {}
     entry = {"MessageBody": text}
@@ -445,6 +458,7 @@ def _entry_of(outgoing: QueueItem, is_fifo: bool) -> dict[str, Any]:
         entry["MessageGroupId"] = message.lane
     if not is_fifo:
         return {**entry, "DelaySeconds": math.ceil(outgoing.delay_s)} if outgoing.delay_s else entry
+
     if message is not None and (message.eta_at or 0.0) > time.time():
         entry["MessageGroupId"] = uuid.uuid4().hex  # a worker holds it until it is due, which blocks its group
     # SQS would drop a retry or a requeued copy that had the caller's id.

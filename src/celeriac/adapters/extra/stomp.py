@@ -78,6 +78,7 @@ class _Connection:
         self._options = options
         self._timeout_s = timeout_s
         self._idle_s = idle_s
+
         self._changed = threading.Condition()
         """Guards the attributes below. It is never held during a write, because the driver's thread needs it."""
         self._writing = threading.RLock()
@@ -106,23 +107,27 @@ class _Connection:
             auto_decode=False,
         )
         self._client = client
+
         if tls:
             tls.context()  # reports an unusable file by the name of its option
             files = (tls.keyfile or None, tls.certfile or None, tls.ca_certs or None)
             client.set_ssl(hosts, *files, password=tls.keyfile_password or None, verify=tls.verifies)
             client.transport.receive = self._noticing_the_end(client.transport.receive)
         client.set_listener("celeriac", self)
+
         try:
             client.connect(login.user, login.password)
         except Exception:
             if tls:
                 tls.check_certificates(hosts, self._timeout_s)
             raise
+
         # The server ends a connection at the first late heartbeat, so they are sent more often than promised.
         self._wait(lambda: self._server is not None)
         client.send_sleep = min(client.send_sleep, beat_ms / 3000)
         if not str(self._server).startswith("ActiveMQ/"):
             raise StoreMisconfigured(f"broker_url: stomp:// needs ActiveMQ Classic, but the server is {self._server!r}")
+
         sock = client.transport.socket
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, pack_timeout(math.ceil(self._timeout_s)))
@@ -185,6 +190,7 @@ class _Connection:
     def on_message(self, frame: Any) -> None:
         headers = frame.headers
         slot = frame.headers.get("subscription")
+
         with self._changed:
             if slot in self._browsed and headers.get("browser") == "end":
                 self._answered.add(slot)
@@ -258,12 +264,14 @@ class _Connection:
                 self._slot_queues |= dict.fromkeys(slots, queue)
             headers = {"destination": self._destination(queue), "ack": "client-individual", "activemq.prefetchSize": 1}
             receipt = self._write([("SUBSCRIBE", {**headers, "id": slot}, b"") for slot in slots]) if slots else None
+
         if receipt is not None:
             self._wait_for(receipt)
         if (slots or state.may_push) and not state.pushed and not wait_s:
             # The server ends a listing only after it has filled the free slots.
             state.may_push = False
             self._list(queue, {"selector": "JMSPriority < 0"})
+
         with self._changed:
             self._changed.wait_for(lambda: state.pushed or self.error, deadline - time.monotonic())
             received = state.pushed[:limit]
@@ -308,6 +316,7 @@ class _Connection:
         while name not in self._answered:  # the timeout applies to each message of a long listing
             count = len(frames)
             self._wait(has_progressed)
+
         self._wait_for(self._write([("UNSUBSCRIBE", {"id": name}, b"")]))
         with self._changed:
             self._answered.discard(name)

@@ -47,7 +47,7 @@ _LISTING_S = 1.0
 
 
 class _Hidden(NamedTuple):
-    """The name of a delayed or claimed message."""
+    """The name of a delayed or claimed message: its fields with hyphens between them, as in ``1767225600000-4-1-83``."""
 
     due_ms: int
     """When the delay ends, or when the message was claimed."""
@@ -104,6 +104,7 @@ class ZooKeeperBroker(SimpleBroker):
             files = {"ca": tls.ca_certs, "certfile": tls.certfile, "keyfile": tls.keyfile or tls.certfile}
             arguments |= {name: value or None for name, value in files.items()}
             arguments["keyfile_password"] = tls.keyfile_password or None
+
         self._client = KazooClient(self._hosts, **arguments)
         try:
             self._client.start(self.timeout_s)
@@ -161,6 +162,7 @@ class ZooKeeperBroker(SimpleBroker):
         leases = dict(zip(claimed, self._read(f"{hidden_folder}/{name}/lease" for name in claimed), strict=True))
         due = [name for name in hidden if not name.deliveries and name.due_ms <= now * 1000]
         due += [name for name, lease in leases.items() if lease and float(lease[0]) <= now]
+
         moves: list[Any] = []
         for name, found in zip(due, self._read(f"{hidden_folder}/{name}" for name in due), strict=True):
             if found:
@@ -172,6 +174,7 @@ class ZooKeeperBroker(SimpleBroker):
                 moves.append(move.commit_async())
         if not all(self._results(moves)):
             self._create_folders(queue)  # Celery may have deleted the queue
+
         return sorted(name for name in self._children(folder) if _ENTRY.match(name))
 
     def _hidden(self, queue: str) -> list[_Hidden]:
@@ -224,6 +227,7 @@ class ZooKeeperBroker(SimpleBroker):
         stored = self._read(f"{folder}/{name}" for name in names)
         if not self._results([exists])[0]:
             self._create_folders(queue)
+
         wanted: list[Received] = []
         moves: list[Any] = []
         for name, found in zip(names, stored, strict=True):

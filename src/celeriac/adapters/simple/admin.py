@@ -61,6 +61,7 @@ class SimpleAdmin(BrokerAdmin):
             names = sorted(set(queues) or self._all_queues(letters).union(failed))
             paused = self._broker.state.paused(names)
             required = {*queues, *failed}
+
             depths: list[Depth] = []
             for queue in names:
                 try:
@@ -89,6 +90,7 @@ class SimpleAdmin(BrokerAdmin):
             claimed = sum(count.claimed for count in counts)
         else:
             claimed = len(broker._delivered(queue))
+
         are_parked = [letter.parked for letter in letters if letter.message.queue == queue]
         return Depth(
             queue,

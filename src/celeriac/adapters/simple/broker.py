@@ -103,12 +103,14 @@ class SimpleBroker(QueueHooks):
         self._lease_s = parse_seconds_option(options, ("lease_s",), 30.0)
         self._poll_s = parse_seconds_option(options, ("polling_interval",), traits.poll_s)
         self._priority_queues = bool(options.get("priority_queues")) and not traits.priorities
+
         self._dead_letters = DeadLetterStore(self)
         self.failures = StateFailures.of(self, self._store)
         self.admin = SimpleAdmin(self, self._dead_letters)
         self._parked_check_at = 0.0
         self._expiry_check_at = time.monotonic() + _EXPIRY_CHECK_S
         self._reset_claims()
+
         queues_per_name = 3 if self._priority_queues else 1
         limit = traits.message_bytes_max
         kind = type(self)
@@ -212,6 +214,7 @@ class SimpleBroker(QueueHooks):
             validate_message(message)
             envelope = Envelope(message, attempts=0, crashes=0, history=0, exchange="", routing_key="")
             target, outgoing = self._outgoing(envelope)
+
             limit = self.traits.message_bytes_max or math.inf
             body_limit = self.facts.body_bytes_max or math.inf
             if len(message.body) > body_limit or len(outgoing.data) > limit - _GROWTH_BYTES:
@@ -221,6 +224,7 @@ class SimpleBroker(QueueHooks):
                     "pass a reference to the data, or set task_blob_store and a task_blob_bytes_min below that limit"
                 )
             batches[target].append(outgoing._replace(is_new=True))
+
         with self._calling():
             try:
                 self._send_batches(batches, messages)
@@ -240,6 +244,7 @@ class SimpleBroker(QueueHooks):
                 if not self._is_about_one_queue(exc):
                     raise
                 denied[target] = exc
+
         if denied:
             unsent = {id(item.message) for target in denied for item in batches[target]}
             error = QueueDenied("; ".join(f"the queue {name} cannot be written: {why}" for name, why in denied.items()))
@@ -290,6 +295,7 @@ class SimpleBroker(QueueHooks):
         for claim in claims:
             target, copy = self._outgoing(claim.envelope._replace(attempts=claim.envelope.attempts - 1))
             routes[claim.source, target][claim.received.handle] = copy
+
         for (source, target), copies in routes.items():
             try:
                 with self._using(target, "written"):
@@ -312,6 +318,7 @@ class SimpleBroker(QueueHooks):
                 pause_s = min(deadline, idle.poll_at) - time.monotonic()
                 if pause_s > 0:
                     self._lock.wait(pause_s)
+
             with self._calling():
                 active = [queue for queue in queues if not self.state.is_paused(queue)]
                 can_wait = self.traits.long_polls and len(active) == 1 and not self._priority_queues
@@ -319,6 +326,7 @@ class SimpleBroker(QueueHooks):
                 began = time.monotonic()
                 has_received = self._fill(active, limit, long_poll_s)
                 deliveries = self._deliver(active, limit)
+
             now = time.monotonic()
             if deliveries or has_received:
                 self._idle.pop(key, None)
@@ -326,6 +334,7 @@ class SimpleBroker(QueueHooks):
                 idle.poll_at = (began if can_wait else now) + idle.pauses.next_delay()
                 if wait_s >= _LONG_POLL_S:
                     self._on_idle(active, deadline)
+
             # Messages that were received but are not due may hide others that are, so look a little longer.
             until = deadline + _LONG_POLL_S if has_received else deadline
             if deliveries or now >= until:
@@ -344,10 +353,12 @@ class SimpleBroker(QueueHooks):
         has_received = False
         has_read = False
         denial = None
+
         for queue in self._queue_order.arrange(queues, limit):
             for source in self._sources(queue):
                 if wanted <= 0:
                     return has_received
+
                 self._queue_order.end_turn(queue)  # also if it is empty, because each look costs a request
                 began = time.monotonic()
                 try:
@@ -356,10 +367,12 @@ class SimpleBroker(QueueHooks):
                 except QueueDenied as exc:
                     denial = exc
                     continue
+
                 has_read = True
                 has_received = has_received or bool(got)
                 for received in got:
                     wanted -= self._admit(queue, source, received, began + self._lease_s + wait_s)
+
         if denial is not None and not has_read:
             raise denial
         return has_received
@@ -369,6 +382,8 @@ class SimpleBroker(QueueHooks):
         envelope = received.envelope
         if envelope is None or source != queue:  # the adapter knows only the name of the priority level
             envelope = decode_envelope(received.data, queue)
+
+        # A message that is not due cannot have run, so its lost deliveries do not count as attempts.
         lost = received.deliveries - 1
         due_at = envelope.message.eta_at or 0.0
         is_due = due_at <= time.time()
@@ -377,10 +392,12 @@ class SimpleBroker(QueueHooks):
         claim = HeldMessage(
             source, received, envelope, receipt, claimed_at=time.monotonic(), lease_until=lease_until, due_at=due_at
         )
+
         if not is_due and (lost or min(self.traits.delay_max_s, self._delay_max_s(source)) > 0):
             with suppress(QueueDenied):  # it waits in this process instead
                 self._requeue(claim, envelope)
                 return False
+
         claim.envelope = envelope._replace(attempts=receipt.attempt)
         with self._lock:
             self._undelivered.add(claim, is_due)
@@ -391,6 +408,7 @@ class SimpleBroker(QueueHooks):
         due = self._due(queues, limit)
         if not due:
             return []
+
         revoked_at = self.state.known_cancelled([claim.envelope.message for claim in due])
         redelivered = [claim for claim in due if claim.received.deliveries > 1]
         if redelivered and self._store is not None and not self.state.is_down:
@@ -398,6 +416,7 @@ class SimpleBroker(QueueHooks):
                 counts = kv.get_many([self._runs_key(claim) for claim in redelivered])
             for claim, count in zip(redelivered, counts, strict=True):
                 claim.lost_runs = int(count or 0)
+
         deliveries: list[Delivery] = []
         with self._lock:
             for claim in due:
@@ -530,8 +549,10 @@ class SimpleBroker(QueueHooks):
         """Apply verdicts. Records and follow-ups are rejected: the caller writes them first."""
         if any(each.records or each.follow_ups for each in settlements):
             raise StoreRejected(f"{self.facts.name} cannot commit records or follow-ups together with a verdict")
+
         if self.failures is not None:
             settlements = self.failures.keep(settlements)
+
         verdicts: dict[Receipt, Ack | Release | Bury] = {}
         stale: list[Receipt] = []
         for each in settlements:
@@ -541,6 +562,7 @@ class SimpleBroker(QueueHooks):
                 stale.append(each.receipt)
             else:
                 verdicts[each.receipt] = each.verdict
+
         with self._calling():
             done = self._apply_verdicts(verdicts)
         stale += [receipt for receipt in verdicts if receipt not in done]
@@ -550,6 +572,7 @@ class SimpleBroker(QueueHooks):
         """Apply verdicts, and return the receipts that were still held."""
         # The order of the keys is the order in which the messages were taken.
         claims = sorted(filter(None, map(self._claim_of, verdicts)), key=lambda claim: claim.receipt)
+
         acked: list[HeldMessage] = []
         for claim in self._still_held(claims):
             verdict = verdicts[claim.receipt]
@@ -561,8 +584,10 @@ class SimpleBroker(QueueHooks):
                 self._unreported.add(claim.receipt)
             self._drop([claim])
             self._wake()
+
         lost = self._apply(acked, self._ack)
         self._drop(acked)
+
         replaced = self._unreported.intersection(verdicts)
         self._unreported -= replaced
         return replaced | ({claim.receipt for claim in acked} - {claim.receipt for claim in lost})

@@ -125,6 +125,7 @@ class DeadLetterStore:
             stored = broker._peek(queue, sys.maxsize)
             if stored is not None and not any(is_selected(_decode(data)[0]) for data in stored):
                 continue
+
             removed: set[Any] = set()
             with closing(self._search(queue, removed, limit_s)) as search:
                 for handle, data in search:
@@ -142,6 +143,7 @@ class DeadLetterStore:
         broker = self._broker
         claimed: list[Received] = []
         deadline = time.monotonic() + min(limit_s, _SEARCH_LEASE_S / 2)
+
         try:
             if not broker._count(queue).ready:  # this also avoids creating the queue
                 return

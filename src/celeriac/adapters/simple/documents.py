@@ -55,7 +55,7 @@ class Entry(NamedTuple):
 
     @property
     def name(self) -> str:
-        """The entry as text, for stores that list only names."""
+        """The entry as text, for stores that list only names: ``1767225600000_7f3a-p5-d0-n1``."""
         return f"{self.stem}-p{9 - self.rank}-d{self.due_ms}-n{self.deliveries}"
 
     def claimed(self, lease_s: float) -> Entry:

@@ -108,12 +108,15 @@ class KvSubscription:
         self._read[log] = first - 1
         if not numbers:
             return []
+
         with self._store.session() as kv:
             values = kv.get_many([self._store.key(log, str(number % _SLOTS)) for number in numbers])
+
         got: list[tuple[str, bytes]] = []
         for number, value in zip(numbers, values, strict=True):
             stored_number, topic, data = (0, "", b"") if value is None else _decode(value)
             if stored_number != number:
+                # The publisher may have taken its number and not written its slot yet.
                 if log not in self._gaps or number > self._gaps[log].head:
                     self._gaps[log] = _Gap(head, time.monotonic() + _GAP_S)
                 if time.monotonic() < self._gaps[log].wait_until:

@@ -58,6 +58,7 @@ class LongPollBroker(SimpleBroker):
         """Receive one message, for as long as `take` waits for it. After an error, `take` polls and raises it."""
         lease_s = self._lease_s + self._wait_s
         got: Sequence[Received] = ()
+
         with suppress(*STORE_ERRORS), self._translating():
             try:
                 while not got and self._is_open:
@@ -65,12 +66,14 @@ class LongPollBroker(SimpleBroker):
                     with self._lock:
                         if began > polls[source] + _UNWANTED_S:
                             return
+
                     got = self._receive_waiting(source, lease_s, int(self._wait_s))
                     for received in got:
                         self._admit(queue, source, received, began + lease_s)
             finally:
                 with self._lock:
                     del polls[source]
+
             self._wake()
             time.sleep(_UNWANTED_S if self._is_open else 0.0)
             self._return_undelivered(_UNWANTED_S if self._is_open else 0.0)

@@ -228,12 +228,14 @@ class AmqpChannel:
             if pending is not None:
                 pending.resolve(event)
                 return False
+
             if kind is not spec.Basic.Cancel:
                 log_unexpected(self.connection.peer, self.number, event)
             if isinstance(event, GetOk):
                 # Requeue the message, or it would stay unacknowledged on this channel.
                 self.send(methods.basic_nack(self.number, event.delivery_tag, requeue=True))
                 return False
+
         self.on_event(event)  # type: ignore[arg-type]  # heartbeats only arrive on channel 0
         return True
 

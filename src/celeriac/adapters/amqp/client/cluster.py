@@ -131,10 +131,12 @@ class ClusterMonitor:
                 due = self._suspects | self._receiving_nodes()
                 self._suspects = set()
                 self._is_running = bool(due)
+
             for endpoint in probes.keys() - due:
                 probes.pop(endpoint).close()
             if not due:
                 return
+
             for endpoint in due:
                 probe = probes.setdefault(endpoint, NodeProbe(self._address, endpoint))
                 self._examine_if_permitted(endpoint, probe)
@@ -154,12 +156,15 @@ class ClusterMonitor:
         """Apply the rule to one node. Raises as `NodeProbe.check`."""
         if probe.check() is not Health.FAILING:
             return
+
         serving = self._find_serving_node(but=endpoint)
         # An election may have ended between the two probes.
         if serving is None or probe.check() is not Health.FAILING:
             return
+
         self.avoid(endpoint)
         self._failed_at.pop(serving, None)
+
         reason = f"{endpoint.peer} confirms no messages, while {serving.peer} does"
         with self._lock:
             leaving = [connection for connection in self._connections if connection.endpoint == endpoint]

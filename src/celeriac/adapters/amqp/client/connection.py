@@ -101,10 +101,12 @@ class AmqpConnection:
         self.frame_max = FRAME_MAX_DEFAULT
         self.blocked_by = ""
         """The resource alarm that blocks publishing on this connection, or an empty string."""
+
         self.has_reader = False
         """True while a dedicated thread reads all input. Other callers of `poll_events` then only wait."""
         self.holds_claims: Callable[[], object] = bool
         """Returns whether closing would requeue tasks. Such a connection is given up only for missed heartbeats."""
+
         self.heartbeat_s = address.heartbeat_s
         self.timeouts = AdaptiveTimeout(address.timeout_s, address.connect_timeout_s)
         self._endpoint: Endpoint | None = None
@@ -117,8 +119,10 @@ class AmqpConnection:
         self._established: OpenedConnection | None = None
         self._parser = FrameParser()
         self._fatal_error: AmqpError | None = None
+
         self._channels: dict[int, AmqpChannel] = {}
         self._channels_max = 0
+
         self.agreed_heartbeat_s = 0.0
         """The negotiated heartbeat interval; 0 if heartbeats are off."""
         self.last_tick_at = 0.0
@@ -126,8 +130,10 @@ class AmqpConnection:
         self._sent_at = 0.0
         self._asked_at = 0.0
         """The time of the first request since the server last sent anything; 0 if there was none."""
+
         self._events: deque[Event] = deque()
         """Events that were parsed but not dispatched yet."""
+
         self._writing = self.new_lock()
         self._reading = ReadCoordinator(self._read, self._writing)
         """Elects the one thread that may dispatch events and tear down the connection."""
@@ -190,11 +196,14 @@ class AmqpConnection:
 
         Raises StoreUnavailable if the connection is lost, after notifying all channels.
         """
+        # An earlier read may have left events, which come before any new input.
         if self._events:
             return self._dispatch()
+
         sock = self._sock
         if sock is None:
             raise self._not_open_error()
+
         try:
             data = sock.read(wait_s)
             if data is None:
@@ -223,6 +232,7 @@ class AmqpConnection:
             if not number:
                 self._connection_event(event)
                 continue
+
             channel = channels.get(number)
             if channel is None:  # frames that were under way when it closed
                 continue
@@ -233,6 +243,7 @@ class AmqpConnection:
                 dispatched = dispatched or not channel.is_open
             elif channel.receive(event):
                 dispatched = True
+
         if dispatched:
             self._notify_watchers(None)
         return dispatched
@@ -244,6 +255,7 @@ class AmqpConnection:
             close = self._parse_method(event)
             if not isinstance(close, spec.Channel.Close):
                 return True
+
             sock = self._sock
             # Nothing may be sent on the channel from here on, or the server closes the connection.
             with self._mutex:
@@ -251,17 +263,20 @@ class AmqpConnection:
             if sock is not None:
                 with suppress(*STORE_ERRORS):
                     self._write_raw(sock, methods.channel_close_ok(channel.number), self.address.timeout_s)
+
             with self._mutex:
                 self._channels.pop(channel.number, None)
             cause = (close.class_id or 0, close.method_id or 0)
             channel.end(error_from_reply(close.reply_code or 0, replies.as_text(close.reply_text), self.peer, cause))
             return True
+
         if kind is spec.Channel.CloseOk:
             if not channel.is_open:
                 with self._mutex:
                     self._channels.pop(channel.number, None)
             # A late close-ok may find a new channel under the same number.
             return channel.is_open or not channel.receive(event)
+
         if kind is spec.Channel.Flow:
             flow = self._parse_method(event)
             if isinstance(flow, spec.Channel.Flow):
@@ -272,6 +287,7 @@ class AmqpConnection:
     def _connection_event(self, event: Event) -> None:
         if not isinstance(event, Method):
             return
+
         kind = replies.kind_of(event)
         if kind is spec.Connection.CloseOk:
             # This is the server's last frame; it now waits for the client to close the socket.
@@ -279,6 +295,7 @@ class AmqpConnection:
                 connection_error(f"the connection to {self.peer} was closed by this process", maybe_done=False)
             )
             return
+
         parsed = self._parse_method(event)
         if isinstance(parsed, (spec.Connection.Close, spec.Channel.Close)):
             reason = error_from_reply(parsed.reply_code or 0, replies.as_text(parsed.reply_text), self.peer)
@@ -317,12 +334,15 @@ class AmqpConnection:
         sock = self._sock
         if sock is None:
             return
+
         if self._fatal_error is None:
             self._fatal_error = reason
         reason = self._fatal_error
+
         sock.shut()
         # The shutdown makes a blocked writer release the lock. Only then may the descriptor be closed and reused.
         channels = self._writing.run(NO_TIMEOUT, self._close_socket, sock)
+
         self._events.clear()
         self.blocked_by = ""
         for channel in channels:
@@ -404,6 +424,7 @@ class AmqpConnection:
         """
         if self._sock is not sock:
             raise self._not_open_error()
+
         try:
             sock.write(frames, timeout_s)
             if channel is not None:
@@ -501,6 +522,7 @@ class AmqpConnection:
             if self._wakeup is not None:
                 self._wakeup.watch(sock.fd)
             self._sock = sock
+
         if self.address.credentials is not None:
             with suppress(RuntimeError):  # no thread can start during interpreter shutdown
                 TokenRenewer(self, handshake.login, self.address.credentials).start()

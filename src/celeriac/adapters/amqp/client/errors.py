@@ -118,11 +118,13 @@ def error_from_reply(code: int, reason: str, peer: str, method: tuple[int, int] 
             kind = its_kind
             meaning = its_meaning
             break
+
     denied = _DENIED.search(reason) if code == ACCESS_REFUSED else None
     if denied and (checked := _PERMISSIONS.get(method, {}).get(denied["kind"])):
         kind = QueueDenied
         permission = denied["permission"] or checked
         meaning = f"the user lacks the permission {permission} on the {denied['kind']} {denied['name']}"
+
     text = f"{peer} reported an error: {meaning} (server reply: {code} {reason})"
     if kind is StoreRejected:
         return ChannelRefused(text, code, reason)

@@ -72,6 +72,7 @@ def perform_handshake(
     """Log in and open the virtual host. Raises StoreUnavailable, StoreMisconfigured."""
     io = _HandshakeIO(sock, parser, deadline)
     start = io.exchange(methods.PROTOCOL_HEADER, spec.Connection.Start)
+
     mechanism = _choose_mechanism(address, replies.as_text(start.mechanisms).split(), sock.peer)
     answer = _answer(mechanism, endpoint)
     tune = io.exchange(
@@ -81,9 +82,12 @@ def perform_handshake(
         raise StoreMisconfigured(
             f"{sock.peer} limits frames to {tune.frame_max} bytes (frame_max), but AMQP needs {FRAME_MIN_BYTES}"
         )
+
+    # The server sends 0 for a value that it does not limit.
     frame_max = min(tune.frame_max or FRAME_MAX_DEFAULT, FRAME_MAX_DEFAULT)
     channels_max = min(tune.channel_max or CHANNELS_MAX, CHANNELS_MAX)
     heartbeat_s = _negotiate_heartbeat(tune.heartbeat, identity.heartbeat_s)
+
     opening = methods.connection_tune_ok(channels_max, frame_max, int(heartbeat_s)) + methods.connection_open(
         address.vhost
     )
@@ -136,6 +140,7 @@ class _HandshakeIO:
                 if isinstance(parsed, spec.Connection.Close):
                     raise _refusal_error(parsed.reply_code or 0, replies.as_text(parsed.reply_text), self._sock.peer)
                 raise ProtocolError(f"received method {event.class_id}.{event.method_id} instead of {expects.NAME}")
+
             data = self._sock.read(self._left())
             if data is not None:
                 self.rest.extend(self._parser.feed(data))
@@ -161,6 +166,7 @@ def _choose_mechanism(address: AmqpAddress, offered: Sequence[str], peer: str) -
     for each in wanted:
         if each in offered:
             return each
+
     advice = (
         "; it accepts certificates only: set broker_login_method to EXTERNAL, with certfile and keyfile in broker_use_ssl"
         if tuple(offered) == ("EXTERNAL",)
@@ -261,7 +267,9 @@ def connect(
             return connect_to(address, endpoint, identity, share_s)
         except StoreUnavailable as exc:
             on_failure(endpoint)
+            # A TLS error says more about the cause than a later server that cannot be reached.
             failed = failed if isinstance(failed, TlsError) else exc
+
     try:
         raise failed
     finally:

@@ -79,6 +79,7 @@ class HeartbeatSender:
             if not connections:
                 self._is_running = False
                 return 0.0
+
         now = time.monotonic()
         shortest_s = _CHECK_INTERVAL_MAX_S * _CHECKS_PER_INTERVAL
         for connection in connections:

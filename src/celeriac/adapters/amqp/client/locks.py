@@ -48,6 +48,7 @@ class ReadCoordinator:
         # A signal handler on the writing thread could not tear down the connection.
         if me in (self.owner, self._writing.owner):
             return None
+
         try:
             with self.mutex:
                 if self.owner:
@@ -120,6 +121,7 @@ class ReadCoordinator:
                 return
             if leads:
                 self._followers.append(awaited)
+
         try:
             gate.acquire(timeout=wait_s)
         finally:

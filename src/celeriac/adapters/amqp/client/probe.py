@@ -64,6 +64,7 @@ class NodeProbe:
         """
         if self._address.credentials is not None and time.time() >= self._renewal_at:
             self.close()
+
         health = Health.FAILING
         try:
             opened = self._opened or self._connect()

@@ -147,6 +147,7 @@ class AmqpPublisher:
         now = time.monotonic()
         bound_s = timeout_s or self.connection.timeouts.reply_timeout_s(now)
         deadline = now + bound_s
+
         batch = _Batch(items)
         at = 0
         taken = 0
@@ -159,9 +160,11 @@ class AmqpPublisher:
                 at = self._write(confirms, batch, at, deadline)
                 # Time spent writing does not count as waiting, because the server is accepting data.
                 deadline += time.monotonic() - began
+
                 self.connection.wait_for_reply(batch.awaited, deadline, bound_s)
                 if batch.awaited.error is not None:
                     raise self._closed_error(batch, batch.awaited.error)
+                # More messages were confirmed, so the next window gets the whole timeout.
                 if at - batch.missing > taken:
                     taken = at - batch.missing
                     deadline = time.monotonic() + bound_s
@@ -174,6 +177,7 @@ class AmqpPublisher:
         finally:
             if confirms is not None:
                 self._release_channel(confirms, batch)
+
         self._used_at = time.monotonic()
         self._stalled_channels = 0
         if batch.nacked:
@@ -247,6 +251,7 @@ class AmqpPublisher:
         endpoint = connection.endpoint
         if endpoint is None or connection.is_blocked or not confirms.channel.is_open:
             return
+
         with self._lock:
             if self._channel is not confirms:
                 return
@@ -255,6 +260,7 @@ class AmqpPublisher:
             if self._stalled_channels < _STALLED_CHANNELS_MAX:
                 return
             self._stalled_channels = 0
+
         connection.leave(endpoint, f"{endpoint.peer} confirmed no message on {_STALLED_CHANNELS_MAX} channels in a row")
 
     # ---------------------------------------------------------------- writing
@@ -265,6 +271,7 @@ class AmqpPublisher:
         number = channel.number
         frame_max = self.connection.frame_max
         items = batch.items
+
         pieces: list[bytes] = []
         size = 0
         stop = at
@@ -282,8 +289,10 @@ class AmqpPublisher:
             pieces.append(piece)
             size += len(piece)
             stop += 1
+
         left_s = max(deadline - time.monotonic(), 0.001)
         self._order.run(left_s, self._number_and_send, confirms, batch, range(at, stop), b"".join(pieces), left_s)
+
         with self._lock:
             if batch.missing <= batch.enough:
                 batch.awaited.resolve(error=batch.awaited.error)
@@ -296,6 +305,7 @@ class AmqpPublisher:
         channel = confirms.channel
         first = confirms.next_tag
         write_count = channel.write_count
+
         try:
             with self._lock:
                 if not channel.is_open:
@@ -336,8 +346,10 @@ class AmqpPublisher:
         pending = confirms.pending
         tags: Sequence[int] = (event.tag,)
         if event.multiple:
+            # With `multiple`, the tag 0 stands for all outstanding messages.
             last = event.tag or confirms.next_tag
             tags = list(takewhile(lambda tag: tag <= last, pending))
+
         for tag in tags:
             found = pending.pop(tag, None)
             if found is None:

@@ -66,6 +66,7 @@ class SharedAmqpConnection(AmqpConnection):
         super().__init__(address, name)
         if heartbeat_s is not None:
             self.heartbeat_s = heartbeat_s
+
         self.spare: SharedAmqpConnection | None = None
         """A connection to the same servers whose socket is taken over, if unused, instead of opening a new one."""
         self.cluster = monitor_for(address)
@@ -117,6 +118,7 @@ class SharedAmqpConnection(AmqpConnection):
             self._await_teardown(deadline)
         if self._sock is not None:
             return
+
         identity = ClientIdentity(self.name, self.heartbeat_s)
         unused = self.spare._detach_unused() if self.spare is not None else None  # noqa: SLF001 - same class
         try:
@@ -124,6 +126,7 @@ class SharedAmqpConnection(AmqpConnection):
             self._install(unused or connect(self.address, order, identity, deadline, self.cluster.avoid))
         finally:
             self.timeouts.record_handshake(time.monotonic() < deadline)
+
         self.cluster.register(self)
         if self.agreed_heartbeat_s:
             heartbeat_sender.register(self)
@@ -148,6 +151,7 @@ class SharedAmqpConnection(AmqpConnection):
         """Close the connection gracefully; the next use reopens it. Idempotent; never raises."""
         self.is_receiving = False
         self.cluster.unregister(self)
+
         sock = self._sock
         if sock is not None:
             self._fatal_error = self._fatal_error or connection_error(
@@ -160,6 +164,7 @@ class SharedAmqpConnection(AmqpConnection):
                     self._reading.watch(deadline, self.peer)
             sock.shut()
             self._finish_if_failed()
+
         if self._wakeup is not None:
             wakeup = self._wakeup
             self._wakeup = None
@@ -171,10 +176,12 @@ class SharedAmqpConnection(AmqpConnection):
         for channel in self._channels.values():
             channel.is_open = False
             channel.awaited.clear()
+
         self._reset_state()
         self.has_reader = False
         self.is_receiving = False
         self.blocked_by = ""
+
         if sock is not None:
             sock.close()
         if self._wakeup is not None:
@@ -235,8 +242,10 @@ class SharedAmqpConnection(AmqpConnection):
         now = time.monotonic()
         bound_s = timeout_s or self.timeouts.reply_timeout_s(now)
         deadline = min(now + (timeout_s or bound_s * BATCH_TIMEOUT_FACTOR), self.caller.deadline)
+
         awaited = [PendingReply(expects) for _, expects in requests]
         self._send_frames(channel, b"".join([frames for frames, _ in requests]), bound_s, awaited, last)
+
         try:
             for each in awaited:
                 if not each.done:
@@ -247,6 +256,7 @@ class SharedAmqpConnection(AmqpConnection):
             if awaits_message or channel.on_event is ignore_event:
                 self.drop(channel, exc)
             raise
+
         self._note_round_trip(time.monotonic() - now)
         for each in awaited:
             if each.error is not None:
@@ -275,6 +285,7 @@ class SharedAmqpConnection(AmqpConnection):
         now = time.monotonic()
         if not awaited.done:
             self._asked_at = self._asked_at or now
+
         while not (
             self.wait(awaited, min(deadline, now + timeouts.silence_s / 2))
             or self.wait(awaited, time.monotonic() + _GRACE_S)
@@ -285,11 +296,14 @@ class SharedAmqpConnection(AmqpConnection):
             alarm = self.blocked_by
             is_silent = bool(asked_at) and now - asked_at >= _SILENCE_TOLERANCE * timeouts.silence_s
             if self.agreed_heartbeat_s and self.holds_claims():
+                # Closing would requeue the tasks, so only missed heartbeats give up this connection.
                 is_silent = False
+
             if is_silent or now >= deadline:
                 text = f"{self.peer} did not answer within {min(bound_s, timeouts.silence_s):.3g} s"
                 hint = f"it has an alarm: {alarm}" if alarm else "if it is only busy, raise broker_connection_timeout"
                 made = connection_error(f"{text}; {hint}", maybe_done=True)
+
                 if not alarm and self._endpoint is not None:
                     self.cluster.suspect(self._endpoint)
                 if is_silent and not alarm and sock is not None:
@@ -299,7 +313,9 @@ class SharedAmqpConnection(AmqpConnection):
                 if now >= deadline:
                     timeouts.record_timeout(now)
                     raise made
+
             self._probe_server()
+
         if not isinstance(awaited.error, StoreUnavailable):
             timeouts.record_reply()
 
@@ -401,12 +417,14 @@ class SharedAmqpConnection(AmqpConnection):
         if not self.is_open:
             self._finish_if_failed()
             return False
+
         try:
             self._read_available()
             sock = self._sock
             now = time.monotonic()
             if sock is None:
                 return False
+
             if self.agreed_heartbeat_s and now - self._received_at > _SILENT_INTERVALS * self.agreed_heartbeat_s:
                 self._fail(
                     sock,

@@ -34,6 +34,7 @@ class AmqpSocket:
         self.was_emptied = False
         """Whether the last read has probably left no data behind. With TLS, a read returns only one record."""
         self._is_plain = tls is None
+
         context = tls and tls.context()
         try:
             sock = socket.create_connection(target, timeout_s)
@@ -41,6 +42,7 @@ class AmqpSocket:
             raise connection_error(
                 f"{self.peer} cannot be reached: {str(exc) or type(exc).__name__}", maybe_done=False
             ) from exc
+
         tune_tcp(sock)
         try:
             if tls and context:
@@ -51,6 +53,7 @@ class AmqpSocket:
             if isinstance(exc, OSError):
                 raise handshake_error(exc, self.peer) from exc
             raise
+
         self._sock = sock
         self.fd = sock.fileno()
         self._tls_lock = threading.Lock() if tls is not None else nullcontext()
@@ -89,14 +92,18 @@ class AmqpSocket:
             try:
                 with self._tls_lock:
                     self.wrote_bytes += self._alive().send(view[self.wrote_bytes :])
+                # The timeout counts from the last progress.
                 deadline = 0.0
                 continue
             except _WANTS as exc:
+                # With TLS, a write may have to wait for input.
                 for_writing = not isinstance(exc, ssl.SSLWantReadError)
+
             now = time.monotonic()
             deadline = deadline or now + timeout_s
             if now >= deadline:
                 raise TimeoutError
+
             if for_writing:
                 wait_writable(self.fd, deadline - now)
             else:

@@ -70,6 +70,7 @@ class UnconfirmedPublisher:
             )
             for one in items
         ]
+
         try:
             channel.send(b"".join(frames))
         except STORE_ERRORS as exc:

@@ -89,6 +89,7 @@ class AmqpAddress(Struct, frozen=True, kw_only=True):
         merged_options = _merge_options(urls, options)
         reject_misspelled_options(merged_options, OPTIONS, "AMQP")
         tls = parse_tls_options(";".join(each.text for each in urls), options, wanted=urls[0].scheme in _TLS_SCHEMES)
+
         return AmqpAddress(
             endpoints=tuple(_parse_endpoint(each, merged_options, tls is not None) for each in urls),
             vhost=_parse_vhost(urls, merged_options),
@@ -113,7 +114,7 @@ class AmqpAddress(Struct, frozen=True, kw_only=True):
 
     @property
     def store_id(self) -> str:
-        """An identifier of the servers and the virtual host, without credentials."""
+        """An identifier of the servers and the virtual host, without credentials: ``amqp://a:5672,b:5672/shop``."""
         hosts = ",".join(sorted(f"{each.host}:{each.port}" for each in self.endpoints))
         return f"amqp://{hosts}/{self.vhost}"
 
@@ -154,10 +155,12 @@ def _split_urls(url: str | Sequence[str]) -> list[Url]:
     text = url if isinstance(url, str) else ";".join(url)
     if not text.strip("; "):
         raise StoreMisconfigured("the URL of the RabbitMQ server is empty; write amqp://user:password@host:5672/vhost")
+
     try:
         found = parse_urls(text)
     except ImproperlyConfigured as exc:
         raise StoreMisconfigured(str(exc)) from exc
+
     for each in found:
         if each.scheme not in SCHEMES:
             raise StoreMisconfigured(
@@ -221,6 +224,7 @@ def _parse_heartbeat(merged_options: Mapping[str, Any]) -> float:
                 seconds = float(value or 0)
             except (TypeError, ValueError) as exc:
                 raise StoreMisconfigured(f"{name}={value!r} is not a number of seconds") from exc
+
             if not 0 <= seconds <= HEARTBEAT_S_MAX:
                 raise StoreMisconfigured(
                     f"{name}={value!r} is out of range; use seconds from 0 (no heartbeats) to {HEARTBEAT_S_MAX}"

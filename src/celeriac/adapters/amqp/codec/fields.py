@@ -80,6 +80,7 @@ def _encode_value(value: object, depth: int) -> bytes:
     encode = _ENCODERS.get(type(value))
     if encode is not None:
         return encode(value)
+
     if isinstance(value, Mapping):
         return b"F" + _encode_table(value, depth + 1)
     if isinstance(value, (list, tuple)):
@@ -87,6 +88,7 @@ def _encode_value(value: object, depth: int) -> bytes:
             raise EncodeError(f"the value is nested more than {DEPTH_MAX} levels deep")
         data = b"".join([_encode_value(one, depth + 1) for one in value])
         return b"A" + _pack_u32(len(data)) + data
+
     for kind in (str, bool, int, float, bytes, datetime, Decimal):
         if isinstance(value, kind):  # a subclass, such as a member of an enumeration
             return _ENCODERS[kind](value)
@@ -162,11 +164,14 @@ def _decode_table(data: bytes, at: int, limit: int, depth: int) -> tuple[dict[st
     at, end = _container_bounds(data, at, limit, depth)
     table: dict[str, Any] = {}
     while at < end:
+        # An entry is the name's length in one byte, the name, a type tag and the value.
+        # {"id": "a"} is b"\x02id" + b"S" + b"\x00\x00\x00\x01a".
         start = at + 1
         at = start + data[at]
         name = data[start:at].decode("utf-8", "ignore")
         tag = data[at]
         at += 1
+
         if tag == _TEXT:
             start = at + 4
             at = start + _u32_at(data, at)[0]
@@ -175,6 +180,7 @@ def _decode_table(data: bytes, at: int, limit: int, depth: int) -> tuple[dict[st
             table[name] = None
         else:
             table[name], at = _decode_value(data, at, tag, end, depth)
+
         if at > end:
             raise ProtocolError("an entry of a field table is longer than the table")
     return table, end
@@ -205,14 +211,17 @@ def _decode_value(data: bytes, at: int, tag: int, limit: int, depth: int) -> tup
     fixed = _FIXED.get(tag)
     if fixed is not None:
         return fixed.unpack_from(data, at)[0], at + fixed.size
+
     if tag in (_TEXT, _BYTES):
         start = at + 4
         end = start + _u32_at(data, at)[0]
         return (_decode_text(data[start:end]) if tag == _TEXT else data[start:end]), end
+
     if tag == _TABLE:
         return _decode_table(data, at, limit, depth + 1)
     if tag == _ARRAY:
         return _decode_array(data, at, limit, depth + 1)
+
     if tag == _VOID:
         return None, at
     if tag == _TIMESTAMP:

@@ -164,10 +164,12 @@ class _Source(NamedTuple):
 def _build_source(channel: int, consumer_tag: bytes, destination: bytes) -> _Source:
     """Build a `_Source` from the encoded exchange and routing key in `destination`. Raises ProtocolError."""
     exchange, routing_key = parse_destination(destination)
+
     method = b"".join((_DELIVERY, bytes((len(consumer_tag),)), consumer_tag))
     begin = _frame(_METHOD, channel, len(method) + TAG_BYTES + len(destination)) + method
     middle = destination + _between(FRAME_END, _HEADER, channel)
     layout = Struct(f">{len(begin)}sQ?{len(middle)}sIHxxQ")
+
     return _Source(
         layout=layout.unpack_from,
         size_bytes=layout.size,
@@ -208,6 +210,7 @@ class FrameParser:
         self.made_progress = False
         """Whether the last `feed` completed a frame. Bytes that complete no frame do not show that the peer is alive.
         """
+
         self._pieces: list[bytes] = []
         self._have = 0
         self._need = OVERHEAD
@@ -225,15 +228,18 @@ class FrameParser:
         """
         if self._failure is not None:
             raise ProtocolError(str(self._failure))
+
         self._have += len(data)
         if self._have < self._need:
             self._pieces.append(data)
             self.made_progress = False
             return []
+
         if self._pieces:
             self._pieces.append(data)
             data = b"".join(self._pieces)
             self._pieces = []
+
         events: list[Event] = []
         try:
             at = self._parse(data, events)
@@ -241,6 +247,7 @@ class FrameParser:
             self._failure = exc
             self._partial.clear()
             raise
+
         self._have = len(data) - at
         self.made_progress = at > 0
         if self._have:
@@ -253,10 +260,14 @@ class FrameParser:
         end = len(data)
         partial = self._partial
         size_max = self.frame_max - OVERHEAD
+
         while end - at >= OVERHEAD:
             kind, channel, size = _frame_at(data, at)
+            # A frame is its kind (1 byte), channel (2), payload size (4), payload and end marker (1).
+            # A heartbeat is b"\x08" + b"\x00\x00" + b"\x00\x00\x00\x00" + b"\xce".
             start = at + 7
             stop = start + size
+
             if (size > size_max and (kind != _HEADER or size > self.header_bytes_max)) or kind not in _KINDS:
                 raise _invalid_frame_error(data, at, self.frame_max)
             if stop >= end:
@@ -265,6 +276,7 @@ class FrameParser:
             if data[stop] != FRAME_END:
                 raise ProtocolError(f"a frame of {size} bytes lacks its end marker")
             at = stop + 1
+
             if kind == _METHOD:
                 if partial and channel in partial:
                     raise ProtocolError(f"a method frame arrived in the middle of a message on channel {channel}")
@@ -278,6 +290,7 @@ class FrameParser:
                 self._header(data[start:stop], channel, events)
             else:
                 events.append(_parse_heartbeat(channel, size))
+
         self._need = OVERHEAD
         return at
 
@@ -288,6 +301,7 @@ class FrameParser:
         begin = at + TAG_BYTES
         if begin > stop:
             raise ProtocolError("a basic.deliver is truncated")
+
         cache_key = channel, data[name:at], data[begin:stop]
         source = self._sources.get(cache_key)
         if source is None:
@@ -295,9 +309,11 @@ class FrameParser:
                 self._sources.clear()
             source = _build_source(*cache_key)
             self._sources[cache_key] = source
+
         first = start - _FRAME_HEAD_BYTES
         at = self._parse_deliveries_fast(source, data, first, events)
         if at == first:
+            # The fast path took nothing, so the header and the body follow frame by frame.
             number, redelivered = tag_at(data, begin - TAG_BYTES)
             fields = (source.consumer_tag, number, redelivered != 0, source.exchange, source.routing_key)
             self._partial[channel] = _PartialMessage(Deliver, fields)
@@ -316,10 +332,12 @@ class FrameParser:
         to_header = size_bytes - _HEAD_SEEN_BYTES
         size_max = self.frame_max - OVERHEAD
         body_max = min(size_max, self.body_bytes_max - self._buffered_bytes)
+
         while at <= last:
             head, number, redelivered, between, size, class_id, body_bytes = layout(data, at)
             if head != begin or between != middle:
                 break
+
             start = at + to_header
             stop = start + size
             body_at = stop + OVERHEAD
@@ -333,6 +351,7 @@ class FrameParser:
                 or not 0 < body_bytes <= body_max
             ):
                 break
+
             header = data[start:stop]
             body = data[body_at:end]
             events.append(Deliver(channel, consumer_tag, number, redelivered, exchange, routing_key, header, body))

@@ -89,6 +89,7 @@ def encode_properties(properties: Properties) -> bytes:
                 flags |= flag
                 pieces.append(encode_short_string(name, text))
 
+    # AMQP fixes the order of the values. The flags only say which of them are present.
     texts(_TEXTS_BEFORE)
     if properties.headers:
         flags |= _HEADERS
@@ -98,11 +99,13 @@ def encode_properties(properties: Properties) -> bytes:
         if number is not None:
             flags |= flag
             pieces.append(_encode_number(name, number, _BYTE_MAX, 1))
+
     texts(_TEXTS_BETWEEN)
     if properties.timestamp is not None:
         flags |= _TIMESTAMP
         pieces.append(_encode_number("timestamp", properties.timestamp, _TIMESTAMP_MAX, 8))
     texts(_TEXTS_AFTER)
+
     pieces[0] = flags.to_bytes(2, "big")
     return b"".join(pieces)
 
@@ -155,12 +158,14 @@ def _decode_values(header: bytes, flags: int) -> tuple[Mapping[str, Any], int]:
         start = at
         at += 4 + int.from_bytes(header[at : at + 4], "big")
         found["headers"] = header[start:at]
+
     if flags & _DELIVERY_MODE:
         found["delivery_mode"] = header[at]
         at += 1
     if flags & _PRIORITY:
         found["priority"] = header[at]
         at += 1
+
     texts(_TEXTS_BETWEEN)
     if flags & _TIMESTAMP:
         found["timestamp"] = int.from_bytes(header[at : at + 8], "big")

@@ -41,6 +41,8 @@ def publish_frames(
         raise BrokerRejected(
             f"the headers take {head} bytes, and this connection's frames hold {most}; use smaller headers"
         )
+
+    # 60 is the class of `basic`, 3 the kind of a body frame, and 0xCE ends every frame.
     pieces = [begin, _sized(head, 60, 0, size), properties, b"\xce"]
     for at in range(0, size, most):
         piece = body[at : at + most]

@@ -118,12 +118,18 @@ class _KeptDelivery(NamedTuple):
 
 
 def hold_queue_name(instance: str, queue: str) -> str:
-    """Return the name of a node's hold queue for `queue`. `instance` must not contain a dot."""
+    """Return the name of a node's hold queue for `queue`, such as ``celeriac.hold.3f9c0a1b5d7e.mail``.
+
+    `instance` must not contain a dot.
+    """
     return _prefixed_name(f"{HOLD_PREFIX}{instance}.", queue)
 
 
 def front_queue_name(queue: str) -> str:
-    """Return the name of the queue that offers interrupted tasks to all nodes before they go to the end of `queue`."""
+    """Return the name of the queue that offers interrupted tasks to all nodes before they go to the end of `queue`.
+
+    That of the queue ``mail`` is ``celeriac.front.mail``.
+    """
     return _prefixed_name(FRONT_PREFIX, queue)
 
 
@@ -206,14 +212,17 @@ class DeliveryDispatcher:
         self.instance = instance
         self._former_ids: set[str] = set()
         """This process's earlier owner ids."""
+
         self.is_node = False
         """Whether this process is a worker node. Only nodes run tasks, so only they record the start of suspects."""
         self.must_claim = False
         """Whether a state store exists in which possible duplicates must be claimed."""
+
         self.on_delayed_arrival: Callable[[Message], None] = lambda _message: None
         """Called for each delivery with a due time. It must not block."""
         self.wake_listener: Callable[[], None] = lambda: None
         """Called when a delivery becomes ready or is kept, which may be long after its arrival. It must not block."""
+
         self.pending_work: deque[tuple[Disposition, UnackedDelivery]] = deque()
         """Deliveries that need a server operation before, or instead of, being handed out."""
         self.done: list[tuple[InboundChannel, int]] = []
@@ -222,6 +231,7 @@ class DeliveryDispatcher:
         """Deliveries to relay at once, each with its channel. If this node died holding them, those from a front queue
         would lose their precedence, and those near the delivery limit might be dropped by the server.
         """
+
         self.error: AmqpError | None = None
         """The error that last closed a channel."""
         self._decoder = FastDecoder()
@@ -246,6 +256,7 @@ class DeliveryDispatcher:
             if type(event) is not Deliver:
                 self._handle_event(inbound, event)
                 continue
+
             consumer = inbound.consumers.get(event.consumer_tag)
             if consumer is None:
                 text = "a message arrived for the unknown consumer %r; it returns to its queue when this worker stops"
@@ -269,9 +280,11 @@ class DeliveryDispatcher:
             message, marks, delivery_count, head = decoded
         else:
             message, marks, deaths, delivery_count = decode_message(frame.header, frame.body, feed.queue)
+
         # A copy that expired in the hold queue, because this node was slow, arrives through the task queue.
         if marks.copy and self._adopt_relayed_copy(message, marks, inbound, consumer, frame):
             return
+
         if frame.exchange:
             message = _with_routing(message, frame, feed)
         key = next(self.table.keys)
@@ -279,9 +292,11 @@ class DeliveryDispatcher:
         delivery = UnackedDelivery(
             key, message, head, marks, frame.header, inbound, frame.delivery_tag, consumer, frame.redelivered, now
         )
+
         self.table.held[key] = delivery
         consumer.unacked += 1
         feed.unacked += 1
+
         if (
             type(frame) is Deliver
             and (marks is NO_MARKS or is_original_copy(marks.copy))
@@ -305,6 +320,7 @@ class DeliveryDispatcher:
         owner = self._previous_owner(delivery, deaths)
         is_suspect = self._count_earlier_deliveries(delivery, requeues, owner)
         came_back = requeues > 0 or was_dead_lettered
+
         eta_at = delivery.message.eta_at
         if eta_at is not None:
             self.on_delayed_arrival(delivery.message)
@@ -313,9 +329,11 @@ class DeliveryDispatcher:
             left_s=0.0 if eta_at is None else eta_at - time.time(),
             was_delayed=was_dead_lettered or exchange.startswith(PREFIX),
         )
+
         was_delivered = requeues > 0 or owner is not None
         may_be_duplicate = needs_claim(delivery.marks.copy, was_delivered=was_delivered, was_forwarded=bool(deaths))
         delivery.needs_claim = self.must_claim and may_be_duplicate
+
         if self.is_node:
             delivery.is_suspect = is_suspect or delivery.crashes > 0
             if owner is not None and delivery.crashes > delivery.marks.crashes:
@@ -323,6 +341,7 @@ class DeliveryDispatcher:
             is_urgent = delivery.is_fetched or delivery_count >= DELIVERY_COUNT_LIMIT
             if is_urgent and not delivery.consumer.feed.is_hold:
                 self.urgent.append((delivery, delivery.inbound))
+
         self.dispatch(disposition, delivery)
 
     def _previous_owner(self, delivery: UnackedDelivery, deaths: Sequence[DeathRecord]) -> str | None:
@@ -345,9 +364,11 @@ class DeliveryDispatcher:
         returned_in_attempt = self.table.returned(delivery.message, marks) if requeues else 0
         unexplained_requeues = 0 if returned_in_attempt else requeues
         delivery.was_requeued_here = returned_in_attempt > 0
+
         earlier_attempts = max(marks.attempts + requeues, returned_in_attempt)
         delivery.attempt = earlier_attempts + 1
         delivery.redelivered = earlier_attempts > 0
+
         delivery.crashes = count_crashes(marks.crashes, marks.running, owner, self.instance)
         delivery.history = history_after(marks, was_held=owner is not None, returns=unexplained_requeues)
         # Only a copy in the hold queue shows the next owner that the task was running.
@@ -426,6 +447,7 @@ class DeliveryDispatcher:
         """
         if self._kept_deliveries:
             self.dispatch_due(time.time())
+
         deliveries: list[UnackedDelivery] = []
         if len(queues) > 1:
             queues = sorted(queues, key=self._last_turns.__getitem__)
@@ -433,6 +455,7 @@ class DeliveryDispatcher:
             ready_queue = self.table.ready.get(queue)
             if not ready_queue or queue in paused_queues or len(deliveries) == limit:
                 continue
+
             self._last_turns[queue] = next(self._turns)
             is_single_active = ready_queue[0].consumer.feed.is_single_active
             available_count = self._count_in_turn(ready_queue) if is_single_active else len(ready_queue)
@@ -496,18 +519,23 @@ class DeliveryDispatcher:
             _log_discard(message, marks.copy, "that it was made from", "was taken by this worker")
             self.done.append((inbound, frame.delivery_tag))
             return True
+
         key = table.copies.pop(marks.copy, None)
         if key is None:
             return False
+
         delivery = table.held.pop(key)
         if marks.copy not in table.unconfirmed:
             self.done.append((delivery.inbound, delivery.tag))
         else:
+            # The original is acknowledged only once the server has confirmed its copy.
             table.unconfirmed[marks.copy] = (delivery.inbound, delivery.tag)
+
         delivery.consumer.unacked -= 1
         delivery.consumer.feed.unacked -= 1
         consumer.unacked += 1
         consumer.feed.unacked += 1
+
         delivery.inbound = inbound
         delivery.tag = frame.delivery_tag
         delivery.consumer = consumer
@@ -569,6 +597,7 @@ def _insert_ready(delivery: UnackedDelivery) -> None:
         position = sum(1 for _ in takewhile(lambda neighbor: neighbor.sort_key < delivery.sort_key, ready_queue))
         ready_queue.insert(position, delivery)
         return
+
     position = len(ready_queue)
     while (
         position

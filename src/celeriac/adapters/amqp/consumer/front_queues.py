@@ -64,6 +64,7 @@ class FrontQueues:
         task_queue = feed.task_queue
         name = front_queue_name(feed.task_queue)
         now = time.monotonic()
+
         with self._declaring:
             until, pause_s = self._backoff.get(task_queue, (0.0, _REDECLARE_S / 2))
             # A standby must not fetch the tasks of a queue that has a single active consumer.
@@ -71,6 +72,7 @@ class FrontQueues:
                 return False
             if now < self._declared_until.get(task_queue, 0.0):
                 return True
+
             had_leader = self._declared_until.pop(task_queue, None) is not None
             why = "it does not answer; delete it if this persists"
             try:
@@ -93,7 +95,9 @@ class FrontQueues:
                     raise
                 why = str(exc)
                 pause_s = _BACKOFF_MAX_S if is_not_permitted(exc) else pause_s
+
             self._backoff[task_queue] = (now + pause_s, min(2 * pause_s, _BACKOFF_MAX_S))
+
         text = "interrupted tasks of queue %s go to the end of the queue for now, because front queue %s cannot be used: %s"
         log.warning(text, task_queue, name, why, extra={"action": "amqp_no_front_queue", "queue": task_queue})
         return False
@@ -107,6 +111,7 @@ class FrontQueues:
         push = self._push
         if time.monotonic() < self._polled_at + FRONT_POLL_S:
             return
+
         feeds = [push.feeds[queue] for queue in queues if queue in push.feeds and queue not in push.paused]
         # A consumer without deliveries implies an empty queue, so an idle node sends no requests.
         feeds = [
@@ -114,6 +119,7 @@ class FrontQueues:
             for feed in feeds
             if (feed.unacked or feed.ready or not feed.consumers) and feed.inbound and not feed.was_cancelled
         ]
+
         backlogs: list[QueueFeed] = []
         try:
             if feeds:
@@ -152,6 +158,7 @@ class FrontQueues:
             )
         if count <= 0:
             return
+
         inbound = push.front_inbound or InboundChannel(push.connection)
         push.front_inbound = inbound
         feed = QueueFeed(task_feed.queue, task_feed.ready)
@@ -159,6 +166,7 @@ class FrontQueues:
         feed.source = front_queue_name(task_feed.task_queue)
         feed.kind = "quorum"
         feed.dead_letter_exchange = task_feed.dead_letter_exchange
+
         try:
             answers = inbound.channel.calls(
                 [(methods.basic_get(inbound.channel.number, feed.source), spec.Basic.GetOk)] * count
@@ -169,6 +177,7 @@ class FrontQueues:
                 table.end(inbound)
                 push.front_inbound = None
             raise
+
         consumer = AmqpConsumer(feed, "", 0)
         with table.lock:
             for answer in answers:

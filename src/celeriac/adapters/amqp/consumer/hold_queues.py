@@ -49,17 +49,20 @@ class HoldQueues:
         self._dispatcher = dispatcher
         self._fronts = fronts
         self.ttl_s = ttl_s
+
         self._by_front: dict[str, bool] = {}
         """Per task queue, whether its hold queue forwards to the front queue. Fixed, as queue arguments cannot change.
         """
         self._declarer = Declarer(connection)
         self._feeds: dict[str, QueueFeed] = {}
+
         self._stored: set[str] = set()
         """Names of the hold queues for which the server has confirmed a message."""
         self._doubtful: set[str] = set()
         """Names of the hold queues that may be unusable."""
         self._leaderless: list[str] = []
         """Names of the hold queues that were abandoned while empty."""
+
         self._failed: dict[str, int] = {}
         self._refused_until: dict[str, float] = {}
         """Per task queue for which no hold queue can be created, the monotonic time of the next attempt."""
@@ -86,12 +89,14 @@ class HoldQueues:
             # Checked every time, which recreates a deleted front queue.
             has_front = self._fronts.ensure_queue(task_feed)
             self._by_front.setdefault(task_queue, has_front)
+
         inbound = self._open_channel()
         feed = self._feeds.get(task_queue)
         if feed is not None and feed.source not in self._doubtful and _is_consumed(feed, inbound):
             return True
         if feed is None and time.monotonic() < self._refused_until.get(task_queue, 0.0):
             return False
+
         if feed is None:
             feed = QueueFeed(task_feed.queue, task_feed.ready)
             feed.task_queue = task_queue
@@ -99,6 +104,7 @@ class HoldQueues:
             feed.dead_letter_exchange = task_feed.dead_letter_exchange
             feed.is_hold = True
             feed.source = hold_queue_name(self._dispatcher.instance, task_queue)
+
         try:
             if task_queue not in self._feeds:
                 self._declarer.check_room_for_optional(feed.source)
@@ -114,6 +120,7 @@ class HoldQueues:
             if failed >= _FAILURES_MAX:
                 self._refuse(task_queue, exc)
             raise
+
         self._failed.pop(task_queue, None)
         self._feeds[task_queue] = feed
         self._consume(feed, inbound)
@@ -151,6 +158,7 @@ class HoldQueues:
         self._declare(feed.source, feed.task_queue)
         if self._has_leader(feed.source):
             return
+
         if feed.source not in self._stored:
             self._leaderless.append(feed.source)
         log.warning(
@@ -158,6 +166,7 @@ class HoldQueues:
             feed.source,
             extra={"action": "amqp_hold_queue_unavailable", "queue": feed.source},
         )
+
         feed.source = hold_queue_name(self._dispatcher.rename(), feed.task_queue)
         feed.consumers = ()
         self._declare(feed.source, feed.task_queue)
@@ -220,17 +229,20 @@ class HoldQueues:
         feeds = self._feeds
         self._feeds = {}
         self._delete_leaderless()
+
         # If a queue briefly had no consumer, messages may be leaving it by dead-lettering, which no count shows.
         had_gaps = next(self._numbers) > len(feeds) + 1
         inbound = self.inbound
         if inbound is None or not feeds or had_gaps:
             return
+
         channel = inbound.channel
         number = inbound.channel.number
         consumers = [consumer for feed in feeds.values() for consumer in feed.consumers]
         channel.calls(
             [(methods.basic_cancel(number, consumer.tag), spec.Basic.CancelOk) for consumer in consumers], _DELETE_S
         )
+
         with self._table.lock:
             # Deliveries that arrived before the reply are in no server count and would be deleted with their queue.
             self.process_incoming()
@@ -241,6 +253,7 @@ class HoldQueues:
             for found in channel.queue_counts(names, _DELETE_S)
             if not found.messages and not found.consumers
         ]
+
         # The server refuses a conditional delete of a quorum queue, and closes the connection.
         channel.calls([(methods.queue_delete(number, name), spec.Queue.DeleteOk) for name in unused], _DELETE_S)
 

@@ -65,6 +65,7 @@ class QueueKeepAlive:
         self._catalog = QueueCatalog(publisher)
         self._get_channel: AmqpChannel | None = None
         """The channel of `_get_and_return`. Most of those queues are empty, and then it serves the next one too."""
+
         self._catalog_at = 0.0
         """The monotonic time before which the catalog is not tried again."""
         self._has_read_catalog = False
@@ -72,6 +73,7 @@ class QueueKeepAlive:
         """The queues that were found in the catalog."""
         self._may_have_celery_delays = True
         """Whether to ask for Celery's delay queues without an entry, which Celery's workers do not add."""
+
         self._created_at = 0
         self._safe_s = 0.0
         """How long a queue may stay unused. 0 before the first round."""
@@ -85,6 +87,7 @@ class QueueKeepAlive:
             # A starting worker's own queues come first, since the number of queues may be limited.
             self._safe_s = _PAUSE_MIN_S
             return _PAUSE_MIN_S
+
         began_at = time.monotonic()
         try:
             with closing(self._connection):
@@ -96,6 +99,7 @@ class QueueKeepAlive:
         except STORE_ERRORS:  # the worker reports an outage on its other connections
             is_complete = False
             failed = []
+
         pause_s = min(self._safe_s, _PAUSE_MAX_S) / (1 if is_complete and not failed else _RETRIES)
         return max(_PAUSE_MIN_S, began_at + pause_s - time.monotonic())
 
@@ -115,11 +119,13 @@ class QueueKeepAlive:
             return
         except StoreUnavailable:
             return  # a cluster with a silent node creates no queue, but the existing ones can be used
+
         if self._created_at not in (0, created_at):
             if not self._has_policy:
                 log.warning(_HAS_POLICY, SENTINEL, extra={"action": "amqp_queues_expire"})
             self._has_policy = True
             self._absent_until.clear()
+
         self._created_at = created_at
         self._safe_s = max(_PAUSE_MIN_S, (time.time() - created_at) / 2)
 
@@ -141,6 +147,7 @@ class QueueKeepAlive:
             queues[-1]: partial(self._use_delays, queues) for queues in DELAY_GROUPS
         }
         uses[PARKED] = self._count
+
         for feed in feeds:
             queue = feed.task_queue
             uses[front_queue_name(queue)] = self._get_and_return
@@ -150,6 +157,7 @@ class QueueKeepAlive:
                 uses[dead_queue(queue)] = self._rotate_dead_letters
             else:
                 uses[dead_queue(queue)] = self._count
+
             # A busy or paused worker cancels its consumer.
             if not feed.consumers and not feed.needs_consumer:
                 uses[queue] = self._rotate_tasks if feed.kind == "quorum" and self._has_policy else self._count
@@ -188,6 +196,7 @@ class QueueKeepAlive:
         now = time.monotonic()
         if now < self._absent_until.get(name, 0.0):
             return True
+
         self._connection.open()
         try:
             use(name)

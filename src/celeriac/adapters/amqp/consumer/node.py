@@ -82,6 +82,7 @@ class MaintenanceThread(threading.Thread):
                 pause_s = _INTERVAL_S
             else:
                 backoff.reset()
+
             began = time.monotonic()
             self._called.wait(pause_s)
             if time.monotonic() - began < _GATHER_S:
@@ -141,6 +142,7 @@ class NodeConsumer:
         self._table = dispatcher.table
         table = dispatcher.table
         self._connection.holds_claims = lambda: table.held
+
         self.dispatcher = dispatcher
         self.push = push
         self._fronts = fronts
@@ -150,17 +152,20 @@ class NodeConsumer:
         self._refusals = refusals
         dispatcher.on_delayed_arrival = refusals.note_arrival
         dispatcher.wake_listener = self._wake_listener
+
         self.relay_s = RELAY_S
         self.queues: frozenset[str] = frozenset()
         """The queues that were listened to or taken from, and not given up since."""
         self.is_listening = False
         self.are_pauses_outdated = True
         """Whether the pauses must be read before anything more is taken."""
+
         self._running: frozenset[int] = frozenset()
         self._running_since = time.monotonic()
         self._pauses_at = 0.0
         self._starting = threading.Lock()
         self._records_starts_at = 0.0
+
         self._maintenance: MaintenanceThread | None = None
         self.keep_alive: QueueKeepAlive | None = None
         self._keep_alive_thread: MaintenanceThread | None = None
@@ -180,6 +185,7 @@ class NodeConsumer:
         self._publish_connection.timeouts.grows = True
         self.is_listening = True
         self._connection.has_reader = True
+
         new_queues = [queue for queue in queues if queue not in self.queues]
         if new_queues:
             self._add_queues(new_queues)
@@ -187,6 +193,7 @@ class NodeConsumer:
                 self._connection.open()  # also if all queues are paused, or `take` would report it as lost
                 self._read_pauses()
                 self.push.ensure_consumers(new_queues)
+
         if self.keep_alive is not None and self._keep_alive_thread is None:
             self._keep_alive_thread = MaintenanceThread(partial(self._keep_queues, self.keep_alive))
             self._keep_alive_thread.start()
@@ -229,6 +236,7 @@ class NodeConsumer:
         """Return up to `limit` deliveries, waiting until the monotonic `deadline`. Raises a store error."""
         if not self.queues.issuperset(queues):
             self._add_queues(queues)
+
         if not self.dispatcher.is_node:
             self._connection.open()
         elif not self._connection.is_open:
@@ -238,11 +246,13 @@ class NodeConsumer:
             raise BrokerUnavailable("the connection to RabbitMQ is lost") if error is None else copy_error(error)
         if not self.push.is_waiting:
             self._connection.poll_events(0.0)
+
         while True:
             if self.are_pauses_outdated:
                 self._read_pauses()
             deliveries = self.push.take(queues, limit)
             self.process_hold_queues()
+
             left_s = deadline - time.monotonic()
             if deliveries or left_s <= 0 or is_closed():
                 return deliveries
@@ -258,6 +268,7 @@ class NodeConsumer:
         """
         if self._publish_connection.is_blocked or time.monotonic() < self._records_starts_at:
             return
+
         try:
             with self._connection.reading_here():
                 self._relay.record_start(suspects)
@@ -267,6 +278,7 @@ class NodeConsumer:
                 self._records_starts_at = time.monotonic() + _UNRECORDED_S
                 text = "redelivered tasks cannot be marked as running; they run anyway, but a crash of this node is not counted: %s"
                 log.warning(text, exc, extra={"action": "amqp_start_not_recorded"})
+
         if self.push.is_waiting:
             self._connection.notify()
 
@@ -280,6 +292,7 @@ class NodeConsumer:
         running = frozenset(keys)
         self._running = running
         self._running_since = time.monotonic()
+
         with self._table.lock:
             over = [
                 held
@@ -287,6 +300,7 @@ class NodeConsumer:
                 if held.is_running and not held.is_start_recorded and held.is_handed_out and held.key not in running
             ]
         late = self._unmarked()
+
         for moved, is_running in ((over, False), (late, True)):
             if moved:
                 self._relay.move(moved, is_running=is_running)
@@ -339,6 +353,7 @@ class NodeConsumer:
         """
         self._publish_connection.heartbeat_tick()
         self._connection.heartbeat_tick()
+
         error: BaseException | None = None
         steps = (
             self.push.discard_stalled_channels,
@@ -353,6 +368,7 @@ class NodeConsumer:
             self.push.flush_acks,
             self._watch_refusals,
         )
+
         for step in steps:
             try:
                 step()
@@ -362,6 +378,7 @@ class NodeConsumer:
                     break
         if error is not None:
             raise error
+
         if self._relay.missing:
             return _OWNER_CHECK_S
         return FRONT_POLL_S if self._table.held else _INTERVAL_S
@@ -455,10 +472,12 @@ class NodeConsumer:
     def _has_surplus(self, feed: QueueFeed) -> bool:
         if not self._may_narrow(feed):
             return False
+
         with self._table.lock:
             deliveries = list(feed.ready)
         if not deliveries:
             return False
+
         return should_return(
             feed.load,
             waited_s=max(map(_slot_wait_s, deliveries)),
@@ -489,10 +508,12 @@ class NodeConsumer:
         unmarked = self._unmarked()
         if unmarked:
             self._relay.move(unmarked, is_running=True)
+
         now = time.monotonic()
         old = [delivery for delivery in self._relay.old(now - self.relay_s) if not self._keeps_place(delivery)]
         self._close_windows(old)
         exposed = filter(self._needs_early_relay, self._relay.old(now - _SHORT_TASK_S))
+
         running: list[UnackedDelivery] = []
         waiting: list[UnackedDelivery] = []
         for delivery in dict.fromkeys([*old, *exposed]):
@@ -500,6 +521,7 @@ class NodeConsumer:
                 running.append(delivery)
             else:
                 waiting.append(delivery)
+
         for deliveries, is_running in ((running, True), (waiting, False)):
             if deliveries:
                 self._relay.move(deliveries, is_running)

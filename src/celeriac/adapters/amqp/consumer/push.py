@@ -66,6 +66,7 @@ class PushConsumer:
         """How many tasks the node can run at once."""
         self.front_inbound: InboundChannel | None = None
         """The channel on which front queues are polled."""
+
         self._table = table
         self.dispatcher = dispatcher
         self._topology = topology
@@ -82,6 +83,7 @@ class PushConsumer:
             # Before any is handed out, because the caller's demand depends on what they turn out to be.
             plan = self._plan(queues, demand)
             deliveries = self.dispatcher.take_ready(queues, demand, self.paused)
+
         try:
             if plan:
                 self._subscribe(plan)
@@ -90,11 +92,13 @@ class PushConsumer:
             if not deliveries:
                 raise
             # Return the deliveries already taken; the next call raises the error.
+
         if plan and len(deliveries) < demand:
             # Deliveries that arrived with the reply trigger no wakeup.
             with self._table.lock:
                 self.process_incoming()
                 deliveries += self.dispatcher.take_ready(queues, demand - len(deliveries), self.paused)
+
         self.wanted = queues if len(deliveries) < demand else ()
         self._limiting_feeds = list(filter(self._is_used_up, map(self._feed, self.wanted))) if deliveries else ()
         if self._limiting_feeds:
@@ -197,8 +201,10 @@ class PushConsumer:
             and delivery.consumer.feed.queue == feed.queue
             and (delivery.message.eta_at or 0.0) <= wall
         ]
+
         if max(len(arrival_times), len(self.dispatcher.pending_work)) >= _UNTAKEN_MAX:
             return 0
+
         recent_since = time.monotonic() - _CHECK_S
         recent_count = sum(received_at > recent_since for received_at in arrival_times)
         room = sum(max(0, consumer.window - consumer.unacked) for consumer in feed.consumers)
@@ -226,6 +232,7 @@ class PushConsumer:
                 error = exc
                 feed.retry_at = time.monotonic() + _RETRY_S
                 feed.was_cancelled = True
+                # The same refusal comes at each retry, and is logged once.
                 if str(exc) != feed.refusal:
                     feed.refusal = str(exc)
                     log.warning(
@@ -287,6 +294,7 @@ class PushConsumer:
         if inbound is None:
             inbound = InboundChannel(self.connection)
             feed.inbound = inbound
+
         is_first = not feed.consumers
         consumer = inbound.consume(feed, f"c{next(self._numbers)}", window, self._table.lock)
         # Only the first can be refused, so the node does not stall for the other replies.
@@ -300,6 +308,7 @@ class PushConsumer:
                     feed.consumers = ()
                     self.process_incoming()
                 raise
+
         feed.retry_at = 0.0
         feed.refusal = ""
 
@@ -337,16 +346,19 @@ class PushConsumer:
         consumers = feed.consumers
         if inbound is None or not consumers:
             return
+
         # RabbitMQ closes the connection if a consumer is cancelled before its start is confirmed.
         self._await_start(consumers[-1], timeout_s)
         if feed.may_be_quorum and feed.load.ready_count:
             self._await_deliveries(inbound, consumers, timeout_s)
+
         with self._table.lock:
             self.process_incoming()
             inbound.forget_cancelled()
             feed.consumers = ()
             for consumer in consumers:
                 consumer.is_cancelled = True
+
         number = inbound.channel.number
         requests = [(methods.basic_cancel(number, consumer.tag), spec.Basic.CancelOk) for consumer in consumers]
         inbound.channel.calls(requests, timeout_s)

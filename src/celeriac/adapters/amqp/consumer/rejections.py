@@ -77,9 +77,11 @@ class Rejections:
         exchange = self._exchange(held)
         if exchange is None or held.is_in_task_queue or held.is_forwarded:
             return
+
         connection = self._publisher.connection
         connection.open()
         server_counts_on = server_version(connection.server) < _OWN_COUNTS_VERSION
+
         try:
             self._publisher.publish([_rejected_copy(held, exchange, server_counts_on=server_counts_on)])
         except (ChannelRefused, Nacked, StoreMisconfigured, DecodeError, EncodeError) as exc:
@@ -104,6 +106,7 @@ def _rejected_copy(held: UnackedDelivery, exchange: DeadLetterExchange, *, serve
         "exchange": routing.exchange,
         "routing-keys": [routing.routing_key],
     }
+
     properties = rejected_properties(held.header, death, server_counts_on=server_counts_on)
     routing_key = routing.routing_key if exchange.routing_key is None else exchange.routing_key
     return Outgoing(exchange.name, routing_key, properties, held.message.body)

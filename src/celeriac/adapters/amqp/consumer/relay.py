@@ -61,6 +61,7 @@ class HoldRelay:
         self._copies = copies
         self._settler = settler
         self._deduplicator = deduplicator
+
         self._working = threading.RLock()
         self._batch = _BATCH
         self._declarer = Declarer(connection)
@@ -82,12 +83,14 @@ class HoldRelay:
             with self._table.lock:
                 pending_work.extendleft(reversed(self._unclaimed))
                 self._unclaimed = []
+
         while pending_work:
             with self._working, self._table.lock:
                 batch = [pending_work.popleft() for _ in range(min(len(pending_work), self._batch))]
                 batch = [(disposition, held) for disposition, held in batch if self._table.held.get(held.key) is held]
                 if self._deduplicator.is_store_down:
                     batch = self._set_aside_unclaimed(batch)
+
             try:
                 self._work(batch)
             except BaseException as exc:
@@ -153,12 +156,14 @@ class HoldRelay:
                 for (disposition, held), result in zip(needs_claim, results, strict=True):
                     self._dispatcher.resolve_claim(disposition, held, result)
             batch[:] = [item for item in batch if item not in needs_claim]
+
         needs_owner_check = [
             (disposition, held) for disposition, held in batch if held.owner and disposition is not Disposition.DELAY
         ]
         for disposition, held in needs_owner_check:
             self._check_owner(held)
             batch.remove((disposition, held))
+
         early = [held for disposition, held in batch if disposition is Disposition.DELAY]
         if early:
             self._settler.delay(early)
@@ -200,6 +205,7 @@ class HoldRelay:
         """
         for one in suspects:
             one.is_start_recorded = True
+
         if not self._working.acquire(timeout=_LOCK_TIMEOUT_S):
             raise connection_error(
                 f"{self._connection.peer} is still busy with other copies to the hold queues", maybe_done=False
@@ -215,6 +221,7 @@ class HoldRelay:
             self.await_copies([*suspects, *self.relay_urgent()])
         finally:
             self._working.release()
+
         if not self._deduplicator.can_claim:
             return
         with self._table.lock:
@@ -250,6 +257,8 @@ class HoldRelay:
             except (BrokerRejected, EncodeError, DecodeError) as exc:
                 if isinstance(exc, Unroutable):
                     raise
+
+                # One message can fail the batch, so each is tried alone.
                 if len(held) > 1:
                     for one in held:
                         self.move([one], is_running)
@@ -262,6 +271,7 @@ class HoldRelay:
     def _move(self, wanted: Sequence[UnackedDelivery], is_running: bool) -> None:
         table = self._table
         movable = [one for one in wanted if not one.copy and not one.is_stuck and self.holds.ensure_queue(one)]
+
         with table.lock:
             # The wait for a hold queue can take seconds.
             held = [one for one in movable if table.held.get(one.key) is one]
@@ -281,6 +291,7 @@ class HoldRelay:
             ]
         if not moves:
             return
+
         try:
             self._copies.send(moves, names)
         except BaseException as exc:
@@ -288,6 +299,7 @@ class HoldRelay:
             with table.lock:
                 self._undo_copies(held, names, isinstance(exc, StoreUnavailable) and exc.maybe_done)
             raise
+
         self.holds.note_stored({move.to for move in moves})
         self._stored(names)
 

@@ -191,6 +191,7 @@ class Republisher:
                     left = [message for message in messages if message.id in ids]
                 messages[:] = left
             raise
+
         for _, messages in parents:
             messages.clear()
 
@@ -205,6 +206,7 @@ class Republisher:
             is_repeat = held.lineage is not None or _may_have_published(held.history)
             if held.lineage is None:
                 held.lineage = self._lineage(held, is_repeat=is_repeat)
+
             if held.lineage:
                 copies = follow_copies(held.message, held.copy_id, held.lineage, messages)
                 marks += [DeliveryMarks(copy=copy) for copy in copies]
@@ -299,8 +301,10 @@ class Republisher:
         ]
         if dead_letters:
             self._dead.declare(dead_letters)
+
         now = time.time()
         items = [_fit_copy(self._copy(move, name, now), move, now) for move, name in zip(moves, names, strict=True)]
+
         if any(move.to or move.death_info is not None for move in moves):
             try:
                 self._publisher.publish(items)
@@ -320,6 +324,7 @@ class Republisher:
         task_queue = held.consumer.feed.task_queue
         if move.death_info is not None:
             return dead_copy(task_queue, held.header, message.body, move.death_info, self._dead_keep_s, message.routing)
+
         history = after(held.history, move.cause)
         marks = DeliveryMarks(
             attempts=0 if is_original_copy(name) else held.attempt,
@@ -329,6 +334,7 @@ class Republisher:
             suspect=held.is_suspect,
             history=history,
         )
+
         until = now + move.after_s if move.after_s > 0 else None
         eta_at = message.eta_at if until is None else until
         route = Route("", move.to or task_queue)
@@ -338,6 +344,7 @@ class Republisher:
             # A copy whose only purpose is the delay would come straight back from the task queue.
             delayed = replace(_addressed_to_task_queue(held), eta_at=eta_at)
             (route,) = self._topology.routes((delayed,), now, must_delay=move.only_delays)
+
         try:
             properties = copy_properties(held.header, marks, eta_at=until, routing=message.routing)
         except (EncodeError, DecodeError):
@@ -388,5 +395,6 @@ def _encode_outgoing(message: Message, route: Route, marks: DeliveryMarks | None
         if isinstance(priority, int) and number > highest and (maximum or get_converter() is None):
             text = f"priority is {priority}; queue {message.queue!r} supports priorities from 0 to {highest}"
             refuse_or_warn(BrokerRejected(text), "it counts as the queue's highest")
+
     properties, body = encode_message(message, marks, priority=number)
     return route.address(properties, body)

@@ -61,15 +61,18 @@ class AmqpSettler:
         table = self._table
         if table.copies:
             self._await_copies(settlements)
+
         stale: list[Receipt] = []
         acked: list[UnackedDelivery] = []
         others: list[tuple[UnackedDelivery, Verdict]] = []
         back: dict[UnackedDelivery, Verdict] = {}
         is_node = self._dispatcher.is_node
+
         if any(one for one in settlements if one.follow_ups or one.records):
             raise StoreRejected(
                 "RabbitMQ cannot commit records or follow-ups with a settlement: publish, write and settle in that order"
             )
+
         with table.lock:
             for settlement in settlements:
                 receipt = settlement.receipt
@@ -88,6 +91,7 @@ class AmqpSettler:
                 else:
                     table.remove(held)
                     others.append((held, verdict))
+
         if others:
             acked += self._release_or_bury(others, acked)
         if back:
@@ -142,9 +146,11 @@ class AmqpSettler:
             or isinstance(why, (BrokerUnavailable, BackendUnavailable))
         ):
             return False
+
         with self._table.lock:
             if self._table.held.get(held.key) is held:
                 self._dispatcher.keep(held)
+
         text = "message %s of queue %s waits in this worker until it is due, because the server cannot delay it: %s"
         # Without permission for delays this applies to every delayed message, so only the first is a warning.
         is_repeat = isinstance(why, DelaysRefused) and self._has_kept
@@ -159,6 +165,7 @@ class AmqpSettler:
             mine = [(one, verdict) for one, verdict in held if table.held.get(one.key) is one]
             for one, _ in mine:
                 table.remove(one)
+
         try:
             acked = self._copy_or_requeue(mine)
         except BaseException:
@@ -168,6 +175,7 @@ class AmqpSettler:
                     if verdict is not _LATER and not one.is_handed_out and not one.inbound.is_closed:
                         self._dispatcher.offer(one)
             raise
+
         if acked:
             self._acknowledge(acked)
 
@@ -177,6 +185,7 @@ class AmqpSettler:
         done: list[UnackedDelivery] = []
         moves: list[CopyRequest] = []
         rejected = {held for held, verdict in others if isinstance(verdict, Bury) and verdict.by_task}
+
         for held, verdict in others:
             if held in rejected:
                 self._rejections.forward(held)
@@ -187,6 +196,7 @@ class AmqpSettler:
             else:
                 has_backlog = held.consumer.feed.task_queue in self._table.backlogs
                 moves.append(_copy_request(held, verdict, has_backlog=has_backlog))
+
         verdicts = dict(others)
         refused = self._move(moves) if moves else ()
         for move in moves:
@@ -196,6 +206,7 @@ class AmqpSettler:
                 back.append(move.held)
             else:
                 self._keep_refused(move)
+
         self._requeue(back)
         to_reject = {held for held in done if held in rejected and held.is_in_task_queue}
         self._reject(to_reject)
@@ -219,6 +230,7 @@ class AmqpSettler:
             if move.only_delays:
                 self._dispatcher.keep(held)
                 return
+
             held.is_handed_out = False
             held.is_start_recorded = False
             held.needs_copy = True
@@ -302,12 +314,14 @@ def _requeue_locally(table: UnackedTable, back: dict[UnackedDelivery, Verdict]) 
     for held, verdict in back.items():
         if held.key not in table.held:  # its channel has closed
             continue
+
         held.is_handed_out = False
         held.is_start_recorded = False
         _count_start(held, verdict)
         held.attempt += 1
         held.redelivered = True
         held.consumer.feed.ready.append(held)
+
     for ready in {held.consumer.feed.queue: held.consumer.feed.ready for held in back}.values():
         in_turn = sorted(ready, key=lambda held: held.sort_key)
         ready.clear()
@@ -321,6 +335,7 @@ def _copy_request(held: UnackedDelivery, verdict: Verdict, has_backlog: bool) ->
             verdict.reason, time.time(), crashes + verdict.crashed, verdict.parked, held.history * verdict.parked
         )
         return CopyRequest(held, crashes, death_info=death_info)
+
     if isinstance(verdict, Release):
         is_urgent = has_backlog and (held.is_suspect or held.needs_copy or bool(verdict.interruption))
         return CopyRequest(

@@ -52,9 +52,11 @@ class DeliveryTags:
         tags.sort()
         low = self._low
         done = self._done
+        # The usual case: the tags continue the settled ones without a gap.
         if tags and not done and tags == [*range(low, low + len(tags))]:
             self._low += len(tags)
             return tags[-1], []
+
         top = 0
         alone: list[int] = []
         for tag in tags:
@@ -67,6 +69,7 @@ class DeliveryTags:
             else:
                 done.add(tag)
                 alone.append(tag)
+
         self._low = low
         return top, alone
 
@@ -122,6 +125,7 @@ class QueueFeed:
         self.source = queue
         """The queue that is actually consumed."""
         self.is_hold = False
+
         self.is_changing = False
         """Whether a thread is starting or cancelling consumers."""
         self.needs_consumer = False
@@ -130,6 +134,7 @@ class QueueFeed:
         """The arguments for basic.consume."""
         self.epoch = -1
         """The epoch of the connection on which the queue is known to exist."""
+
         self.kind = "classic"
         self.may_be_quorum = False
         """Also true if `kind` is only assumed, because this user may not declare the queue."""
@@ -140,6 +145,7 @@ class QueueFeed:
         self.dead_letter_exchange: DeadLetterExchange | None = None
         self.is_single_active = False
         """Whether cancelling the consumer would hand the queue to a standby."""
+
         self.ready = ready
         """Deliveries that have not been taken yet. Shared by all feeds of a task queue."""
         self.unacked = 0
@@ -148,6 +154,7 @@ class QueueFeed:
         """The active consumers, oldest first."""
         self.inbound: InboundChannel | None = None
         """The consumer's channel, if the feed has a dedicated one."""
+
         self.refusal = ""
         """The server's last error for consuming this queue."""
         self.retry_at = 0.0
@@ -221,6 +228,7 @@ class InboundChannel:
         with table_lock:
             self.consumers[tag] = consumer
             feed.consumers += (consumer,)
+
         qos = methods.basic_qos(self.channel.number, window)
         consume = methods.basic_consume(self.channel.number, feed.source, tag, arguments=feed.arguments)
         try:
@@ -410,6 +418,7 @@ class UnackedTable:
         """Deliveries by key, in the order of their arrival or last relay."""
         self.ready: dict[str, deque[UnackedDelivery]] = {}
         """Deliveries that have not been taken yet, by task queue."""
+
         self.copies: dict[str, int] = {}
         """Copies in flight to a hold queue: copy id to the key of the original."""
         self.orphans: dict[str, bool] = {}
@@ -423,6 +432,7 @@ class UnackedTable:
         """Task queues that have a backlog and a front queue."""
         self.keys = count(secrets.randbits(_KEY_BITS))
         """The unused delivery keys."""
+
         self._done: deque[tuple[float, Sequence[Fingerprint]]] = deque()
         """Recent settlements with their monotonic times."""
         self._done_count = 0
@@ -467,11 +477,13 @@ class UnackedTable:
             if held.copy:
                 self.copies.pop(held.copy, None)
             held.consumer.feed.unacked -= 1
+
         for ready in self.ready.values():
             if ready:
                 left = [held for held in ready if held.inbound is not inbound]
                 ready.clear()
                 ready.extend(left)
+
         for consumer in inbound.consumers.values():
             consumer.feed.remove_consumer(consumer)
         inbound.consumers.clear()

@@ -79,16 +79,19 @@ def decode_broadcast(deliver: Deliver) -> bytes:
     _, sent = decode_properties(deliver.header)
     if sent.content_type == RAW_CONTENT_TYPE:
         return deliver.body
+
     try:
         headers = table_to_json(sent.table())
     except RecursionError:
         raise ProtocolError("headers are nested too deeply") from None
+
     fields: dict[str, Any] = {"delivery_mode": sent.delivery_mode or 1}
     for name in ("correlation_id", "reply_to"):
         if getattr(sent, name):
             fields[name] = getattr(sent, name)
     fields["delivery_info"] = {"exchange": deliver.exchange, "routing_key": deliver.routing_key}
     fields |= {"priority": sent.priority or 0, "body_encoding": "base64", "delivery_tag": str(uuid4())}
+
     return b"".join(
         (
             _ENVELOPE_PREFIX,

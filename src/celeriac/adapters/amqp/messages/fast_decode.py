@@ -150,6 +150,7 @@ class FastDecoder:
             for layout in self._layouts.get(len(header), ()):
                 if layout.cut_constants(header) == layout.constants:
                     return _assemble(layout.shape, layout.cut_values(header), body, queue)
+
             found = self._match(header)
             if found is None:
                 return None
@@ -167,10 +168,12 @@ class FastDecoder:
         last_properties = _LAST_PROPERTIES.get(header[_FLAGS_AT:_CONTENT_TYPE_AT])
         if last_properties is None or len(header) > _HEADER_BYTES_MAX:
             return None
+
         encoding_at = _CONTENT_TYPE_AT + 1 + header[_CONTENT_TYPE_AT]
         table_at = encoding_at + 1 + header[encoding_at]
         entries_at = table_at + _LENGTH_BYTES
         priority_at = entries_at + _length_at(header, table_at)[0] + 1
+
         root_key = header[:_CLASS_BYTES] + header[_FLAGS_AT:table_at]
         found = _follow(self._roots.get(root_key), header, entries_at, priority_at)
         if found is None and _should_learn(next(self._shape_misses)):
@@ -178,6 +181,7 @@ class FastDecoder:
             found = _follow(self._roots.get(root_key), header, entries_at, priority_at)
         if found is None:
             return None
+
         _, spans = found
         at = priority_at + 1
         for is_present in last_properties:
@@ -191,12 +195,16 @@ class FastDecoder:
         shape = _build_shape(header, tags)
         if shape is None or sum(map(len, constants)) > _CONSTANT_BYTES_MAX:
             return
+
         self._time_limits.add((shape.head.time_limit_s, shape.head.soft_time_limit_s))
         if len(self._time_limits) > _TIME_LIMITS_MAX:
             self._value_tags["timelimit"] = b"A"
+
         self._shape_count += 1
+        # A full cache is emptied, and the shapes that are still in use are learned again.
         if self._shape_count % _CACHED_MAX == 0:
             self._roots.clear()
+
         node = self._roots.setdefault(root_key, _Node())
         for constant, tag in zip(constants[:-1], tags.values(), strict=True):
             node = node.add(constant, VALUE_BYTES.get(tag))
@@ -230,6 +238,7 @@ def _follow(
                 break
         else:
             return None
+
         size = node.value_bytes
         if size is None:
             (size,) = _length_at(header, start)
@@ -238,6 +247,7 @@ def _follow(
             start += _LENGTH_BYTES
         at = start + size
         spans.append((start, at))
+
         if node.shape is not None:
             return (node.shape, spans) if start == priority_at else None
     return None
@@ -255,11 +265,14 @@ def _assemble(
         headers = shape.text_template % encoded
     else:
         headers = shape.template % tuple(map(_encode, values))
+
+    # A field that the shape lacks has the position -1, and so picks this None.
     values.append(None)
     task_id, task, shadow, eta, expires, root_id, parent_id, group, argsrepr, kwargsrepr = shape.pick_fields(values)
     marks = _read_marks(app_id) if app_id else NO_MARKS
     if marks is None or not task or not task_id or task_id != correlation_id.decode():
         return None
+
     # Both are built in the order of their fields, because keywords take several times as long.
     message = Message(
         task_id,
@@ -274,6 +287,7 @@ def _assemble(
         reply_to.decode(),
         shape.properties,
     )
+
     shared = decode_head(message) if shape.has_varied_limits else shape.head
     head = Head(
         task_id,
@@ -333,12 +347,14 @@ def _split_table(data: bytes, value_tags: dict[str, bytes]) -> tuple[list[bytes]
     tags = {}
     names = set()
     at = constant_at = 0
+
     while at < len(data) - 1:
         tag_at = at + 1 + data[at]
         name = data[at + 1 : tag_at].decode()
         if name in names:
             raise ProtocolError("a header is repeated")
         names.add(name)
+
         tag = data[tag_at]
         at = tag_at + 1
         size = VALUE_BYTES.get(tag)
@@ -346,6 +362,7 @@ def _split_table(data: bytes, value_tags: dict[str, bytes]) -> tuple[list[bytes]
             (size,) = _length_at(data, at)
             at += _LENGTH_BYTES
         at += size
+
         if (size or tag == _TEXT) and (name not in value_tags or tag in value_tags[name]):
             constants.append(data[constant_at : tag_at + 1])
             tags[name] = tag
@@ -360,6 +377,7 @@ def _build_shape(header: bytes, tags: dict[str, int]) -> _Shape | None:
     task_headers = strip_broker_headers(table)
     placeholder = _encode(_PLACEHOLDER)
     text = table_to_json(task_headers | dict.fromkeys(tags, _PLACEHOLDER))
+
     if (
         sent.delivery_mode not in _MODES
         or sent.content_type == UNREADABLE
@@ -370,11 +388,13 @@ def _build_shape(header: bytes, tags: dict[str, int]) -> _Shape | None:
         or text.count(placeholder) != len(tags)
     ):
         return None
+
     escaped = text.replace(b"%", b"%%")
     template = escaped.replace(placeholder, b"%b")
     readers = [*map(_reader_of, tags.values())]
     empty_values = tuple(b'""' if tag == _TEXT else b"null" for tag in tags.values())
     positions = {name: position for position, name in enumerate(tags)}
+
     return _Shape(
         template=template,
         text_template=escaped.replace(placeholder, b'"%b"'),

@@ -56,9 +56,11 @@ def encode_properties_fast(
     )
     if surround is None or len(task_id) > SHORT_BYTES_MAX:
         return None
+
     table = _build_table(message, task_id)
     if table is None:
         return None
+
     size = _length(len(table))
     message_id = bytes((len(task_id),)) + task_id
     return b"".join((surround.before, size, table, surround.modes, message_id, surround.reply_to, app_id))
@@ -89,6 +91,7 @@ def _build_table(message: Message, task_id: bytes) -> bytes | None:
     end = begin + len(task_id)
     if to_id < 0 or b"\\" in task_id or headers[begin : end + 1] != task_id + b'"':
         return None
+
     to_root = headers.find(_TO_ROOT, end)
     root_at = to_root + len(_TO_ROOT)
     after = headers.find(b'"', root_at)
@@ -97,10 +100,12 @@ def _build_table(message: Message, task_id: bytes) -> bytes | None:
     args_at = to_args + len(_TO_ARGS)
     if to_root < 0 or to_args < 0 or b"\\" in root_id or headers[-1:] != b"}":
         return None
+
     args, to_kwargs = _string_at(headers, args_at)
     if not headers.startswith(_KWARGS_TEXT[1:], to_kwargs):
         return None
     kwargs, to_last = _string_at(headers, to_kwargs + len(_KWARGS_TEXT) - 1)
+
     first = _to_first[headers[:to_id]]
     second = _to_second[headers[end + 1 : to_root]]
     third = _to_third[headers[after + 1 : to_args]]
@@ -109,6 +114,7 @@ def _build_table(message: Message, task_id: bytes) -> bytes | None:
         return None
     if first.task != message.task or second.eta_at != message.eta_at:
         return None
+
     return b"".join(
         (
             first.text + _length(len(task_id)) + task_id,

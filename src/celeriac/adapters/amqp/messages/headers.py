@@ -87,6 +87,7 @@ def _unwrap_typed(value: Mapping[str, Any]) -> Any:
     text = value["__value__"]
     if not isinstance(text, str):
         return value
+
     found: Any = None
     try:
         if kind == "bytes":
@@ -100,6 +101,7 @@ def _unwrap_typed(value: Mapping[str, Any]) -> Any:
         again = _wrap_typed(found)["__value__"] if found is not None and encode_table({"": found}) else None
     except (ValueError, ArithmeticError, TypeError, DecodeError, EncodeError):
         return value
+
     whole = not isinstance(found, datetime) or (found.tzinfo is not None and not found.microsecond)
     return found if again == text and whole else value
 

@@ -45,7 +45,11 @@ NO_MARKS = DeliveryMarks()
 
 
 def format_app_id(marks: DeliveryMarks, extra: bool) -> str:
-    """Format `marks` as an `app_id`. `extra` announces the header `x-celeriac`."""
+    """Format `marks` as an `app_id`. `extra` announces the header `x-celeriac`.
+
+    ``celeriac/1 2 1 rs 60e4bec8e349:1:5512b64b7066`` has 2 attempts, 1 crash, the flags for running and suspect, and the
+    copy id. A history follows the crashes after a slash.
+    """
     flags = "r" * marks.running + "s" * marks.suspect + "x" * extra
     attempts = min(marks.attempts, _COUNT_MAX)
     crashes = min(marks.crashes, _COUNT_MAX)
@@ -58,12 +62,14 @@ def parse_app_id(app_id: str) -> tuple[DeliveryMarks, bool] | None:
     """Return the marks in an `app_id` and whether it announces `x-celeriac`, or None for a foreign `app_id`."""
     if found := _read_unmarked(app_id):
         return DeliveryMarks(copy=found[1]), False
+
     found = _read(app_id)
     if found is None:
         return None
     attempts, crashes, history, flags, copy = found.groups()
     if not flags:
         return None
+
     marks = DeliveryMarks(
         attempts=int(attempts),
         crashes=int(crashes),

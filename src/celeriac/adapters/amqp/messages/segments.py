@@ -4,6 +4,15 @@ Four headers of a task message vary from message to message: `id`, `root_id`, `a
 headers before, between and after them are called segments. A segment must parse as a whole sequence of headers and may
 contain only the names allowed at its position. No name can therefore occur twice, and joining the converted segments
 with the four values gives the same result as converting all headers at once.
+
+These headers, which are one line of JSON, have a segment at each of the five positions::
+
+    position  segment                          variable header
+    0         {"lang":"py","task":"shop.pay"   ,"id":"7f3a"
+    1         ,"eta":null,"retries":0          ,"root_id":"7f3a"
+    2         ,"parent_id":null                ,"argsrepr":"(42,)"
+    3                                          ,"kwargsrepr":"{}"
+    4         ,"origin":"gen12@web"            }
 """
 
 from __future__ import annotations
@@ -62,6 +71,8 @@ class SegmentCache(dict[bytes, "Segment | None"]):
         scope = _find_cancel_scope(raw)
         if scope is None or b"#" in raw:
             return None
+
+        # With a blank of the same length, the lengths in the converted entries hold for the real scope too.
         blank = b"#" * len(scope[1])
         template = self[raw[: scope.start(1)] + blank + raw[scope.end(1) :]]
         if template is None or template.text.count(b"#") != len(blank):
@@ -77,16 +88,22 @@ def _fits(fields: dict[str, Any], position: int) -> bool:
 
 
 def _segment_to_table(position: int, raw: bytes) -> Segment | None:
-    """Convert a JSON fragment, including its leading brace or comma, to table entries."""
+    r"""Convert a JSON fragment, including its leading brace or comma, to table entries.
+
+    The entries end with the name and the type tag of the next variable header. At position 2, ``,"parent_id":null``
+    becomes ``b"\x09parent_idV" + b"\x08argsreprS"``.
+    """
     try:
         fields: dict[str, Any] = msgspec.json.decode(b"{" + raw[1:] + b"}") if raw else {}
         entries = json_to_table_entries(b"{" + raw[1:] + b"}") if raw else b""
         eta_at = parse_header_timestamp(fields.get("eta"), "eta")
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, EncodeError, DecodeError):
         return None
+
     task = fields.get("task", "")
     if not _fits(fields, position) or ("task" in fields and not (task and type(task) is str)):
         return None
+
     if position < len(_VARIED):
         name = _VARIED[position].encode()
         entries += bytes((len(name),)) + name + b"S"

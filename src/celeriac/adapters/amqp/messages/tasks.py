@@ -131,6 +131,7 @@ def encode_message(
     given = message.priority
     if priority is None:
         priority = 0 if given is None else amqp_priority(given, _DEFAULT_MAX_PRIORITY)
+
     try:
         is_transient = message.properties in _ONLY_TRANSIENT
         has_usual_properties = is_transient or not message.properties
@@ -146,6 +147,7 @@ def encode_message(
 def _encode_properties_slow(message: Message, marks: DeliveryMarks | None, delivery_mode: int, number: int) -> bytes:
     if message.eta_at is not None and not math.isfinite(message.eta_at):
         raise EncodeError(f"eta_at is {message.eta_at!r}, which is not a finite timestamp")
+
     sent = Properties(
         content_type=message.content_type,
         content_encoding=message.content_encoding,
@@ -157,14 +159,17 @@ def _encode_properties_slow(message: Message, marks: DeliveryMarks | None, deliv
     given = _caller_properties(message.properties) if message.properties else {}
     if given:
         sent = structs.replace(sent, **given)
+
     ours = marks is not None or parse_app_id(sent.app_id) is not None
     known = structs.replace(sent, delivery_mode=given.get("delivery_mode"))  # only an explicit mode counts
     extra = _encode_extra(message, known, "" if ours else sent.app_id)
     if extra is not None and not ours and sent.app_id:
         extra = _encode_extra(message, known, "")  # Celeriac's app_id replaces the caller's
+
     entries = json_to_table_entries(message.headers)
     if extra is not None:
         entries += encode_table({EXTRA_HEADER: extra.decode()})[_LENGTH_BYTES:]
+
     app_id = sent.app_id
     if ours or extra is not None:
         app_id = format_app_id(marks or NO_MARKS, extra is not None)
@@ -206,6 +211,7 @@ def _encode_extra(message: Message, sent: Properties, app_id: str) -> bytes | No
     number = sent.priority or None
     priority = message.priority
     due = _parse_eta(eta)
+
     extra = _Extra(
         task=message.task if message.task != (task or "") else None,
         id=message.id if message.id != known else None,
@@ -247,6 +253,7 @@ def decode_message(header: bytes, body: bytes, queue: str) -> DecodedDelivery:
         table = sent.table()
     except ProtocolError as exc:
         return DecodedDelivery(_unreadable_message(header, body, queue, str(exc)), NO_MARKS)
+
     found = parse_app_id(sent.app_id)
     marks, has_extra = found or (NO_MARKS, False)
     extra = _parse_extra(table) if has_extra else _NO_EXTRA
@@ -255,6 +262,7 @@ def decode_message(header: bytes, body: bytes, queue: str) -> DecodedDelivery:
     if message is None:
         reason = "message has no id: header 'id' is missing and so is the correlation id"
         message = _unreadable_message(header, body, queue, reason)
+
     delivery_count = parse_count(table.get(DELIVERY_COUNT))
     if any(death.get("reason") == REJECTED for death in deaths_in(table)):
         # The marks describe the way of the message up to its rejection, which has ended that.
@@ -289,6 +297,7 @@ def _build_message(
     task_headers = strip_broker_headers(table)
     deaths = _all_deaths(table, extra)
     headers = table_to_json({**task_headers, DEATHS: deaths} if deaths else task_headers)
+
     task = _text(task_headers.get("task"))
     task_id = _text(task_headers.get("id"))
     eta_at = _parse_eta(_eta_text(task_headers.get("eta")))
@@ -298,17 +307,20 @@ def _build_message(
         parts = _parts(headers, body, content_type, content_encoding)
         task, own_id, eta_at = identity_from_body(parts)
         task_id = task_id or own_id
+
     message_id = extra.id or task_id or sent.correlation_id
     if not message_id:
         if extra.task or task:
             return None
         # A message for a custom consumer needs no id.
         message_id = f"message-{sha256(headers + body).hexdigest()[:_DIGEST_CHARS]}"
+
     if content_type == UNREADABLE and not task_headers:
         headers = b""
     properties = _properties_text(sent, message_id, app_id) if extra.properties is None else extra.properties.encode()
     if extra.task is not None:
         task = extra.task
+
     return Message(
         id=message_id,
         task=task or "",
@@ -426,23 +438,27 @@ def copy_properties(
         table = sent.table()
     except ProtocolError:
         table = {DEATHS: None}  # forces the undecodable table to be replaced
+
     found = parse_app_id(sent.app_id)
     _, has_extra = found or (NO_MARKS, False)
     extra = table.get(EXTRA_HEADER) if has_extra else None
     if found is None and (sent.app_id or sent.user_id or sent.expiration):
         text = _properties_text(sent, _text(table.get("id")) or sent.correlation_id, sent.app_id)
         extra = _encode(_Extra(properties=text.decode())).decode()
+
     if eta_at is not None:
         extra = _change_extra(extra, eta=eta_at)
     if routing is not None:
         extra = _change_extra(extra, routing=routing)
     if deaths_in(table):
         extra = _change_extra(extra, deaths=_deaths_text(_all_deaths(table, _parse_extra({EXTRA_HEADER: extra}))))
+
     task_headers = strip_broker_headers(table)
     headers = sent.headers
     if len(task_headers) != len(table) or more or extra is not None:
         own = {} if extra is None else {EXTRA_HEADER: extra}
         headers = encode_table({**task_headers, **own, **(more or {})})
+
     app_id = format_app_id(marks, extra is not None)
     return encode_properties(structs.replace(sent, headers=headers, app_id=app_id, expiration="", user_id=""))
 
@@ -460,6 +476,7 @@ def rejected_properties(header: bytes, death: Death, *, server_counts_on: bool) 
     extra = _parse_extra(table)
     deaths = add_deaths([death], _all_deaths(table, extra))
     extra = structs.replace(extra, routing=None, deaths=None if server_counts_on else _deaths_text(deaths))
+
     headers = {
         **strip_broker_headers(table),
         EXTRA_HEADER: _encode(extra).decode(),

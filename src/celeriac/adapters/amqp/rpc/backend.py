@@ -88,10 +88,12 @@ class ReplyLayout(Struct, frozen=True):
                     f"result_backend {mask_url(url)} connects as the broker does, so it cannot have other TLS options "
                     f"({', '.join(find_tls_options(url, options)) or 'amqps'}); set them in broker_use_ssl"
                 )
+
         expires_s = options.get("result_expires_s")
         kind = options.get("reply_queue_type") or ("quorum" if len(address.endpoints) >= _CLUSTER_MIN else "classic")
         if kind not in ("classic", "quorum"):
             raise StoreMisconfigured(f"reply_queue_type is {kind!r}; choose 'classic' or 'quorum'")
+
         is_persistent = bool(options.get("result_persistent"))
         formats = options.get("result_formats", JSON_ONLY)
         confirms = is_persistent or confirm_option is None or parse_flag("confirm_publish", confirm_option)
@@ -148,6 +150,7 @@ class ReplyStore:
         if not confirms and shared.publish_unconfirmed is not None:
             shared.publish_unconfirmed(items)
             return
+
         try:
             shared.publish(items)
         except Nacked as exc:
@@ -253,6 +256,7 @@ class RpcBackend(Backend):
         self._user = object()
         """Stands for this backend in the store."""
         self.waits = RpcWaits(self._store, self._user)
+
         self.facts = BackendFacts(
             name="rpc",
             shared=True,
@@ -280,6 +284,7 @@ class RpcBackend(Backend):
         self._store.check_open(self._user)
         layout = self._store.layout
         listener = self._store.mailbox.listener
+
         items: list[Outgoing] = []
         confirms = layout.confirms
         for record in records:
@@ -292,6 +297,7 @@ class RpcBackend(Backend):
             confirms |= record.state not in READY_STATES or reply_to == listener.queue
             properties, body = encode_reply(record, layout.is_persistent, layout.formats)
             items.append(Outgoing("", reply_to, properties, body, mandatory=False))
+
         if items:
             self._store.publish(items, confirms=confirms)
 

@@ -97,8 +97,10 @@ class ReplyCache:
             del records[record.id]
         elif self._dropped:
             self._dropped.pop(record.id, None)
+
         records[record.id] = (record, now)
         self._bytes += _size(record)
+
         if self._expires_s is not None:
             self._expire(now - self._expires_s)
         if len(records) > RECORDS_MAX or self._bytes > BYTES_MAX:
@@ -130,15 +132,18 @@ class ReplyCache:
         for _ in range(len(self._records)):
             if len(self._records) <= RECORDS_MAX and self._bytes <= BYTES_MAX:
                 return
+
             task_id, (record, _) = next(iter(self._records.items()))
             if task_id in self._wanted:
                 self._records.move_to_end(task_id)
                 continue
+
             del self._records[task_id]
             self._bytes -= _size(record)
             self._dropped[task_id] = None
             if len(self._dropped) > _DROPPED_MAX:
                 self._dropped.popitem(last=False)
+
             if self._warnings.allow(now):
                 log.warning("task %s: %s", task_id, _DROPPED, extra={"action": "results_dropped"})
 
@@ -214,6 +219,7 @@ class RpcResultListener:
         self._on_record = on_record
         self._is_replicated = is_replicated
         self._decoder = ReplyDecoder(formats)
+
         self._expires_s = max(_EXPIRES_S_MIN, expires_s or _EXPIRES_S)
         self._is_expiring = bool(expires_s)
         self._reached_until = 0.0
@@ -221,16 +227,19 @@ class RpcResultListener:
         self._poll_at = 0.0
         """When to next check, before a task is sent, that the connection is alive."""
         self._reaching = DeclarationLock(self.connection)
+
         self._channel: AmqpChannel | None = None
         self._consumer_channel: AmqpChannel | None = None
         """The channel that receives results. `declare_reply_queue` may have opened a newer one since."""
         self._consumes = False
         self._events: deque[tuple[int, ChannelEvent]] = deque()
         """Events read by any thread, each with its subscription number."""
+
         self._subscription = 0
         self._consumer_count = 0
         self.answered = 0
         self._asked = 0
+
         self._tag = 0
         """The last delivery tag on this channel."""
         self._unacked = 0
@@ -238,6 +247,7 @@ class RpcResultListener:
         self._fences: deque[_Fence] = deque()
         """The fences in flight, as (number, monotonic deadline)."""
         self._received_at = 0.0
+
         self._down_since: float | None = None
         self._connect_backoff = Backoff(_CONNECT_FIRST_S, _CONNECT_LAST_S)
         self._reconnect_at = 0.0
@@ -277,6 +287,7 @@ class RpcResultListener:
                 self._subscription = number
                 channel = self.connection.open_channel(lambda event: self._events.append((number, event)), timeout_s)
                 self._channel = channel
+
             now = time.monotonic()
             if is_new or now >= self._reached_until:
                 arguments: dict[str, object] = {"x-expires": round(self._expires_s * 1000)}
@@ -309,6 +320,7 @@ class RpcResultListener:
             if record is not None:
                 self._on_record(record)
             is_here = is_here and record is not None and record.state == SUCCESS  # a success is never replaced
+
         if (
             at_once
             and self.answered == self._asked - 1
@@ -340,14 +352,17 @@ class RpcResultListener:
         now = time.monotonic()
         if not self._consumes:
             return self._reconnect_at
+
         if self._unacked and now >= self._ack_at and not self._has_more():
             # Acknowledge only when idle, so that it delays no waiter.
             self._ack_at = now + _ACK_INTERVAL_S
             self.acknowledge()
+
         if self.connection.is_blocked:
             self._fences.clear()
             self.answered = self._asked
             return now + _POLL_S
+
         if self._fences:
             if now < self._fences[0].deadline:
                 return self._fences[0].deadline
@@ -392,6 +407,7 @@ class RpcResultListener:
         events = self._events
         gone = False
         tag = 0
+
         while events:
             number, event = events.popleft()
             if type(event) is Deliver:
@@ -407,11 +423,13 @@ class RpcResultListener:
                 # The channel closed, the consumer was cancelled, or the fence was returned: the queue may be gone.
                 gone = True
             self._received_at = time.monotonic()
+
         if tag:
             self._unacked += tag - self._tag
             self._tag = tag
             if self._unacked >= _UNACKED_MAX:
                 self.acknowledge()
+
         if gone:
             self._reached_until = min(self._reached_until, time.monotonic())
             self.disconnect()
@@ -447,6 +465,7 @@ class RpcResultListener:
             # A consumer on a lost node stays for a minute. With the same priority, it would get every second result.
             arguments = {"x-priority": self._consumer_count}
             frames = methods.basic_consume(channel.number, self.queue, tag, arguments=arguments)
+
             try:
                 channel.call(methods.basic_qos(channel.number, _PREFETCH), spec.Basic.QosOk, timeout_s)
                 channel.call(frames, spec.Basic.ConsumeOk, timeout_s)
@@ -491,10 +510,12 @@ class RpcResultListener:
             # If the delete fails, the queue expires later. eventlet refuses to wait for the reply beside another waiter.
             with suppress(*STORE_ERRORS, RuntimeError):
                 channel.call(methods.queue_delete(channel.number, self.queue), spec.Queue.DeleteOk, _CLOSE_S)
+
         self._consumes = False
         self._unacked = 0
         self._channel = None
         self.connection.close()
+
         self._reached_until = 0.0
         self._fences.clear()
         self._events.clear()

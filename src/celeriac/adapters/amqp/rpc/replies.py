@@ -37,6 +37,7 @@ def encode_reply(record: Record, persistent: bool, formats: ResultFormats = JSON
         # In a reply, a header names the compression instead of a prefix in the body.
         method, _, body = body[len(COMPRESSED_MARK) :].partition(b"\0")
         compression = method.decode("ascii", "replace")
+
     known = BY_CONTENT_TYPE.get(record.content_type)
     encoding = "binary" if known is None else known.content_encoding
     try:
@@ -91,6 +92,7 @@ class ReplyDecoder:
             return None
         if not task_id:
             return None
+
         record = record_of(task_id, body, self._formats)
         if body.startswith(_OWN_MARK) or properties.content_type in {"", record.content_type}:
             return record

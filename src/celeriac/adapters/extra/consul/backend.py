@@ -39,6 +39,7 @@ class ConsulBackend(AtomicKeyValueBackend):
         folder = folder or parse_url(url).path.strip("/")
         self.prefix = f"{folder}/{self.prefix}" if folder else self.prefix
         self._client = ConsulClient(url, options)
+
         self.facts = BackendFacts(
             "consul",
             shared=True,

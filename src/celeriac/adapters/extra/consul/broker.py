@@ -105,6 +105,7 @@ class ConsulBroker(DocumentBroker):
                 lease = operation("set", self._key(queue, f"lease/{name}~{held.due_ms}"))
                 groups.append([*_removal(entry.place, pair.modify_index), write, lease])
                 moves.append((name, pair.value, held.deliveries))
+
         got: list[Received] = []
         for (name, data, deliveries), pairs in zip(moves, self._client.transact(groups), strict=True):
             key = self._key(queue, f"held/{name}")

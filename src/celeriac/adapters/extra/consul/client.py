@@ -100,6 +100,7 @@ class ConsulClient:
                     for number in numbers:
                         done[number] = pairs
                     break
+
                 # The whole transaction was rolled back, so the other groups are sent again.
                 failed = {owners[_conflicting(error)] for error in answer["Errors"]}
                 numbers = [number for number in numbers if number not in failed]
@@ -126,6 +127,7 @@ def _batches(groups: Sequence[Sequence[Operation]]) -> Iterator[list[int]]:
             batch = []
             count = 0
             size = 0
+
         batch.append(number)
         count = count + len(group)
         size = size + group_size

@@ -84,6 +84,7 @@ class CouchBroker(DocumentBroker):
             "use_index": _DESIGN,
             "limit": page,
         }
+
         while True:
             answer = self._database.request("POST", "/_find", json=query).json()
             yield from answer["docs"]

@@ -90,6 +90,7 @@ class FileBackend(AtomicKeyValueBackend):
                     if time.monotonic() > deadline:
                         raise StoreUnavailable(f"another process has locked {file.name} for too long") from None
                     time.sleep(backoff.next_delay())
+
             try:
                 yield
             finally:

@@ -52,6 +52,7 @@ class FileBroker(DocumentBroker):
         base = Path(options.get("base_dir") or Path.cwd())
         if parsed.host not in {None, "localhost"}:
             raise StoreMisconfigured("broker_url: write filesystem:///path, or filesystem:// and set data_folder_in")
+
         both = Path("/", parsed.path) if parsed.path else None
         self._in = base / (options.get("data_folder_in") or both or "data_in")
         self._out = base / (options.get("data_folder_out") or both or "data_out")
@@ -59,6 +60,7 @@ class FileBroker(DocumentBroker):
         self._processed = (
             base / options.get("processed_folder", "processed") if options.get("store_processed") else None
         )
+
         # A producer and its consumer may have the two folders swapped, and machines may mount them elsewhere.
         home = min(self._in, self._out)
         namespace = ""
@@ -100,6 +102,7 @@ class FileBroker(DocumentBroker):
                         self._release(queue, [claim[0]])
                     else:
                         entries.append(Entry(0, claim[0], _NEVER_MS, is_claimed=True))
+
         for name in os.listdir(self._in):
             first, _, rest = name.partition(".")
             if first and rest == ending:
@@ -124,7 +127,9 @@ class FileBroker(DocumentBroker):
             data = opened.read()
         if not data and time.time() < path.stat().st_mtime + _UNWRITTEN_S:
             return []
+
         held = entry.claimed(lease_s)
+        # Such as 1767225630000~9c2e4b6a~1767225600000_7f3a-p5-d0-n1.mail.msg: the lease's end, a token and the name.
         handle = f"{held.due_ms}~{uuid.uuid4().hex[:8]}~{_name(held._replace(due_ms=0), queue)}"
         path.rename(self._claimed / handle)
         return [Received(handle, data, held.deliveries)]

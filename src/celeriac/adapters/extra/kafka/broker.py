@@ -92,6 +92,7 @@ class KafkaBroker(SimpleBroker):
             prefetch_scale=2.0,
         )
         super().__init__(url, options, traits, f"kafka://{config.servers}/{config.prefix}")
+
         self._members: dict[str, Member] = {}
         self._joining = threading.Lock()
         self._existing: set[str] = set()
@@ -199,6 +200,7 @@ class KafkaBroker(SimpleBroker):
         found = self._current().metadata().topics.get(topic)
         if found is None:
             return
+
         self._inspected.add(queue)
         replicas = min(len(each.replicas) for each in found.partitions.values())
         if replicas == 1:
@@ -206,6 +208,7 @@ class KafkaBroker(SimpleBroker):
                 f"Kafka topic {topic} has one replica, so the failure of one machine can lose tasks; use three servers "
                 "and replication_factor 3"
             )
+
         try:
             settings = self._current().settings(topic)
         except (KafkaException, QueueDenied) as exc:
@@ -327,6 +330,7 @@ class KafkaBroker(SimpleBroker):
         delayed = [each for each in got if _due_at(each) > soon_at]
         if not delayed:
             return got
+
         topic = self._config.topic_of(queue)
         try:
             if not self._delays.store(topic, [(_due_at(each), each.data) for each in delayed]):
@@ -382,10 +386,12 @@ class KafkaBroker(SimpleBroker):
                 got = member.receive(limit, lease_s)
             if got or all(fetched.get(number, -1) >= offsets.stop for number, offsets in ends.items()):
                 return got
+
             if time.monotonic() > renew_at:  # a worker revives messages on the thread that renews its leases
                 renew_at = time.monotonic() + self._lease_s / 3
                 self.extend([], self._lease_s)
             time.sleep(_POLL_S)
+
         self._member(queue).leave()
         raise StoreUnavailable(f"another process is reading the Kafka queue {queue}; try again")
 
@@ -450,6 +456,7 @@ class KafkaBroker(SimpleBroker):
         """Return the offsets and the committed states of the partitions that have records."""
         cluster = self._current()
         bounds = cluster.bounds(topic)
+
         try:
             if not bounds:
                 cluster.require(topic, "Read")  # a hidden queue must not look empty
@@ -471,6 +478,7 @@ class KafkaBroker(SimpleBroker):
         holders = {each.holder for state in states.values() for each in state.unfinished.values()}
         reports = {holder: cluster.reports(topic, holder, bounds) for holder in holders}
         has_members = bool(holders) and cluster.has_members(topic)
+
         claimed: dict[int, list[int]] = {number: [] for number in bounds}
         returned: dict[int, list[int]] = {number: [] for number in bounds}
         for number, state in states.items():
@@ -479,6 +487,7 @@ class KafkaBroker(SimpleBroker):
                 if offset in bounds[number] and offset not in report.finished:
                     is_held = has_members or (offset in report.held and report.until_at > time.time())
                     (claimed if is_held else returned)[number].append(offset)
+
         fresh = {number: range(max(states[number].next, each.start), each.stop) for number, each in bounds.items()}
         return claimed, returned, fresh
 
@@ -510,8 +519,10 @@ class KafkaBroker(SimpleBroker):
         share = sample_size // max(1, len(fresh)) + 1
         sample = {number: [*claimed[number], *returned[number], *fresh[number][:share]] for number in fresh}
         found = self._current().read(topic, {number: sorted(offsets) for number, offsets in sample.items()})
+
         held = {(number, offset) for number, offsets in claimed.items() for offset in offsets}
         delayed = Counter(position in held for position, data in found.items() if _is_delayed(data))
+
         # The markers of transactions and aborted records have offsets too. The unread part is assumed to have as many.
         task_fraction = len(found) / max(1, sum(map(len, sample.values())))
         unread = sum(len(offsets[share:]) for offsets in fresh.values())

@@ -143,6 +143,7 @@ class KafkaCluster:
         self._clients: _Clients | None = _Clients(
             AdminClient({"error_cb": self._errors.append, **config.admin()}), kafka.Producer(config.producer(timeout_s))
         )
+
         self._reporting = threading.Lock()
         self._reader: kafka.Consumer | None = None
         self._reading = threading.Lock()
@@ -214,6 +215,7 @@ class KafkaCluster:
         answers = admin.describe_topics(
             kafka.TopicCollection([topic]), include_authorized_operations=True, request_timeout=self.timeout_s
         )
+
         try:
             with self.needing(topic, *rights):
                 operations = answers[topic].result(2 * self.timeout_s).authorized_operations
@@ -221,6 +223,7 @@ class KafkaCluster:
             if error_code(exc) not in _SOON_OVER:
                 raise
             return
+
         granted = {each.name.title().replace("_", "") for each in operations or ()}
         missing = [right for right in rights if right not in granted]
         if granted and missing:  # not every server reports them
@@ -270,6 +273,7 @@ class KafkaCluster:
         metadata = self.metadata()
         if topic in metadata.topics:
             return False
+
         replicas = self.config.replicas or min(_REPLICAS, len(metadata.brokers))
         try:
             self._ask(self._admin.create_topics, NewTopic(topic, partitions, replicas, config=dict(settings)))
@@ -282,6 +286,7 @@ class KafkaCluster:
                 raise creation_denied(topic, exc.args[0].str()) from exc
             if code != KafkaError.TOPIC_ALREADY_EXISTS:
                 raise
+
         self._retrying(lambda: self._check_exists(topic))
         return True
 
@@ -314,6 +319,7 @@ class KafkaCluster:
         if producer is None:
             producer = kafka.Producer(self.config.producer(self.timeout_s))
             clients.producer = producer
+
         with self.needing(topic, "Write"):
             try:
                 for some in batched(values, _WINDOW):
@@ -333,6 +339,7 @@ class KafkaCluster:
 
         for value in values:
             producer.produce(topic, value, on_delivery=on_delivery)
+
         deadline = time.monotonic() + 2 * self.timeout_s
         while len(reports) < len(values):
             if time.monotonic() > deadline:
@@ -340,6 +347,7 @@ class KafkaCluster:
             with self._reporting:  # a poll serves the reports of all threads
                 if len(reports) < len(values):
                     producer.poll(_PAUSE_S)
+
         for error, offset in reports:
             if error is not None:
                 raise KafkaException(error)
@@ -368,6 +376,7 @@ class KafkaCluster:
             now = time.monotonic()
             for name in [name for name, (_, used_at) in self._outsiders.items() if now - used_at > _UNUSED_S]:
                 self._outsiders.pop(name)[0].close()
+
             consumer = self._outsiders.pop(group)[0] if group in self._outsiders else self._new_outsider(group, topic)
             _close_if_denied(consumer)
             try:
@@ -486,6 +495,7 @@ class KafkaCluster:
         found: dict[tuple[int, int], bytes] = {}
         if not left:
             return found
+
         with self._reading, self.needing(topic, "Read"):
             reader = self._current_reader(topic)
             reader.assign([TopicPartition(topic, partition, offsets[0]) for partition, offsets in left.items()])
@@ -504,6 +514,7 @@ class KafkaCluster:
             raise StoreUnavailable(f"Kafka did not send the records of {topic} (broker_connection_timeout)")
         if _is_group_denial(record):
             return
+
         partition, offset = position_of(record)
         offsets = left[partition]
         if record.error():

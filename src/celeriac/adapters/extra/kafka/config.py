@@ -50,12 +50,14 @@ class KafkaConfig:
         self.replicas = _parse_count(options, "replication_factor")
         self.uses_delay_topics = parse_flag("delay_topics", options.get("delay_topics", True))
         self.topic_config = {name: _text(value) for name, value in _parse_settings(options, "topic_config").items()}
+
         self._given = {
             "common": _parse_settings(options, "kafka_common_config"),
             "admin": _parse_settings(options, "kafka_admin_config"),
             "producer": _parse_settings(options, "kafka_producer_config"),
             "consumer": _parse_settings(options, "kafka_consumer_config"),
         }
+
         self._common: dict[str, Any] = {
             "bootstrap.servers": ",".join(sorted(netloc(each.host or "localhost", each.port or 9092) for each in urls)),
             "security.protocol": options.get("security_protocol") or "plaintext",
@@ -69,10 +71,12 @@ class KafkaConfig:
         if options.get("sasl_mechanism"):
             self._common["sasl.mechanism"] = options["sasl_mechanism"]
         self._common |= self._given["common"]
+
         if urls[0].user and not self._common["security.protocol"].lower().startswith("sasl"):
             raise StoreMisconfigured(
                 "the user in broker_url needs the transport option security_protocol: SASL_SSL or SASL_PLAINTEXT"
             )
+
         self.servers: str = self._common["bootstrap.servers"]
         self.user: str | None = self._common.get("sasl.username")
         self.message_bytes_max = int(self._merged("producer", {}).get("message.max.bytes", 1_000_000))
@@ -97,6 +101,7 @@ class KafkaConfig:
             "socket.nagle.disable": True,
         }
         settings = self._merged("producer", defaults)
+
         # `publish` limits the size of new tasks. A worker must be able to move whatever another sender has stored.
         settings["message.max.bytes"] = max(self.message_bytes_max, _REQUEST_BYTES_MAX)
         settings["batch.size"] = min(self.message_bytes_max, int(settings.get("batch.size", 1_000_000)))

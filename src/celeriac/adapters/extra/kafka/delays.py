@@ -65,9 +65,11 @@ class DelayTopics:
     def _belongs(self, topic: str, delay_s: float, is_new: bool) -> bool:
         if not is_new:
             return delay_s > SHORT_DELAY_S
+
         # Senders leave the move to a worker if they can, because Celery's workers do not read the delay topic.
         if delay_s <= SHORT_DELAY_S or delay_s < self._retention_s(topic):
             return False
+
         belongs = self.exists(topic) and self._is_usable(topic)
         target = topic + DELAYED_SUFFIX if belongs else topic
         if delay_s >= self._retention_s(target):
@@ -105,6 +107,7 @@ class DelayTopics:
         cluster = self._cluster()
         if not cluster.config.uses_delay_topics:
             return False
+
         name = topic + DELAYED_SUFFIX
         try:
             self.create(topic)
@@ -113,6 +116,7 @@ class DelayTopics:
         except (QueueDenied, StoreRejected) as exc:
             self.avoid(topic, exc)
             return False
+
         size = int(self._settings(topic).get(SIZE_SETTING, 0))
         if int(self._settings(name).get(SIZE_SETTING, size)) < size:
             self.avoid(topic, f"set {SIZE_SETTING} of {name} to {size}")

@@ -96,10 +96,12 @@ class Member:
         self._leases_may_end = leases_may_end
         self._id = secrets.token_hex(6)
         self._lock = threading.RLock()
+
         self._consumer = kafka.Consumer(cluster.config.consumer(topic))
         self.is_subscribed = False
         self.has_progressed = False
         """Whether records have finished since `save_progress`."""
+
         self._owned: dict[int, _Owned] = {}
         self._fresh: deque[tuple[int, int, bytes]] = deque()
         """The partitions, offsets and values of fetched records that were never delivered."""
@@ -109,6 +111,7 @@ class Member:
         """When each lease ends, in POSIX seconds."""
         self._finished: set[tuple[int, int]] = set()
         """The partitions and offsets that were acknowledged only in reports."""
+
         self._error: Exception | None = None
         self._review_at = 0.0
         self._are_claims_reviewed = False
@@ -116,6 +119,7 @@ class Member:
         self._scattered: dict[int, list[Span]] = {}
         """The claims in the partitions of other members that have too many spans."""
         self._paused: list[TopicPartition] = []
+
         self._asked_at = 0.0
         self._announce_at = math.inf
         self._own_demand: Demand | None = None
@@ -124,6 +128,7 @@ class Member:
         """The last announcement that was read since this member became busy."""
         self._standby_warning_at: float | None = None
         self._has_warned = topic.endswith(DELAYED_SUFFIX)  # the warning about its queue is enough
+
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="celeriac-kafka", daemon=True)
         self._thread.start()
@@ -179,6 +184,7 @@ class Member:
             if self._busy_s() > _BUSY_S_MAX:
                 self.leave()
                 return
+
         demand = self._cluster.demand(self._topic)
         with self._lock:
             if self._busy_s() <= _BUSY_S_MIN:
@@ -274,14 +280,17 @@ class Member:
         if self._error is not None:
             error, self._error = self._error, None
             raise error
+
         if not self.is_subscribed:
             self._consumer.subscribe([self._topic], on_assign=self._on_assign, on_revoke=self._on_revoke)
             self.is_subscribed = True
+
         if len(self._fresh) < limit:
             self._resume()
         self._poll(limit)
         if now >= self._review_at:
             self._review()
+
         if self._standby_warning_at is not None and now > self._standby_warning_at and not self._has_warned:
             self._has_warned = True
             log.warning(
@@ -297,10 +306,12 @@ class Member:
             owned = self._owned.get(number)
             if owned is None:
                 continue
+
             if offset != owned.expected:
                 self._skip_to(number, offset)
             if record.error():
                 continue
+
             owned.expected = offset + 1
             if offset >= owned.progress.next:
                 self._fresh.append((number, offset, record.value() or b""))
@@ -328,6 +339,7 @@ class Member:
                 "retention.ms, retention.bytes and cleanup.policy",
                 *(self._topic, number, owned.expected, offset - 1),
             )
+
         unfinished = owned.progress.unfinished
         for gone in [each for each in unfinished if owned.expected <= each < offset]:
             del unfinished[gone]
@@ -344,16 +356,19 @@ class Member:
         self._review_at = time.monotonic() + _REVIEW_S
         holders = {span.holder for owned in self._owned.values() for span in owned.progress.unfinished.spans}
         reports = {holder: self._cluster.reports(self._topic, holder, self._owned) for holder in holders - {self._id}}
+
         now = time.time() if self._leases_may_end() else -math.inf
         reviews_own = not self._are_claims_reviewed or min(self._claims.values(), default=math.inf) <= now
         self._are_claims_reviewed = True
         changed = {number for number, owned in self._owned.items() if owned.progress.is_restored}
         self._returned.clear()
+
         for number, owned in self._owned.items():
             owned.progress.is_restored = False
             if not self._fresh and owned.progress.next < owned.expected:
                 owned.progress.next = owned.expected  # the marker of a transaction would count as lag
                 changed.add(number)
+
             finished: list[int] = []
             for span in owned.progress.unfinished.spans:
                 if span.holder != self._id:
@@ -364,6 +379,7 @@ class Member:
                 del owned.progress.unfinished[offset]
                 owned.values.pop(offset, None)
                 changed.add(number)
+
         self._commit(changed)
         self.has_progressed |= bool(changed)
         self._finished = {each for each in self._finished if each[0] not in self._owned}
@@ -406,6 +422,7 @@ class Member:
                 deliveries = 1
                 owned.progress.next = offset + 1
                 owned.values[offset] = value
+
             owned.progress.unfinished[offset] = Unfinished(deliveries, self._id)
             envelope = None if queue is None else decode_envelope(owned.values[offset], queue)
             is_due = envelope is None or (envelope.message.eta_at or 0.0) <= time.time()
@@ -413,6 +430,7 @@ class Member:
             # A delayed task cannot have run, so its earlier deliveries do not count.
             handle = RecordHandle(number, offset, deliveries, self._topic)
             got.append(Received(handle, owned.values[offset], deliveries if is_due else 1, envelope))
+
         self._commit({each.handle.partition for each in got})
         self._claims.update(dict.fromkeys((each.handle for each in got), time.time() + lease_s))
         return got
@@ -451,10 +469,12 @@ class Member:
         """Commit those of the partitions that this member still owns, and return them."""
         owned = {number: self._owned[number] for number in numbers if number in self._owned}
         self._drop_lost({number: each.progress for number, each in owned.items()}, handles)
+
         for handle in handles if finishes else ():
             if handle.partition in owned and handle in self._claims:
                 del owned[handle.partition].progress.unfinished[handle.offset]
                 owned[handle.partition].values.pop(handle.offset, None)
+
         try:
             self._commit(owned)
         except KafkaException as exc:
@@ -481,11 +501,13 @@ class Member:
         """Tell the owners of partitions which claims this member still holds there, and which it has finished."""
         if not numbers:
             return
+
         states = self._cluster.progress(self._topic, numbers)
         self._drop_lost(states, handles)
         done = {(n, offset) for n, offset in self._finished if n not in states or not states[n].is_finished(offset)}
         if finishes:
             done.update(each[:2] for each in handles if each in self._claims and each.partition in numbers)
+
         reports: dict[int, Report] = {}
         for number in numbers:
             leases = {handle.offset: at for handle, at in self._claims.items() if handle.partition == number}
@@ -497,6 +519,7 @@ class Member:
             spans = spans_of(reports[number].held - reports[number].finished)
             is_crowded = max(len(spans), len(states[number].unfinished.spans)) > _SPANS_MAX
             self._scattered[number] = spans if is_crowded else []
+
         self._cluster.write_reports(self._topic, self._id, reports)
         self._finished = done
 

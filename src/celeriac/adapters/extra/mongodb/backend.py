@@ -46,13 +46,16 @@ class MongoBackend(AtomicKeyValueBackend):
         super().__init__(url, options)
         if not isinstance(options.get("mongodb_backend_settings", {}), Mapping):
             raise StoreMisconfigured("mongodb_backend_settings must be a dictionary")
+
         given = dict(options.get("mongodb_backend_settings", {}))
         self._database = given.pop("database", None) or parse_url(url).path or "celery"
         tasks = given.pop("taskmeta_collection", "celery_taskmeta")
         self._names = tasks, given.pop("groupmeta_collection", "celery_groupmeta"), "celeriac_kv"
+
         renamed = {"user": "username", "mongo_host": "host", "max_pool_size": "maxPoolSize"}
         arguments: dict[str, Any] = tls_arguments(url, options) | given.pop("options", {}) | given
         self._arguments = {renamed.get(name, name): value for name, value in arguments.items()}
+
         self._client: Any = None
         self._tasks: Any = None
         self._groups: Any = None

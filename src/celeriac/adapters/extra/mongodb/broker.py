@@ -53,12 +53,14 @@ class MongoBroker(SimpleBroker):
         self._arguments = tls_arguments(url, options)
         self._client: Any = None
         self._messages: Any = None
+
         namespace = ""
         if options.get("state") is None:
             settings = {"database": self._database}
             state = MongoBackend(url, {**options, "mongodb_backend_settings": settings})
             options = {**options, "state": state}
             namespace = self._collection
+
         store_id = f"mongodb://{hosts_of(url)}/{self._database}/{self._collection}"
         super().__init__(url, options, _TRAITS, store_id, namespace)
 
@@ -93,6 +95,7 @@ class MongoBroker(SimpleBroker):
 
     def _receive(self, queue: str, limit: int, lease_s: float, wait_s: float) -> Sequence[Received]:
         self._make_due_ready(queue)
+
         ready = {"queue": queue, "due_at": None}
         claim = ObjectId()
         while ids := [each["_id"] for each in self._messages.find(ready, {"_id": 1}, sort=_ORDER, limit=limit)]:

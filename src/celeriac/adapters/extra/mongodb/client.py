@@ -47,9 +47,11 @@ def tls_arguments(url: str, options: Mapping[str, Any]) -> dict[str, Any]:
     )
     if tls is None:
         return {"tls": False} if ours else {}
+
     if tls.keyfile not in {"", tls.certfile}:
         raise StoreMisconfigured("ssl_keyfile cannot be applied to MongoDB; append the key to the file of ssl_certfile")
     tls.context()  # reports an unusable file by the name of its option
+
     arguments = {
         "tls": True,
         "tlsCAFile": tls.ca_certs,
@@ -72,10 +74,12 @@ def connect(url: str, timeout_s: float, arguments: Mapping[str, Any]) -> Any:
     if not given & {"sockettimeoutms", "serverselectiontimeoutms"}:
         defaults["timeoutMS"] = timeout_ms  # it covers an operation with all its retries, and replaces those two
     settings: dict[str, Any] = {name: value for name, value in defaults.items() if name.lower() not in given}
+
     # PyMongo only warns of a bad option in a URL, so those for TLS are passed in `arguments`.
     address, _, query = url.partition("?")
     query = "&".join(each for each in query.split("&") if not is_tls_option(each.partition("=")[0]))
     settings["host"] = re.sub(r"^mongodb(?:://)?(?=/|$)", "mongodb://localhost", address) + (query and f"?{query}")
+
     try:
         return pymongo.MongoClient(**{**settings, **arguments})
     except (OSError, TypeError, ValueError) as exc:

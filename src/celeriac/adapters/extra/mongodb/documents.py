@@ -69,6 +69,7 @@ def _celery_fields(record: Record, value: bytes, formats: ResultFormats) -> dict
         members = meta["result"][1] if is_group else ()
         result = serializer.dumps([each[0][0] for each in members] if is_group else meta["result"])
         fields["result"] = result if serializer.content_encoding == "binary" else result.decode()
+
     fields |= {name: meta[name] for name in _TEXT_FIELDS if isinstance(meta.get(name), str)}
     for name in ("children", "args", "kwargs", "retries"):
         if meta.get(name) is not None and _is_storable(meta[name]):
@@ -91,11 +92,13 @@ def to_record(record_id: str, document: Mapping[str, Any], formats: ResultFormat
     own = document.get("celeriac")
     if own is not None:
         return record_of(record_id, own if isinstance(own, bytes) else document["result"].encode().join(own), formats)
+
     serializer = find_serializer(formats.written) or JSON
     result = document.get("result")
     meta = {name: value for name, value in document.items() if name != "_id"}
     if isinstance(meta.get("date_done"), datetime):
         meta["date_done"] = meta["date_done"].replace(tzinfo=timezone.utc).isoformat()
+
     try:
         if isinstance(result, (str, bytes)):
             data = result.encode() if isinstance(result, str) else result

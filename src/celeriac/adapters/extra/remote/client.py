@@ -100,16 +100,19 @@ class RemoteStore(BaseAdapter):
             request = calls.RemoteRequest(calls.VERSION, self._session, method, calls.to_raw(arguments), skipped)
         except (TypeError, ValueError, OverflowError) as exc:
             raise StoreRejected(f"the arguments of {method} cannot be sent: {exc}") from exc
+
         connection = self._connection()
         try:
             reply = _decode_reply(connection.call(msgspec.msgpack.encode(request), self.timeout_s + _REPLY_S))
         except BaseException:
             connection.close()
             raise
+
         if len(self._idle) < _IDLE_CONNECTIONS_MAX and (self._is_open or method == "ping"):
             self._idle.append(connection)
         else:
             connection.close()
+
         if reply.failure is not None:
             raise _ERRORS[reply.failure](f"{mask_url(self.url)}: {msgspec.msgpack.decode(reply.value)}")
         return calls.signature_of(method).decode_result(reply.value)
@@ -138,6 +141,7 @@ class RemoteBroker(RemoteStore, Broker):
         self.admin = RemoteAdmin(self)
         self.bus = RemoteBus(self)
         self.lanes = RemoteLanes(self)
+
         self.facts = BrokerFacts(
             name=self.name,
             lease="timed",
@@ -212,6 +216,7 @@ class RemoteBroker(RemoteStore, Broker):
         with self._lock:
             held_before = set(self._held)
         claims = set(self.call("renew", lease_s))
+
         with self._lock:
             self._held -= held_before - claims
             unknown = claims - self._held
@@ -220,6 +225,7 @@ class RemoteBroker(RemoteStore, Broker):
                 orphans = self._unknown & unknown
                 self._unknown = unknown
                 self._awaited = set(self._claiming)
+
         if orphans:
             self.call("settle", [Settlement(receipt, Release()) for receipt in sorted(orphans)], None)
         return [receipt for receipt in receipts if receipt not in claims]

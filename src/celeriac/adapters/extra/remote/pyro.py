@@ -57,6 +57,7 @@ class PyroConnection:
         self._proxy._pyroHandshake = address.key
         self._proxy._pyroTimeout = timeout_s
         self._proxy._pyroMaxRetries = 0
+
         try:
             self._proxy._pyroBind()
         except errors.CommunicationError as exc:
@@ -65,6 +66,7 @@ class PyroConnection:
                     f"{address.location} refused the connection; check the password in the URL"
                 ) from exc
             raise
+
         # Pyro would shut the socket down when a forked child drops the proxy, which also ends the parent's call.
         self._proxy._pyroConnection.keep_open = True
         self._socket = self._proxy._pyroConnection.sock
@@ -110,12 +112,14 @@ class PyroListener:
         # The peer selects the serializer, even before it is authenticated.
         for serializer_id in serializers.serializers_by_id:
             serializers.serializers_by_id[serializer_id] = _SERIALIZER
+
         config: Any = api.config
         config.SERVERTYPE = "thread"
         config.THREADPOOL_SIZE = 4000
         config.SOCK_NODELAY = True
         config.COMMTIMEOUT = 300.0
         config.POLLTIMEOUT = 0.5
+
         self._daemon: Any = api.Daemon(address.host, address.port)
         self._daemon.validateHandshake = check_key
         self._daemon.register(api.expose(RemoteObject)(handle), _NAME)

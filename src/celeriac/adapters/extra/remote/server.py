@@ -48,6 +48,7 @@ class _Session:
             "kv": self.backend.kv,
             "session": self,
         }
+
         self.calls_running = 0
         self.used_at = time.monotonic()
         self._subscriptions: dict[str, tuple[Subscription, float]] = {}
@@ -108,6 +109,7 @@ class StoreServer:
                 f"other machines can reach {self.address.location}, so the URL needs a password of at least "
                 f"{_PASSWORD_CHARS_MIN} characters: {parse_url(url).scheme}://:PASSWORD@{self.address.location}"
             )
+
         self._directory = directory.absolute()
         self._any_name = any_name
         self._sessions: dict[calls.Session, _Session] = {}
@@ -150,6 +152,7 @@ class StoreServer:
             request = None
         if request is None or request.version != calls.VERSION or request.method not in calls.METHODS:
             raise StoreMisconfigured("the server does not know this request; use the same version of Celeriac for both")
+
         method = request.method
         signature = calls.signature_of(method)
         try:
@@ -158,6 +161,7 @@ class StoreServer:
             raise StoreRejected(f"invalid arguments of {request.method}({', '.join(signature.names)}): {exc}") from exc
         if "wait_s" in arguments:
             arguments["wait_s"] = min(calls.WAIT_S_MAX, arguments["wait_s"])
+
         with self._using(request.session) as session:
             if request.skipped_lanes is not None:
                 session.broker.lanes.skip_lanes(request.skipped_lanes)

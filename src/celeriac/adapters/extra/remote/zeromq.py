@@ -63,6 +63,7 @@ class ZeromqConnection:
                 self._socket.curve_serverkey = zmq.curve_public(server)
                 self._socket.curve_publickey = zmq.curve_public(client)
                 self._socket.curve_secretkey = client
+
             self._socket.connect(f"tcp://{address.location}")
             event = recv_monitor_message(self._monitor)["event"] if self._monitor.poll(timeout_s * 1000) else 0
             if event & (_REFUSALS | zmq.EVENT_DISCONNECTED):
@@ -111,6 +112,7 @@ class ZeromqListener:
         self._handle = handle
         self._replies: deque[list[bytes]] = deque()
         self._wakeup = Wakeup()
+
         context = zmq.Context()
         self._socket = _new_socket(context, zmq.ROUTER, address)
         self._authenticator: Any = None
@@ -123,6 +125,7 @@ class ZeromqListener:
             self._authenticator.configure_curve_callback("*", _OnlyKey(zmq.curve_public(client)))
             self._socket.curve_server = True
             self._socket.curve_secretkey = server
+
         try:
             host = address.host if ":" in address.host else socket.gethostbyname(address.host)
             self._socket.bind(f"tcp://{address._replace(host=host).location}")
