@@ -115,7 +115,9 @@ class _Operation:
             consume = methods.basic_consume(self.channel.number, self._queue, "lock", exclusive=True)
             self.channel.call(consume, spec.Basic.ConsumeOk)
         except (StoreMisconfigured, ChannelRefused) as exc:
-            if "exclusive use" in str(exc) or getattr(exc, "code", 0) == NOT_FOUND:
+            if "exclusive use" in str(exc):  # the server's words for a queue with an exclusive consumer
+                raise _Busy from exc
+            if isinstance(exc, ChannelRefused) and exc.code == NOT_FOUND:
                 raise _Busy from exc
             raise
 
@@ -204,7 +206,8 @@ class AmqpBackend(AtomicKeyValueBackend):
                 except ChannelRefused as exc:
                     if exc.code == NOT_FOUND and wanted is None:
                         return None
-                    if exc.code != (NOT_FOUND if arguments is None else PRECONDITION_FAILED):
+                    expected_code = NOT_FOUND if arguments is None else PRECONDITION_FAILED
+                    if exc.code != expected_code:
                         raise
                     arguments = wanted if arguments is None else None  # the queue may have another lifetime
                     continue

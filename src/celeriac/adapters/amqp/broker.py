@@ -351,9 +351,11 @@ class AmqpBroker(Broker):
         self._check_open()
         with self._table.lock:
             found = [self._table.find(receipt) for receipt, _ in follow_ups]
-        is_shared = self._deduplicator.can_claim and all(held is None or held.lineage is None for held in found)
+        first_attempts = (held is None or not held.has_tried_follow_ups for held in found)
+        is_shared = self._deduplicator.can_claim and all(first_attempts)
+        publishes = [follow_ups] if is_shared else [[one] for one in follow_ups]
 
-        for some in [follow_ups] if is_shared else [[one] for one in follow_ups]:
+        for some in publishes:
             parents: list[tuple[UnackedDelivery, list[Message]]] = []
             with self._table.lock:
                 for receipt, messages in some:

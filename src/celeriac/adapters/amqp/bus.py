@@ -563,9 +563,10 @@ class _BusSubscription:
 
 def _is_undeclarable(exc: BaseException) -> bool:
     """Return whether a declaration failed because of different properties or missing permission."""
-    return getattr(exc, "code", 0) == PRECONDITION_FAILED or is_access_refused(exc)
+    has_other_properties = isinstance(exc, ChannelRefused) and exc.code == PRECONDITION_FAILED
+    return has_other_properties or is_access_refused(exc)
 
 
 def _is_locked(exc: BaseException) -> bool:
     """Return whether another connection owns the queue, possibly a dead one that the server has not noticed yet."""
-    return getattr(exc, "code", 0) == RESOURCE_LOCKED
+    return isinstance(exc, ChannelRefused) and exc.code == RESOURCE_LOCKED

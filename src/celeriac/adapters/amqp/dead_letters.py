@@ -202,12 +202,12 @@ def parse_dead_letter(header: bytes, body: bytes, queue_name: str) -> StoredDead
     arrival = decode_message(header, body, queue)
 
     crashes = table.get(_CRASHES)
-    death_info = DeadLetterInfo(
-        _UNROUTED_REASON if delayed_for else _text(table.get(_REASON)) or _death_reason(table),
-        _death_time(table),
-        crashes if type(crashes) is int and crashes >= 0 else 0,
-        queue_name == PARKED,
-    )
+    if type(crashes) is not int or crashes < 0:
+        crashes = 0
+    reason = _UNROUTED_REASON
+    if not delayed_for:
+        reason = _text(table.get(_REASON)) or _death_reason(table)
+    death_info = DeadLetterInfo(reason, _death_time(table), crashes, queue_name == PARKED)
 
     return StoredDeadLetter(
         header=header,

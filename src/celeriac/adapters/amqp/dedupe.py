@@ -173,7 +173,8 @@ def identify(text: str, unique_number: int | None = None) -> CopyId:
     copy = parse_copy_id(text)
     if copy is not None:
         return copy
-    return CopyId(_LATE_PREFIX + (_nonce() if unique_number is None else f"{unique_number:x}"))
+    unique_text = _nonce() if unique_number is None else f"{unique_number:x}"
+    return CopyId(_LATE_PREFIX + unique_text)
 
 
 def original_copy() -> str:
@@ -298,7 +299,8 @@ def _claim_again(kv: AtomicKvStore, key: str, request: ClaimRequest) -> ClaimRes
     """Claim a message that already has a claim. A malformed one is overwritten."""
     for _ in range(_TRIES_MAX):
         (value,) = kv.get_many([key])
-        result = judge_claim(None if value is None else _parse_claim(value), request)
+        recorded = None if value is None else _parse_claim(value)
+        result = judge_claim(recorded, request)
         if result.claim.copy != request.copy or kv.compare_and_set(key, value, result.claim.value(), _KEEP_S):
             return result
     raise StoreUnavailable(f"other processes keep claiming the same message ({key[-80:]}); the claim will be retried")

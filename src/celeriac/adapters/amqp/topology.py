@@ -143,7 +143,8 @@ class AmqpTopology(Topology):
                 delay_s = 0.0 if message.eta_at is None or message.exchange else message.eta_at - now
                 if delay_s >= _DELAY_S_MIN and (must_delay or self._try_binding_to_delays(queue, delay_s)):
                     route = self.delay_route(queue.name, delay_s)
-                if message.priority and message.priority != "normal" and not queue.max_priority:
+                has_priority = message.priority and message.priority != "normal"
+                if has_priority and not queue.max_priority:
                     self._warn_of_priority(queue)
             found.append(route)
         return found
@@ -373,7 +374,8 @@ class AmqpTopology(Topology):
             self._lock.run(declare)
 
         # A call that names no queue has its routing key in `queue`.
-        target = (message.exchange, message.queue if self.entities.knows(message.queue) else "")
+        named_queue = message.queue if self.entities.knows(message.queue) else ""
+        target = (message.exchange, named_queue)
         receivers = self._current_cache().receivers
         try:
             known = receivers[target]

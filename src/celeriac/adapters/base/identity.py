@@ -164,7 +164,10 @@ class BrokerIdentity:
         now = time.monotonic()
         if not self.last_name or now >= self._recheck_at:
             self._recheck_at = now + RECHECK_S
-            self.last_name = self.known_name() or (self.last_name if self._is_unrecorded else self._register())
+            if known := self.known_name():
+                self.last_name = known
+            elif not self._is_unrecorded:
+                self.last_name = self._register()
         return self.last_name
 
     def known_name(self) -> str | None:

@@ -145,7 +145,8 @@ class KeyValueBackend(BaseAdapter, Backend):
                     self._delete(key)
 
     def _record_key(self, task_id: str) -> str:
-        return f"{self.prefix}{'' if task_id.startswith(SAVED_GROUP) else TASK_KEY}{self._escape(task_id)}"
+        kind_prefix = "" if task_id.startswith(SAVED_GROUP) else TASK_KEY
+        return f"{self.prefix}{kind_prefix}{self._escape(task_id)}"
 
     def _record(self, task_id: str, stored: Stored | None) -> Record | None:
         return None if stored is None or _is_expired(stored) else record_of(task_id, stored.value, self.formats)
@@ -245,9 +246,11 @@ class ExpiringKvStore(KvStore):
 
     def _wrap(self, key: str, value: bytes, ttl_s: float | None) -> tuple[bytes, float | None]:
         """Return the bytes and the lifetime to store for a value. The bytes begin with the expiry: ``1767225600.500 text``."""
-        wrapped = b"%.3f %b" % (math.inf if ttl_s is None else time.time() + ttl_s, value)
+        expires_at = math.inf if ttl_s is None else time.time() + ttl_s
+        wrapped = b"%.3f %b" % (expires_at, value)
         self._backend._check_size(f"the value of {key!r}", wrapped)
-        return wrapped, None if ttl_s == math.inf else ttl_s
+        lifetime_s = None if ttl_s == math.inf else ttl_s
+        return wrapped, lifetime_s
 
 
 class AtomicExpiringKvStore(ExpiringKvStore, AtomicKvStore):

@@ -169,7 +169,9 @@ class CountedChords(ChordStore):
 
             def complete(old: _Chord) -> _Chord:
                 size = taken - len(old.added)
-                is_last = old.size is not None and (size >= old.size if old.has_early_results else size == old.size)
+                if old.size is None:
+                    return old
+                is_last = size >= old.size if old.has_early_results else size == old.size
                 return replace(old, size=size, completed_by=part.task_id) if is_last else old
 
             chord = self._change(group_id, complete)

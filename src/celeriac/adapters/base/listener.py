@@ -200,7 +200,10 @@ class ResultMailbox(Generic[E]):
 
     def _ready_records(self, ids: Sequence[str], number: int, final: bool) -> list[Record] | None:
         arrived = self._arrived
-        if not arrived or (self._listener.answered < number and len(ids) > 1):
+        if not arrived:
+            return None
+        may_have_more = self._listener.answered < number and len(ids) > 1
+        if may_have_more:
             return None  # wait for the lookup, to return all existing records and not just the first
         found = [record for task_id in ids if (record := arrived.get(task_id)) is not None]
         if final:

@@ -67,12 +67,13 @@ def value_of(record: Record, formats: ResultFormats = JSON_ONLY) -> bytes:
         return payload
 
     custom = formats.custom()
-    if (
+    needs_no_prefix = (
         record.id.startswith(SAVED_GROUP)
         or (custom is not None and custom.content_type == record.content_type)
         or payload.startswith(COMPRESSED_MARK)
         or (built_in_type(payload) == record.content_type and _state(payload, record.content_type) == record.state)
-    ):
+    )
+    if needs_no_prefix:
         return payload
 
     state = record.state.encode()

@@ -53,7 +53,14 @@ class WatchState:
             return
         last = self._reported[record.id]
         # Records from two processes may arrive out of order, but a SUCCESS is always final.
-        if last is None or (last.state != SUCCESS and (last.state != record.state or last.payload != record.payload)):
+        if last is None:
+            is_news = True
+        elif last.state == SUCCESS:
+            is_news = False
+        else:
+            is_news = last.state != record.state or last.payload != record.payload
+
+        if is_news:
             self._reported[record.id] = record
             pending = self._updates.setdefault(record.id, [])
             if pending and pending[-1].state in READY_STATES:  # the task was retried, so that outcome must end no wait

@@ -224,7 +224,9 @@ class AmqpChannel:
         """Pass an event to its pending reply or to the owner. Return True if it went to the owner."""
         if isinstance(event, (Method, GetOk)):
             kind = spec.Basic.GetOk if isinstance(event, GetOk) else kind_of(event)
-            pending = self._pop_awaited(spec.Basic.GetOk if kind is spec.Basic.GetEmpty else kind)
+            # A basic.get awaits GetOk, and GetEmpty answers it too.
+            awaited_kind = spec.Basic.GetOk if kind is spec.Basic.GetEmpty else kind
+            pending = self._pop_awaited(awaited_kind)
             if pending is not None:
                 pending.resolve(event)
                 return False

@@ -186,8 +186,12 @@ class AmqpConnection:
     def _drain_for_reader(self) -> bool:
         """Like `_drain`, but spare a lone message the read that finds nothing. The caller's next wait sees the rest."""
         dispatched = self._read(0.0)
-        if dispatched is None or (self._sock is not None and self._sock.was_emptied and not self._events):
-            return bool(dispatched)
+        if dispatched is None:
+            return False
+
+        has_read_all = self._sock is not None and self._sock.was_emptied and not self._events
+        if has_read_all:
+            return dispatched
         return self._drain() or dispatched
 
     def _read(self, wait_s: float) -> bool | None:
@@ -326,7 +330,10 @@ class AmqpConnection:
     def _notify_watchers(self, error: AmqpError | None) -> None:
         self._reading.notify_watchers(error)
         wakeup = self._wakeup
-        if wakeup is not None and (error is not None or self._reading.owner != self._reader_thread):
+        if wakeup is None:
+            return
+        is_news_to_reader = error is not None or self._reading.owner != self._reader_thread
+        if is_news_to_reader:
             wakeup.notify()
 
     def _tear_down(self, reason: AmqpError) -> None:

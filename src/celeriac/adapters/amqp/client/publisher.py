@@ -129,7 +129,8 @@ class AmqpPublisher:
     def probe(self) -> None:
         """Publish a message to no queue, because the server tells only publishers of an alarm. Raises as `publish`."""
         message = Outgoing("", "celeriac.nowhere", encode_properties(Properties()), b"probe", mandatory=False)
-        self.publish([message], _BLOCKED_PROBE_S if self.connection.is_blocked else None)
+        timeout_s = _BLOCKED_PROBE_S if self.connection.is_blocked else None
+        self.publish([message], timeout_s)
 
     @shielded
     def publish(self, items: Sequence[Outgoing], timeout_s: float | None = None) -> None:
@@ -383,9 +384,14 @@ class AmqpPublisher:
         """
         if isinstance(error, StoreUnavailable):
             return copy_error(error)
+
         reason = str(error)
-        named = "exchange '" in reason
-        if any(f"exchange '{item.exchange}'" in reason for item in batch.items) if named else batch.was_alone:
+        if "exchange '" in reason:
+            has_caused_it = any(f"exchange '{item.exchange}'" in reason for item in batch.items)
+        else:
+            has_caused_it = batch.was_alone
+
+        if has_caused_it:
             return copy_error(error)
         return connection_error(
             f"another message closed the channel to {self.connection.peer}: {error}", maybe_done=True

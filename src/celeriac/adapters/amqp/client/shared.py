@@ -400,7 +400,8 @@ class SharedAmqpConnection(AmqpConnection):
             if wakeup is not None:
                 wakeup.clear()
         if wait_s <= 0:
-            return bool(self._reading.try_lead(self._drain_for_reader if is_reader else self._drain))
+            drain = self._drain_for_reader if is_reader else self._drain
+            return bool(self._reading.try_lead(drain))
         dispatched = self._reading.watch(time.monotonic() + wait_s, self.peer, leads=not self.has_reader)
         if dispatched.error is not None:
             raise copy_error(dispatched.error)

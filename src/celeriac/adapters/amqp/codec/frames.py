@@ -268,7 +268,8 @@ class FrameParser:
             start = at + 7
             stop = start + size
 
-            if (size > size_max and (kind != _HEADER or size > self.header_bytes_max)) or kind not in _KINDS:
+            is_too_large = size > size_max and (kind != _HEADER or size > self.header_bytes_max)
+            if is_too_large or kind not in _KINDS:
                 raise _invalid_frame_error(data, at, self.frame_max)
             if stop >= end:
                 self._need = size + OVERHEAD

@@ -156,7 +156,8 @@ def count_crashes(crashes: int, was_running: bool, owner: str | None, instance: 
 
     A node that receives a message from its own hold queue only lost its connection, so that does not count.
     """
-    return crashes + (was_running and owner is not None and owner != instance)
+    ran_in_another_node = was_running and owner is not None and owner != instance
+    return crashes + 1 if ran_in_another_node else crashes
 
 
 def history_after(marks: DeliveryMarks, was_held: bool, returns: int) -> int:
@@ -169,7 +170,8 @@ def history_after(marks: DeliveryMarks, was_held: bool, returns: int) -> int:
     """
     history = marks.history
     if was_held:
-        history = after(history, Cause.WORKER_LOST if marks.running else Cause.REDELIVERED)
+        cause = Cause.WORKER_LOST if marks.running else Cause.REDELIVERED
+        history = after(history, cause)
     elif returns:
         history = after(history + (returns - 1) * CAUSES, Cause.REDELIVERED)
     return history
@@ -297,14 +299,15 @@ class DeliveryDispatcher:
         consumer.unacked += 1
         feed.unacked += 1
 
-        if (
+        needs_no_check = (
             type(frame) is Deliver
             and (marks is NO_MARKS or is_original_copy(marks.copy))
             and not frame.redelivered
             and message.eta_at is None
             and not deaths
             and not delivery_count
-        ):
+        )
+        if needs_no_check:
             feed.ready.append(delivery)
         else:
             delivery.is_fetched = is_fetched
@@ -324,11 +327,10 @@ class DeliveryDispatcher:
         eta_at = delivery.message.eta_at
         if eta_at is not None:
             self.on_delayed_arrival(delivery.message)
-        disposition = choose_disposition(
-            is_done=came_back and self.table.was_done(delivery.fingerprint),
-            left_s=0.0 if eta_at is None else eta_at - time.time(),
-            was_delayed=was_dead_lettered or exchange.startswith(PREFIX),
-        )
+        is_done = came_back and self.table.was_done(delivery.fingerprint)
+        left_s = 0.0 if eta_at is None else eta_at - time.time()
+        was_delayed = was_dead_lettered or exchange.startswith(PREFIX)
+        disposition = choose_disposition(is_done=is_done, left_s=left_s, was_delayed=was_delayed)
 
         was_delivered = requeues > 0 or owner is not None
         may_be_duplicate = needs_claim(delivery.marks.copy, was_delivered=was_delivered, was_forwarded=bool(deaths))
@@ -599,10 +601,10 @@ def _insert_ready(delivery: UnackedDelivery) -> None:
         return
 
     position = len(ready_queue)
-    while (
-        position
-        and ready_queue[position - 1].inbound is delivery.inbound
-        and ready_queue[position - 1].tag > delivery.tag
-    ):
+    while position:
+        neighbor = ready_queue[position - 1]
+        arrived_later = neighbor.inbound is delivery.inbound and neighbor.tag > delivery.tag
+        if not arrived_later:
+            break
         position -= 1
     ready_queue.insert(position, delivery)

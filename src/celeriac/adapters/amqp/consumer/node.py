@@ -243,7 +243,9 @@ class NodeConsumer:
             # The maintenance thread reconnects, so that the node does not block on it.
             self.wake_maintenance()
             error = self.dispatcher.error
-            raise BrokerUnavailable("the connection to RabbitMQ is lost") if error is None else copy_error(error)
+            if error is not None:
+                raise copy_error(error)
+            raise BrokerUnavailable("the connection to RabbitMQ is lost")
         if not self.push.is_waiting:
             self._connection.poll_events(0.0)
 
@@ -312,15 +314,15 @@ class NodeConsumer:
         """Return the running deliveries that should be marked as running but are not yet."""
         with self._table.lock:
             found = [self._table.held.get(key) for key in self._running]
-        return [
-            held
-            for held in found
-            if held is not None
-            and not held.is_running
-            and not held.copy
-            and not held.is_stuck
-            and held.consumer.feed.is_hold
-        ]
+
+        unmarked: list[UnackedDelivery] = []
+        for held in found:
+            if held is None or held.is_running:
+                continue
+            is_movable = not held.copy and not held.is_stuck
+            if is_movable and held.consumer.feed.is_hold:
+                unmarked.append(held)
+        return unmarked
 
     # ---------------------------------------------------------------- the maintenance thread
 

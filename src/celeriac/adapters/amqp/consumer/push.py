@@ -100,7 +100,10 @@ class PushConsumer:
                 deliveries += self.dispatcher.take_ready(queues, demand - len(deliveries), self.paused)
 
         self.wanted = queues if len(deliveries) < demand else ()
-        self._limiting_feeds = list(filter(self._is_used_up, map(self._feed, self.wanted))) if deliveries else ()
+        if deliveries:
+            self._limiting_feeds = list(filter(self._is_used_up, map(self._feed, self.wanted)))
+        else:
+            self._limiting_feeds = ()
         if self._limiting_feeds:
             self.connection.notify()
         return deliveries
@@ -172,7 +175,10 @@ class PushConsumer:
         return self._may_widen(feed)
 
     def _may_widen(self, feed: QueueFeed) -> bool:
-        if feed.is_changing or feed.queue in self.paused or (feed.is_single_active and feed.consumers):
+        if feed.is_changing or feed.queue in self.paused:
+            return False
+        has_its_only_consumer = feed.is_single_active and feed.consumers
+        if has_its_only_consumer:
             return False
         return time.monotonic() >= feed.retry_at
 
@@ -227,7 +233,8 @@ class PushConsumer:
             try:
                 self._ensure_declared(feed)
                 fixed = fixed_window(self.slots, feed.has_priorities)
-                self._add_consumer(feed, fixed if feed.is_single_active else window)
+                size = fixed if feed.is_single_active else window
+                self._add_consumer(feed, size)
             except (ChannelRefused, StoreMisconfigured) as exc:
                 error = exc
                 feed.retry_at = time.monotonic() + _RETRY_S

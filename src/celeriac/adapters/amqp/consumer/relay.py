@@ -111,8 +111,11 @@ class HoldRelay:
         for disposition, held in batch:
             if not held.needs_claim:
                 rest.append((disposition, held))
-            elif is_original_copy(held.marks.copy) and not held.redelivered and not held.history:
-                # It has only been delayed, as is every countdown and retry that is sent during the outage.
+                continue
+
+            was_only_delayed = is_original_copy(held.marks.copy) and not held.redelivered and not held.history
+            if was_only_delayed:
+                # Every countdown and retry that is sent during the outage arrives like this.
                 held.needs_claim = False
                 self._dispatcher.dispatch(disposition, held)
             else:
@@ -389,6 +392,7 @@ class HoldRelay:
             for held in self._table.held.values():
                 if held.received_at > before:
                     break
-                if not held.copy and not held.owner and not held.is_stuck:
+                can_be_relayed = not held.copy and not held.owner and not held.is_stuck
+                if can_be_relayed:
                     found.append(held)
         return found

@@ -203,11 +203,12 @@ class Republisher:
         """
         marks: list[DeliveryMarks | None] = []
         for held, messages in parents:
-            is_repeat = held.lineage is not None or _may_have_published(held.history)
-            if held.lineage is None:
+            is_repeat = held.has_tried_follow_ups or _may_have_published(held.history)
+            if not held.has_tried_follow_ups:
                 held.lineage = self._lineage(held, is_repeat=is_repeat)
+                held.has_tried_follow_ups = True
 
-            if held.lineage:
+            if held.lineage is not None:
                 copies = follow_copies(held.message, held.copy_id, held.lineage, messages)
                 marks += [DeliveryMarks(copy=copy) for copy in copies]
             elif is_repeat:
@@ -218,12 +219,12 @@ class Republisher:
                 marks += [None] * len(messages)
         return marks
 
-    def _lineage(self, parent: UnackedDelivery, *, is_repeat: bool) -> str:
-        """Return the lineage of a parent, or an empty string if duplicates of its follow-ups cannot be recognized."""
+    def _lineage(self, parent: UnackedDelivery, *, is_repeat: bool) -> str | None:
+        """Return the lineage of a parent, or None if duplicates of its follow-ups cannot be recognized."""
         copy = parent.copy_id
         may_have_had_other_root = is_repeat and copy.has_late_root
         if may_have_had_other_root or not self._deduplicator.can_claim:
-            return ""
+            return None
         return lineage_of(parent.message_in_task_queue, copy)
 
     def _send(self, items: Sequence[Outgoing], messages: Sequence[Message], now: float) -> None:
@@ -280,7 +281,8 @@ class Republisher:
         return refused
 
     def _name(self, move: CopyRequest) -> str:
-        if not (move.cause or move.crashes) and self.returns_as_new(move.held):
+        is_unstarted = not move.cause and not move.crashes
+        if is_unstarted and self.returns_as_new(move.held):
             return original_copy()
         return next_copy(move.held.copy_id)
 
@@ -326,8 +328,9 @@ class Republisher:
             return dead_copy(task_queue, held.header, message.body, move.death_info, self._dead_keep_s, message.routing)
 
         history = after(held.history, move.cause)
+        attempts = 0 if is_original_copy(name) else held.attempt
         marks = DeliveryMarks(
-            attempts=0 if is_original_copy(name) else held.attempt,
+            attempts=attempts,
             crashes=move.crashes,
             running=move.running,
             copy=name,
@@ -338,7 +341,8 @@ class Republisher:
         until = now + move.after_s if move.after_s > 0 else None
         eta_at = message.eta_at if until is None else until
         route = Route("", move.to or task_queue)
-        if move.by_front and (eta_at is None or eta_at <= now + EARLY_S):
+        goes_by_front = move.by_front and (eta_at is None or eta_at <= now + EARLY_S)
+        if goes_by_front:
             route = Route("", front_queue_name(task_queue))
         elif not move.to and eta_at is not None and eta_at > now:
             # A copy whose only purpose is the delay would come straight back from the task queue.
@@ -378,7 +382,8 @@ def _encode_again(letter: DeadLetter, route: Route) -> Outgoing:
     """Encode a failure's message as a copy, which any user may publish."""
     message = letter.message
     marks = DeliveryMarks(copy=retry_copy(letter.buried_at))
-    priority = amqp_priority(message.priority, 0 if route.queue is None else route.queue.max_priority)
+    maximum = 0 if route.queue is None else route.queue.max_priority
+    priority = amqp_priority(message.priority, maximum)
     properties, body = encode_message(message, marks, priority=priority)
     return route.address(copy_properties(CONTENT_HEAD + properties, marks), body)
 
@@ -391,8 +396,9 @@ def _encode_outgoing(message: Message, route: Route, marks: DeliveryMarks | None
     else:
         number = amqp_priority(priority, maximum)
         highest = max(_PRIORITY_MAX, maximum)
+        is_too_high = isinstance(priority, int) and number > highest
         # Where mistakes are tolerated, a queue without priorities has had a warning of its own.
-        if isinstance(priority, int) and number > highest and (maximum or get_converter() is None):
+        if is_too_high and (maximum or get_converter() is None):
             text = f"priority is {priority}; queue {message.queue!r} supports priorities from 0 to {highest}"
             refuse_or_warn(BrokerRejected(text), "it counts as the queue's highest")
 

@@ -79,6 +79,7 @@ class AmqpSettler:
                 if receipt is None:
                     continue
                 held = table.find(receipt)
+                # A receipt may occur twice, and a delivery in `back` is still in the table.
                 if held is None or (back and held in back):
                     stale.append(receipt)
                     continue
@@ -140,11 +141,8 @@ class AmqpSettler:
         """Keep an early delivery in the process after its copy failed. Return False if the copy should be retried
         instead.
         """
-        if (
-            disposition is not Disposition.DELAY
-            or held.needs_claim
-            or isinstance(why, (BrokerUnavailable, BackendUnavailable))
-        ):
+        needs_only_delay = disposition is Disposition.DELAY and not held.needs_claim
+        if not needs_only_delay or isinstance(why, (BrokerUnavailable, BackendUnavailable)):
             return False
 
         with self._table.lock:
@@ -191,7 +189,10 @@ class AmqpSettler:
                 self._rejections.forward(held)
             if held in rejected and not self._rejections.needs_dead_letter(held):
                 done.append(held)
-            elif _is_unchanged(held, verdict) and _keeps_place(held) and not self._copies.returns_as_new(held):
+                continue
+
+            needs_no_copy = _is_unchanged(held, verdict) and _keeps_place(held)
+            if needs_no_copy and not self._copies.returns_as_new(held):
                 back.append(held)
             else:
                 has_backlog = held.consumer.feed.task_queue in self._table.backlogs
@@ -278,7 +279,8 @@ def _may_have_stored(error: BaseException, count: int) -> bool:
     """Return whether the server may have stored some of `count` messages, although their publish has failed."""
     if isinstance(error, BrokerUnavailable):
         return error.maybe_sent
-    return count > 1 and isinstance(error, (ChannelRefused, Unroutable)) and not is_not_permitted(error)
+    is_refused_batch = count > 1 and isinstance(error, (ChannelRefused, Unroutable))
+    return is_refused_batch and not is_not_permitted(error)
 
 
 def _is_plain_release(verdict: Verdict) -> bool:
@@ -288,8 +290,9 @@ def _is_plain_release(verdict: Verdict) -> bool:
 
 def _is_unchanged(held: UnackedDelivery, verdict: Verdict) -> bool:
     """Return whether a delivery goes back with nothing to record."""
+    is_unstarted_release = verdict is not _LATER and verdict == _UNSTARTED
     # After a crash, a requeued message would be taken for one that was started yet again.
-    return verdict is not _LATER and verdict == _UNSTARTED and not held.needs_copy and not held.crashes
+    return is_unstarted_release and not held.needs_copy and not held.crashes
 
 
 def _keeps_place(held: UnackedDelivery) -> bool:

@@ -52,8 +52,8 @@ class DeliveryTags:
         tags.sort()
         low = self._low
         done = self._done
-        # The usual case: the tags continue the settled ones without a gap.
-        if tags and not done and tags == [*range(low, low + len(tags))]:
+        continues_without_gap = tags and not done and tags == [*range(low, low + len(tags))]
+        if continues_without_gap:
             self._low += len(tags)
             return tags[-1], []
 
@@ -370,7 +370,9 @@ class UnackedDelivery(Struct, gc=False, eq=False):
     is_forwarded: bool = False
     """Whether a copy has reached the dead-letter exchange of its queue."""
     lineage: str | None = None
-    """What the copy ids of its follow-ups derive from; None until they are first published."""
+    """What the copy ids of its follow-ups derive from; None if their duplicates cannot be recognized."""
+    has_tried_follow_ups: bool = False
+    """Whether a publish of its follow-ups has begun. The first one sets `lineage`."""
 
     @property
     def copy_id(self) -> CopyId:
@@ -443,7 +445,10 @@ class UnackedTable:
     def find(self, receipt: Receipt) -> UnackedDelivery | None:
         """Return the delivery for a receipt, or None if the receipt is stale."""
         held = self.held.get(receipt.key)  # type: ignore[arg-type]  # a string key is simply not found
-        return held if held is not None and held.attempt == receipt.attempt and held.is_handed_out else None
+        if held is None:
+            return None
+        is_current = held.attempt == receipt.attempt and held.is_handed_out
+        return held if is_current else None
 
     def remove(self, held: UnackedDelivery, has_ended: bool = False) -> None:
         """Remove a delivery that is being settled or moved. `has_ended` says that its task needs no further run."""
@@ -493,7 +498,8 @@ class UnackedTable:
     def _note_lost(self, held: UnackedDelivery) -> None:
         """Note a delivery of a closed channel, if it can supersede another and need not have reached the disk."""
         is_copy = bool(held.marks.copy) and not is_original_copy(held.marks.copy)
-        if is_copy and held.is_in_task_queue and held.consumer.feed.kind == "classic":
+        may_be_lost_copy = is_copy and held.is_in_task_queue and held.consumer.feed.kind == "classic"
+        if may_be_lost_copy:
             self.lost_claims.append(held.claim_request)
 
     def _expect_redeliveries(self) -> None:

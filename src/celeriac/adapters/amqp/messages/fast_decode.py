@@ -270,9 +270,13 @@ def _assemble(
     values.append(None)
     task_id, task, shadow, eta, expires, root_id, parent_id, group, argsrepr, kwargsrepr = shape.pick_fields(values)
     marks = _read_marks(app_id) if app_id else NO_MARKS
-    if marks is None or not task or not task_id or task_id != correlation_id.decode():
+    if marks is None or not task:
+        return None
+    has_consistent_id = task_id and task_id == correlation_id.decode()
+    if not has_consistent_id:
         return None
 
+    eta_at = None if eta is None else parse_header_timestamp(eta, "eta")
     # Both are built in the order of their fields, because keywords take several times as long.
     message = Message(
         task_id,
@@ -283,17 +287,22 @@ def _assemble(
         shape.content_type,
         shape.content_encoding,
         priority[0] or None,
-        None if eta is None else parse_header_timestamp(eta, "eta"),
+        eta_at,
         reply_to.decode(),
         shape.properties,
     )
 
     shared = decode_head(message) if shape.has_varied_limits else shape.head
+    expires_at = None if expires is None else parse_header_timestamp(expires, "expires")
+    is_linked = shared.linked or body[_LINKS] != NO_LINKS
+    has_special_headers = shared.has_special_headers
+    if not has_special_headers and _UNDERSCORE in values_json:
+        has_special_headers = _has_special_value(values_json, headers)
     head = Head(
         task_id,
         task,
         shadow,
-        None if expires is None else parse_header_timestamp(expires, "expires"),
+        expires_at,
         shared.retries,
         shared.time_limit_s,
         shared.soft_time_limit_s,
@@ -303,8 +312,8 @@ def _assemble(
         group,
         argsrepr or "",
         kwargsrepr or "",
-        shared.linked or body[_LINKS] != NO_LINKS,
-        shared.has_special_headers or (_UNDERSCORE in values_json and _has_special_value(values_json, headers)),
+        is_linked,
+        has_special_headers,
     )
     return message, marks, shape.delivery_count, head
 
@@ -363,7 +372,8 @@ def _split_table(data: bytes, value_tags: dict[str, bytes]) -> tuple[list[bytes]
             at += _LENGTH_BYTES
         at += size
 
-        if (size or tag == _TEXT) and (name not in value_tags or tag in value_tags[name]):
+        can_vary = size or tag == _TEXT
+        if can_vary and (name not in value_tags or tag in value_tags[name]):
             constants.append(data[constant_at : tag_at + 1])
             tags[name] = tag
             constant_at = at

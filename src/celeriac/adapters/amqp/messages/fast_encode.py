@@ -79,8 +79,13 @@ def _build_surround(
     if content_type == UNREADABLE or not 0 <= number <= SHORT_BYTES_MAX or not 0 <= delivery_mode <= SHORT_BYTES_MAX:
         return None
     types, encoding, reply = (bytes((len(text),)) + text for text in texts)
-    flags = bytes((0xFE if reply_to else 0xFC, 8 if marked else 0))
-    return _Surround(flags + types + encoding, bytes((delivery_mode, number)), reply if reply_to else b"")
+
+    # The first six properties are always present. The flag 0x02 adds `reply_to`, and 8 in the second byte `app_id`.
+    first_flags = 0xFE if reply_to else 0xFC
+    second_flags = 8 if marked else 0
+    before = bytes((first_flags, second_flags)) + types + encoding
+    encoded_reply_to = reply if reply_to else b""
+    return _Surround(before, bytes((delivery_mode, number)), encoded_reply_to)
 
 
 def _build_table(message: Message, task_id: bytes) -> bytes | None:

@@ -100,8 +100,11 @@ def _segment_to_table(position: int, raw: bytes) -> Segment | None:
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, EncodeError, DecodeError):
         return None
 
+    if not _fits(fields, position):
+        return None
     task = fields.get("task", "")
-    if not _fits(fields, position) or ("task" in fields and not (task and type(task) is str)):
+    has_invalid_task = "task" in fields and not (task and type(task) is str)
+    if has_invalid_task:
         return None
 
     if position < len(_VARIED):

@@ -135,8 +135,10 @@ def encode_message(
     try:
         is_transient = message.properties in _ONLY_TRANSIENT
         has_usual_properties = is_transient or not message.properties
-        if has_usual_properties and message.routing is None and (given is None or given == priority != 0):
-            quick = encode_properties_fast(message, marks, 1 if is_transient else delivery_mode, priority)
+        may_be_fast = has_usual_properties and message.routing is None and (given is None or given == priority != 0)
+        if may_be_fast:
+            mode = 1 if is_transient else delivery_mode
+            quick = encode_properties_fast(message, marks, mode, priority)
             if quick is not None:
                 return quick, message.body
         return _encode_properties_slow(message, marks, delivery_mode, priority), message.body
@@ -162,8 +164,9 @@ def _encode_properties_slow(message: Message, marks: DeliveryMarks | None, deliv
 
     ours = marks is not None or parse_app_id(sent.app_id) is not None
     known = structs.replace(sent, delivery_mode=given.get("delivery_mode"))  # only an explicit mode counts
-    extra = _encode_extra(message, known, "" if ours else sent.app_id)
-    if extra is not None and not ours and sent.app_id:
+    callers_app_id = "" if ours else sent.app_id
+    extra = _encode_extra(message, known, callers_app_id)
+    if extra is not None and callers_app_id:
         extra = _encode_extra(message, known, "")  # Celeriac's app_id replaces the caller's
 
     entries = json_to_table_entries(message.headers)
@@ -296,7 +299,8 @@ def _build_message(
 ) -> Message | None:
     task_headers = strip_broker_headers(table)
     deaths = _all_deaths(table, extra)
-    headers = table_to_json({**task_headers, DEATHS: deaths} if deaths else task_headers)
+    shown_headers = {**task_headers, DEATHS: deaths} if deaths else task_headers
+    headers = table_to_json(shown_headers)
 
     task = _text(task_headers.get("task"))
     task_id = _text(task_headers.get("id"))
@@ -320,6 +324,8 @@ def _build_message(
     properties = _properties_text(sent, message_id, app_id) if extra.properties is None else extra.properties.encode()
     if extra.task is not None:
         task = extra.task
+    if extra.eta is not UNSET:
+        eta_at = extra.eta
 
     return Message(
         id=message_id,
@@ -330,7 +336,7 @@ def _build_message(
         content_type=content_type,
         content_encoding=content_encoding,
         priority=_priority(extra.priority, sent.priority),
-        eta_at=eta_at if extra.eta is UNSET else extra.eta,
+        eta_at=eta_at,
         reply_to=sent.reply_to,
         properties=properties,
         routing=extra.routing,
@@ -442,7 +448,8 @@ def copy_properties(
     found = parse_app_id(sent.app_id)
     _, has_extra = found or (NO_MARKS, False)
     extra = table.get(EXTRA_HEADER) if has_extra else None
-    if found is None and (sent.app_id or sent.user_id or sent.expiration):
+    would_lose_properties = found is None and (sent.app_id or sent.user_id or sent.expiration)
+    if would_lose_properties:
         text = _properties_text(sent, _text(table.get("id")) or sent.correlation_id, sent.app_id)
         extra = _encode(_Extra(properties=text.decode())).decode()
 
@@ -455,7 +462,8 @@ def copy_properties(
 
     task_headers = strip_broker_headers(table)
     headers = sent.headers
-    if len(task_headers) != len(table) or more or extra is not None:
+    needs_new_table = len(task_headers) != len(table) or more or extra is not None
+    if needs_new_table:
         own = {} if extra is None else {EXTRA_HEADER: extra}
         headers = encode_table({**task_headers, **own, **(more or {})})
 
