@@ -85,7 +85,7 @@ class CopyId(NamedTuple):
         return self.root.startswith(_LATE_PREFIX)
 
     def text(self) -> str:
-        """Return the wire format."""
+        """Return the wire format, such as ``60e4bec8e349:1:5512b64b7066``."""
         return f"{self.root}:{self.generation}:{self.nonce}"
 
 
@@ -97,7 +97,7 @@ class CopyClaim(NamedTuple):
     """Whether its task may start without the knowledge of a later copy, which must then be marked as a repeat."""
 
     def value(self) -> bytes:
-        """Return the stored format."""
+        """Return the stored format, such as ``60e4bec8e349:1:5512b64b7066?`` for a claim that is in doubt."""
         return self.copy.text().encode("ascii") + _IN_DOUBT * self.is_in_doubt
 
 
@@ -173,7 +173,8 @@ def identify(text: str, unique_number: int | None = None) -> CopyId:
     copy = parse_copy_id(text)
     if copy is not None:
         return copy
-    return CopyId(_LATE_PREFIX + (_nonce() if unique_number is None else f"{unique_number:x}"))
+    unique_text = _nonce() if unique_number is None else f"{unique_number:x}"
+    return CopyId(_LATE_PREFIX + unique_text)
 
 
 def original_copy() -> str:
@@ -298,7 +299,8 @@ def _claim_again(kv: AtomicKvStore, key: str, request: ClaimRequest) -> ClaimRes
     """Claim a message that already has a claim. A malformed one is overwritten."""
     for _ in range(_TRIES_MAX):
         (value,) = kv.get_many([key])
-        result = judge_claim(None if value is None else _parse_claim(value), request)
+        recorded = None if value is None else _parse_claim(value)
+        result = judge_claim(recorded, request)
         if result.claim.copy != request.copy or kv.compare_and_set(key, value, result.claim.value(), _KEEP_S):
             return result
     raise StoreUnavailable(f"other processes keep claiming the same message ({key[-80:]}); the claim will be retried")
@@ -310,7 +312,10 @@ def _parse_claim(value: bytes) -> CopyClaim | None:
 
 
 def claim_name(request: ClaimRequest) -> str:
-    """Return the name under which a delivery is claimed."""
+    """Return the name under which a delivery is claimed.
+
+    ``mail:7f3a:0:0:60e4bec8e349`` has the queue, the task id, the retries, the nesting of replaced tasks and the root.
+    """
     root = "" if request.copy.has_late_root else request.copy.root
     return f"{_run_name(request.message)}:{root}"
 

@@ -133,6 +133,7 @@ class AmqpTopology(Topology):
         missing = {m.queue for m in messages if not m.exchange and m.queue not in ready}
         if missing:
             ready = self._declare_queues(sorted(missing)).routes
+
         found: list[Route] = []
         for message in messages:
             # A message addressed to an exchange is delayed by the worker of each queue that receives it.
@@ -142,7 +143,8 @@ class AmqpTopology(Topology):
                 delay_s = 0.0 if message.eta_at is None or message.exchange else message.eta_at - now
                 if delay_s >= _DELAY_S_MIN and (must_delay or self._try_binding_to_delays(queue, delay_s)):
                     route = self.delay_route(queue.name, delay_s)
-                if message.priority and message.priority != "normal" and not queue.max_priority:
+                has_priority = message.priority and message.priority != "normal"
+                if has_priority and not queue.max_priority:
                     self._warn_of_priority(queue)
             found.append(route)
         return found
@@ -232,6 +234,7 @@ class AmqpTopology(Topology):
                 return
             for name in queues:
                 cache.routes.pop(name, None)
+
             cache.delayed.clear()
             cache.consumed.clear()
             cache.exchanges.clear()
@@ -263,6 +266,7 @@ class AmqpTopology(Topology):
                     alias = entities[known.name].alias
                     if alias:
                         cache.routes[alias] = route
+
             for name in queues:
                 # Covers an alias that was added later, or taken over by another queue.
                 cache.routes.setdefault(name, cache.routes[self.entities.queue(name).name])
@@ -292,6 +296,7 @@ class AmqpTopology(Topology):
             return True
         if time.monotonic() < self._slow_until:
             return False
+
         try:
             self._lock.run_briefly(self._bind_to_delays, known, delay_s)
         except DelaysRefused:
@@ -324,6 +329,7 @@ class AmqpTopology(Topology):
         key = (known.name, group)
         if time.monotonic() < self._undelayed_until.get(key, 0.0):
             raise DelaysRefused(_REFUSED)
+
         try:
             yield
         except (ChannelRefused, StoreMisconfigured) as exc:
@@ -341,6 +347,7 @@ class AmqpTopology(Topology):
         are_new = self._declarer.is_missing(queues[-1])
         if are_new and self._declarer.is_missing(queues[0]):
             self._declarer.check_room(len(queues) + _SPARE_QUEUES)
+
         try:
             self._declarer.declare_all(declarations)
         except (ChannelRefused, StoreMisconfigured) as exc:
@@ -350,6 +357,7 @@ class AmqpTopology(Topology):
             if is_not_permitted(exc):
                 self._declarer.declare_all(declarations[-1:])
             self._declarer.declare_each(declarations)
+
         catalog.add_entry(self._declarer, queues[-1])
         if are_new and kind == "quorum":
             self._declarer.flush()
@@ -364,8 +372,10 @@ class AmqpTopology(Topology):
                 self._writable_cache().exchanges.add(message.exchange)
 
             self._lock.run(declare)
+
         # A call that names no queue has its routing key in `queue`.
-        target = (message.exchange, message.queue if self.entities.knows(message.queue) else "")
+        named_queue = message.queue if self.entities.knows(message.queue) else ""
+        target = (message.exchange, named_queue)
         receivers = self._current_cache().receivers
         try:
             known = receivers[target]
@@ -406,6 +416,7 @@ class AmqpTopology(Topology):
         self._warned.add(queue.name)
         if queue.kind == "quorum" and self._declarer.has_quorum_priorities:
             return
+
         advice = (
             "quorum queues have them from RabbitMQ 4.0 on"
             if queue.kind == "quorum"

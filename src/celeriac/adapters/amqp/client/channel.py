@@ -224,16 +224,20 @@ class AmqpChannel:
         """Pass an event to its pending reply or to the owner. Return True if it went to the owner."""
         if isinstance(event, (Method, GetOk)):
             kind = spec.Basic.GetOk if isinstance(event, GetOk) else kind_of(event)
-            pending = self._pop_awaited(spec.Basic.GetOk if kind is spec.Basic.GetEmpty else kind)
+            # A basic.get awaits GetOk, and GetEmpty answers it too.
+            awaited_kind = spec.Basic.GetOk if kind is spec.Basic.GetEmpty else kind
+            pending = self._pop_awaited(awaited_kind)
             if pending is not None:
                 pending.resolve(event)
                 return False
+
             if kind is not spec.Basic.Cancel:
                 log_unexpected(self.connection.peer, self.number, event)
             if isinstance(event, GetOk):
                 # Requeue the message, or it would stay unacknowledged on this channel.
                 self.send(methods.basic_nack(self.number, event.delivery_tag, requeue=True))
                 return False
+
         self.on_event(event)  # type: ignore[arg-type]  # heartbeats only arrive on channel 0
         return True
 

@@ -61,21 +61,25 @@ class AmqpSettler:
         table = self._table
         if table.copies:
             self._await_copies(settlements)
+
         stale: list[Receipt] = []
         acked: list[UnackedDelivery] = []
         others: list[tuple[UnackedDelivery, Verdict]] = []
         back: dict[UnackedDelivery, Verdict] = {}
         is_node = self._dispatcher.is_node
+
         if any(one for one in settlements if one.follow_ups or one.records):
             raise StoreRejected(
                 "RabbitMQ cannot commit records or follow-ups with a settlement: publish, write and settle in that order"
             )
+
         with table.lock:
             for settlement in settlements:
                 receipt = settlement.receipt
                 if receipt is None:
                     continue
                 held = table.find(receipt)
+                # A receipt may occur twice, and a delivery in `back` is still in the table.
                 if held is None or (back and held in back):
                     stale.append(receipt)
                     continue
@@ -88,6 +92,7 @@ class AmqpSettler:
                 else:
                     table.remove(held)
                     others.append((held, verdict))
+
         if others:
             acked += self._release_or_bury(others, acked)
         if back:
@@ -136,15 +141,14 @@ class AmqpSettler:
         """Keep an early delivery in the process after its copy failed. Return False if the copy should be retried
         instead.
         """
-        if (
-            disposition is not Disposition.DELAY
-            or held.needs_claim
-            or isinstance(why, (BrokerUnavailable, BackendUnavailable))
-        ):
+        needs_only_delay = disposition is Disposition.DELAY and not held.needs_claim
+        if not needs_only_delay or isinstance(why, (BrokerUnavailable, BackendUnavailable)):
             return False
+
         with self._table.lock:
             if self._table.held.get(held.key) is held:
                 self._dispatcher.keep(held)
+
         text = "message %s of queue %s waits in this worker until it is due, because the server cannot delay it: %s"
         # Without permission for delays this applies to every delayed message, so only the first is a warning.
         is_repeat = isinstance(why, DelaysRefused) and self._has_kept
@@ -159,6 +163,7 @@ class AmqpSettler:
             mine = [(one, verdict) for one, verdict in held if table.held.get(one.key) is one]
             for one, _ in mine:
                 table.remove(one)
+
         try:
             acked = self._copy_or_requeue(mine)
         except BaseException:
@@ -168,6 +173,7 @@ class AmqpSettler:
                     if verdict is not _LATER and not one.is_handed_out and not one.inbound.is_closed:
                         self._dispatcher.offer(one)
             raise
+
         if acked:
             self._acknowledge(acked)
 
@@ -177,16 +183,21 @@ class AmqpSettler:
         done: list[UnackedDelivery] = []
         moves: list[CopyRequest] = []
         rejected = {held for held, verdict in others if isinstance(verdict, Bury) and verdict.by_task}
+
         for held, verdict in others:
             if held in rejected:
                 self._rejections.forward(held)
             if held in rejected and not self._rejections.needs_dead_letter(held):
                 done.append(held)
-            elif _is_unchanged(held, verdict) and _keeps_place(held) and not self._copies.returns_as_new(held):
+                continue
+
+            needs_no_copy = _is_unchanged(held, verdict) and _keeps_place(held)
+            if needs_no_copy and not self._copies.returns_as_new(held):
                 back.append(held)
             else:
                 has_backlog = held.consumer.feed.task_queue in self._table.backlogs
                 moves.append(_copy_request(held, verdict, has_backlog=has_backlog))
+
         verdicts = dict(others)
         refused = self._move(moves) if moves else ()
         for move in moves:
@@ -196,6 +207,7 @@ class AmqpSettler:
                 back.append(move.held)
             else:
                 self._keep_refused(move)
+
         self._requeue(back)
         to_reject = {held for held in done if held in rejected and held.is_in_task_queue}
         self._reject(to_reject)
@@ -219,6 +231,7 @@ class AmqpSettler:
             if move.only_delays:
                 self._dispatcher.keep(held)
                 return
+
             held.is_handed_out = False
             held.is_start_recorded = False
             held.needs_copy = True
@@ -266,7 +279,8 @@ def _may_have_stored(error: BaseException, count: int) -> bool:
     """Return whether the server may have stored some of `count` messages, although their publish has failed."""
     if isinstance(error, BrokerUnavailable):
         return error.maybe_sent
-    return count > 1 and isinstance(error, (ChannelRefused, Unroutable)) and not is_not_permitted(error)
+    is_refused_batch = count > 1 and isinstance(error, (ChannelRefused, Unroutable))
+    return is_refused_batch and not is_not_permitted(error)
 
 
 def _is_plain_release(verdict: Verdict) -> bool:
@@ -276,8 +290,9 @@ def _is_plain_release(verdict: Verdict) -> bool:
 
 def _is_unchanged(held: UnackedDelivery, verdict: Verdict) -> bool:
     """Return whether a delivery goes back with nothing to record."""
+    is_unstarted_release = verdict is not _LATER and verdict == _UNSTARTED
     # After a crash, a requeued message would be taken for one that was started yet again.
-    return verdict is not _LATER and verdict == _UNSTARTED and not held.needs_copy and not held.crashes
+    return is_unstarted_release and not held.needs_copy and not held.crashes
 
 
 def _keeps_place(held: UnackedDelivery) -> bool:
@@ -302,12 +317,14 @@ def _requeue_locally(table: UnackedTable, back: dict[UnackedDelivery, Verdict]) 
     for held, verdict in back.items():
         if held.key not in table.held:  # its channel has closed
             continue
+
         held.is_handed_out = False
         held.is_start_recorded = False
         _count_start(held, verdict)
         held.attempt += 1
         held.redelivered = True
         held.consumer.feed.ready.append(held)
+
     for ready in {held.consumer.feed.queue: held.consumer.feed.ready for held in back}.values():
         in_turn = sorted(ready, key=lambda held: held.sort_key)
         ready.clear()
@@ -321,6 +338,7 @@ def _copy_request(held: UnackedDelivery, verdict: Verdict, has_backlog: bool) ->
             verdict.reason, time.time(), crashes + verdict.crashed, verdict.parked, held.history * verdict.parked
         )
         return CopyRequest(held, crashes, death_info=death_info)
+
     if isinstance(verdict, Release):
         is_urgent = has_backlog and (held.is_suspect or held.needs_copy or bool(verdict.interruption))
         return CopyRequest(
