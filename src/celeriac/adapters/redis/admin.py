@@ -109,15 +109,18 @@ class RedisAdmin(BrokerAdmin):
     def _depth(self, names: Sequence[str], limits: CountLimits | None) -> list[Depth]:
         if not names:
             return []
+
         keys = self._keys
         steps = self._keys.steps
         counted = self._run(
             [script("depth").command([keys.own_prefix, keys.prefix], [name, keys.sep, *steps]) for name in names]
         )
+
         claims = self._claims().counts
         claimed: Counter[str] = Counter()
         for kind, queues_of in self._queues_of(claims).items():
             claimed.update(dict.fromkeys(queues_of, claims[kind]))
+
         found: list[Depth] = []
         for name, response in zip(names, counted, strict=True):
             due, later, dead, parked, paused, elsewhere, failed, placeholders, *lengths = response
@@ -125,6 +128,7 @@ class RedisAdmin(BrokerAdmin):
             if limits is not None and (not limits.delayed or sum(lengths) > SCANNED_MAX):
                 ready_max = limits.ready
             late, inspected = self._count_not_due(name, lengths, ready_max)
+
             found.append(
                 Depth(
                     name,
@@ -249,6 +253,8 @@ class RedisAdmin(BrokerAdmin):
             seen, number, *rest = self._shared.eval(
                 script("count_claims"), names, [first, last, limit - len(found.values), *kinds]
             )
+
+            # The reply has `number` pairs of a kind and its count, and then the values.
             for kind, claims in zip(rest[: 2 * number : 2], rest[1 : 2 * number : 2], strict=True):
                 found.counts[kind] = found.counts.get(kind, 0) + claims
             found.values.extend(rest[2 * number :])
@@ -274,19 +280,24 @@ class RedisAdmin(BrokerAdmin):
         keys = self._keys
         now = self._shared.server_time()
         due = list(self._read_due_set(queue, 0, min(limit, self._due_by(queue, now))))
+
         views: list[PeekedMessage] = []
         firsts: set[bytes] = set()
         for entry, raw in self._lanes.high(queue, limit):
             firsts.add(entry)
             views.append(_view(raw, queue, "ready"))
+
         listed = dict.fromkeys(self._lanes.listed(queue, limit))
         views += [_view(raw, queue, "ready") for raw in listed]
+
         for step in keys.steps:
             views += [_view(raw, queue, "ready") for at_step, raw, _ in due if at_step == step]
             for entry, raw in self._lanes.in_turn(queue, str(step), limit - len(views)) if len(views) < limit else ():
                 firsts.add(entry)
                 views.append(_view(raw, queue, "ready"))
+
             last = -1
+            # Messages leave a list at its right end, so it is read from there.
             while len(views) < limit:
                 size = min(max(limit - len(views), _PEEK_CHUNK_MIN), _PEEK_CHUNK_MAX)
                 raws = self._shared.call("LRANGE", keys.list_of(queue, step), last - size + 1, last)
@@ -297,6 +308,7 @@ class RedisAdmin(BrokerAdmin):
                 if len(raws) < size:
                     break
                 last -= size
+
         after: bytes | None = b""
         while after is not None and len(views) < limit:
             found, after = self._lanes.read(queue, after, _PEEK_CHUNK_MIN)
@@ -327,12 +339,14 @@ class RedisAdmin(BrokerAdmin):
             _view(raw, queue, "delayed", at)
             for _, raw, at in self._read_due_set(queue, self._due_by(queue, now), limit)
         ]
+
         lists = keys.lists_of(queue)
         lengths = self._run([("LLEN", key) for key in lists])
         for key, length in zip(lists, lengths, strict=True):
             for first, last in _index_ranges(length, max(SCANNED_MAX, limit)):
                 _, *raws = self._shared.eval(script("find_delayed"), [key], [first, last, limit])
                 views += [_view(raw, queue, "delayed") for raw in raws]
+
         views.sort(key=lambda view: view.due_at or 0.0)
         return views[:limit]
 

@@ -48,6 +48,7 @@ class RedisBackend(StateBackend):
         connection = BackendConnection(layout)
         self._layout = layout
         self._connection = connection
+
         self._probe = RedisProbe(RedisKeys(layout.prefix))
         self.chords = RedisChordStore(connection, layout)
         self.kv = RedisKv(connection, layout.prefix)
@@ -55,6 +56,7 @@ class RedisBackend(StateBackend):
         self.waits = RedisResultWaits(connection, layout)
         # Under keys of their own, because this database may be the broker of another app.
         self.make_broker = broker_factory("redis", url, {**options, "own_prefix": f"{layout.prefix}celeriac:failures:"})
+
         self.facts = BackendFacts(
             name="redis",
             shared=True,
@@ -98,8 +100,10 @@ class RedisBackend(StateBackend):
                 key, value, expires_ms = self._layout.args(record)
                 keys.append(key)
                 args += (value, expires_ms)
+
             if all(record.state == REVOKED for record in some):  # deleting tasks must work on a full server
                 args.append(keys[0] + b"\0")
+
             is_progress = shared.address.replicas and all(map(_is_progress, some))
             evaluate = shared.eval if is_progress else shared.eval_write
             unsure = evaluate(self._layout.script("write_records"), keys, args)

@@ -118,20 +118,24 @@ class RedisBacklog(Backlog):
         if in_lanes is not None:
             entries, after = in_lanes
             return ScanStep(self._apply(queue, None, 0, _choose(entries, state, change), change), after)
+
         start, entries, after = self._read(queue, state, cursor, limit)
         chosen = _choose(entries, state, change)
         if not start.part:
             return ScanStep(self._apply(queue, start, len(entries), chosen, change), after)
+
         if chosen and start.place > DEEP_FROM:
             length = self._shared.call("LLEN", self._list(queue, start))
             if length - start.place > DEEP_FROM:
                 start = start._replace(deep=start.deep + len(chosen))
             if start.deep > _DEEP_REMOVALS_MAX:
                 return ScanStep([], encode_cursor(*_Cursor(start.part, to_rotate=2 * length)))
+
         changed = self._apply(queue, start, len(entries), chosen, change)
         gone = {each.stored for each, _ in chosen}
         kept = [each for each in entries if each.stored not in gone]
         has_all = len(changed) == len(chosen)
+
         if start.to_rotate and entries:
             after = self._rotate(queue, start, kept, len(changed), has_all)
         elif chosen:
@@ -145,6 +149,7 @@ class RedisBacklog(Backlog):
         """Bisect the longest lanes, and then the longest list, by the times in the ids."""
         if state == "ready" and (entry := self._lanes.find_entry(queue, task_id)):
             return f"lanes,{entry[:-1].hex()}"  # a prefix sorts shortly before the entry
+
         lists = self._keys.lists_of(queue)
         lengths = self._run([("LLEN", key) for key in lists])
         at = created_at(task_id)
@@ -204,8 +209,10 @@ class RedisBacklog(Backlog):
         lists = self._keys.lists_of(queue)
         sizes: list[Command] = [*(("LLEN", key) for key in lists), ("ZCARD", self._keys.lanes(queue).entries)]
         is_due, in_set, *lengths = self._run([("ZCOUNT", due, "-inf", now), ("ZCARD", due), *sizes])
+
         first, last = (0, is_due) if state == "ready" else (is_due, in_set)
         counts = [last - first, *(lengths if total > last - first else ())]
+
         entries: list[_Entry] = []
         for part, count in enumerate(counts):
             share = round(size * count / max(1, sum(counts)))
@@ -215,9 +222,11 @@ class RedisBacklog(Backlog):
                 ]
                 entries += [each for reply in self._run(reads) for each in _due_entries(queue, reply, now)]
                 continue
+
             if part > len(lists):
                 entries += _lane_entries(queue, self._lanes.at_ranks(queue, spread(count, share)), now)
                 continue
+
             run = _SAMPLE_RUN if count > DEEP_FROM else 1
             reads = [
                 ("LRANGE", lists[part - 1], i * run, (i + 1) * run - 1) for i in spread(count // run, share // run)
@@ -235,6 +244,7 @@ class RedisBacklog(Backlog):
         reads: list[Command] = [("LINDEX", key, -1) for key in lists]
         reads += [("ZRANGE", self._keys.due(queue), 0, 0, "WITHSCORES"), ("EXISTS", self._keys.lanes(queue).ready)]
         *firsts, due, has_lanes = self._run(reads)
+
         found = [each.view for each in _due_entries(queue, due, now) if each.view.state == "ready"]
         for key, first in zip(lists, firsts, strict=True):
             views = [_view(first, queue, None, now, "")] if first else []
@@ -242,6 +252,7 @@ class RedisBacklog(Backlog):
                 raws = filterfalse(is_placeholder, self._shared.call("LRANGE", key, -_SLACK, -1))
                 views = [_view(raw, queue, None, now, "") for raw in raws]
             found += [view for view in views if view.state == "ready"][-1:]
+
         if has_lanes:
             stored = [each for step in self._keys.lane_steps for each in self._lanes.in_turn(queue, step, 1)]
             found += [each.view for each in _lane_entries(queue, stored, now)]
@@ -273,6 +284,7 @@ class RedisBacklog(Backlog):
         )
         if in_lanes:  # their messages leave in another order than they came
             return QueueMeasure(waiting, None, None)
+
         counts = [index if before else length for before, (length, _, index) in zip(marks, lists, strict=True)]
         return QueueMeasure(
             waiting, sum(counts) if any(marks) and -1 not in counts else None, [last for _, last, _ in lists]
@@ -307,6 +319,7 @@ class RedisBacklog(Backlog):
         now = self._shared.server_time()
         steps = len(self._keys.steps)
         start = decode_cursor(cursor, _Cursor) if cursor else _Cursor(place=now if state == "delayed" else 0)
+
         entries: list[_Entry] = []
         is_last = True
         if not start.part:
@@ -318,6 +331,7 @@ class RedisBacklog(Backlog):
         elif start.part <= steps:
             start, raws, is_last = self._read_list(self._list(queue, start), start, limit)
             entries = self._list_entries(queue, start, raws, now)
+
         if not is_last:
             return start, entries, entries[-1].view.cursor if entries else encode_cursor(*start)
         return start, entries, self._next_part(queue, start.part)
@@ -327,15 +341,18 @@ class RedisBacklog(Backlog):
         place = int(min(max(start.place, 0), 2**40))
         anchor = 0 if start.to_rotate else start.last
         near, far = (max(0, place - _SLACK), place + limit + _SLACK) if anchor else (place, place + limit)
+
         while True:
             raws: list[bytes] = self._shared.call("LRANGE", key, -far, -near - 1)[::-1]
             # The nearest to the old position, because another program may have pushed equal messages.
             found = sorted(range(len(raws)), key=lambda index: abs(near + index + 1 - place)) if anchor else ()
             skip = next((index + 1 for index in found if _checksum(raws[index]) == anchor), 0)
+
             if skip or not anchor or not near:  # if it is not found up to the front, workers have got past it
                 is_last = len(raws) < far - near and len(raws) <= skip + limit
                 start = start._replace(place=near + skip, last=start.last if skip or start.to_rotate else 0)
                 return start, raws[skip : skip + limit], is_last
+
             if not raws:
                 near = min(near, self._shared.call("LLEN", key))
             far = near + limit
@@ -360,6 +377,7 @@ class RedisBacklog(Backlog):
             return []
         keys = self._keys
         now = self._shared.server_time()
+
         if start is None:
             source = keys.lanes(queue).ready
             bounds = _IN_LANES
@@ -370,6 +388,7 @@ class RedisBacklog(Backlog):
             place = int(start.place)
             source = self._list(queue, start)
             bounds = (max(0, place - _SEARCH_CHUNK), place + count + _SLACK)
+
         arguments: list[Argument] = [*bounds, int(change.makes_ready), queue, int(change.moves_to_list)]
         for entry, new in chosen:
             if new == "delete":
@@ -381,9 +400,11 @@ class RedisBacklog(Backlog):
             raw = with_entry(raw, new, keys.steps) if has_entry(new) else raw
             step = entry.step if entry.step in keys.steps else keys.steps[0]
             arguments += (entry.stored, raw, new.queue, keys.list_of(new.queue, step), step)
+
         for target in {new.queue for _, new in chosen if new != "delete"} - {queue}:
             keys.check(target)
             self._run([keys.even_when_full(*command) for command in keys.declaration(target)])
+
         positions = self._shared.eval_write(script("change_waiting"), [keys.own_prefix, source], arguments)
         return [chosen[position][0].view for position in positions]
 

@@ -117,12 +117,14 @@ class RedisBroker(Broker):
         layout = colocated_result_layout(url, address, options)
         if layout is not None and layout.address.replicas > address.replicas:  # a commit writes the results too
             address = replace(address, replicas=layout.address.replicas, replica_wait_s=layout.address.replica_wait_s)
+
         shared = SharedRedisConnection(address, f"celeriac-{secrets.token_hex(6)}")
         # The thread that renews the lease also sweeps, so no reply may be awaited long enough for the lease to expire.
         bounded = replace(address, timeout_s=min(STEP_S, address.timeout_s))
         # Background traffic uses the maintenance connection, so that it never delays a step.
         maintenance = SharedRedisConnection(bounded, "celeriac-maintenance")
         self._bulk = SharedRedisConnection(address, f"celeriac-{secrets.token_hex(6)}")
+
         self._keys = keys
         self._probe = RedisProbe(keys)
         self._shared = shared
@@ -132,6 +134,7 @@ class RedisBroker(Broker):
         self._consumed: set[str] = set()
         self._surveyed_queues: SurveyedQueues | None = None
         self._work_test: WorkTest | None = None
+
         self._is_open = False
         self._enable_connections(False)
 
@@ -140,10 +143,12 @@ class RedisBroker(Broker):
         self._clock = ServerClock(maintenance.server_time)
         self.bus.clock = self._clock
         self.topology = RedisExchanges(maintenance, keys, self.bus, options.get("entities") or (lambda: unnamed))
+
         self.backlog = RedisBacklog(shared, keys)
         self.failures = RedisFailures(shared, keys)
         self.lanes = RedisLanes(shared, keys)
         self._publisher = RedisPublisher(shared, self._bulk, keys, self.topology)
+
         result_db = address.db if layout is None else layout.db
         scripts = LeaseScripts(
             keys,
@@ -154,6 +159,7 @@ class RedisBroker(Broker):
         )
         self._claims = RedisClaims(shared, keys, scripts, publisher=self._publisher, lanes=self.lanes, layout=layout)
         self._leases = RedisLeases(self._claims, maintenance)
+
         self._listeners = ListenerPool(
             partial(
                 RedisQueueListener,
@@ -165,6 +171,7 @@ class RedisBroker(Broker):
             )
         )
         self.wakeups = RedisWakeups(self._claims, self._publisher, self._listeners)
+
         failure_keys = None if layout is None else FailureKeys(layout.task_prefix, layout.db, layout.formats)
         self.admin = RedisAdmin(shared, keys, failure_keys, on_pause=self.wakeups.request_polls)
         self._janitor = RedisJanitor(
@@ -175,6 +182,7 @@ class RedisBroker(Broker):
             dead_expires_s=float(options.get("dead_expires_s") or DEFAULT_DEAD_EXPIRES_S),
             visibility_s=parse_visibility_timeout(options),
         )
+
         self.facts = BrokerFacts(
             name="redis",
             lease="timed",
@@ -184,6 +192,7 @@ class RedisBroker(Broker):
             priorities=len(keys.steps),
             delays=True,
             batch_is_atomic=True,
+            # The default of 0 tells a missing option from None, with which no results are committed.
             atomic_commit=layout is not None or options.get("result_backend", 0) is None,
             atomic_follow_ups=True,
             claims_in_settle=True,
@@ -202,6 +211,7 @@ class RedisBroker(Broker):
         """Connect. Idempotent. Raises `StoreUnavailable` or `StoreMisconfigured`."""
         if self._is_open:
             return
+
         self._enable_connections(True)
         try:
             self._shared.open()
@@ -210,6 +220,7 @@ class RedisBroker(Broker):
                 self._enable_connections(False)
                 self._shared.close()
             raise
+
         self._claims.begin(self._lease_s)
         self._is_open = True
         self._enable_connections(True)  # again, in case another thread has failed meanwhile
@@ -224,6 +235,7 @@ class RedisBroker(Broker):
         self._is_open = False
         self.wakeups.request_polls()
         self.wakeups.close()
+
         self._listeners.close_idle()
         with suppress(*STORE_ERRORS):
             self._claims.leave()
@@ -234,6 +246,7 @@ class RedisBroker(Broker):
                 self.advertise_work(list(self._consumed), self._work_test)
         with suppress(*STORE_ERRORS):
             self._janitor.leave()
+
         self.bus.close()
         self._enable_connections(False)
         self._shared.close()
@@ -288,11 +301,13 @@ class RedisBroker(Broker):
         """Claim up to `limit` messages. Return as soon as there is one, or an empty sequence after about `wait_s`."""
         if not self._is_open:  # the connections still work while `close` returns the claims
             raise BrokerUnavailable("the Redis broker is closed; call open() first")
+
         wakeups = self.wakeups
         listener = wakeups.listener
         active = listener if listener is not None and listener.is_listening else None
         if active is not None:
             wakeups.fetch_unless_buffered(active)
+
         got: Sequence[Delivery] = wakeups.take_buffered(queues, limit)
         if not got:
             got = self._step((), queues, limit).deliveries
@@ -300,9 +315,11 @@ class RedisBroker(Broker):
                 listener.note_poll(was_futile=not got)
         if active is not None:
             active.repeat_wakeups()
+
         if not got and self._claims.owner.held:
             # An owner with an expired lease gets nothing until a sweep has reclaimed its messages.
             self._janitor.sweep_if_due()
+
         if not got and wait_s > 0 and active is None:
             return self._take_waiting(tuple(queues), limit, wait_s)
         wakeups.note_demand(limit - len(got))
@@ -312,6 +329,7 @@ class RedisBroker(Broker):
         """Commit verdicts, result records and follow-ups, and claim the next messages, in one atomic step."""
         if then_take is None:
             return self._claims.step(settlements, NO_DEMAND) if settlements else SettleResult()
+
         buffered = self.wakeups.take_buffered(then_take.queues, then_take.limit)
         missing_count = then_take.limit - len(buffered)
         try:
@@ -319,11 +337,13 @@ class RedisBroker(Broker):
         except BaseException:
             self.wakeups.restore_buffered(buffered)
             raise
+
         if buffered:
             # The step may have found the lease lost. The buffered messages were reclaimed then, and may be in its
             # reply.
             held = self._claims.owner.held
             buffered = [one for one in buffered if one.receipt.key in held]
+
         self.wakeups.note_demand(then_take.limit - len(buffered) - len(settled.deliveries))
         return SettleResult(settled.stale, (*buffered, *settled.deliveries)) if buffered else settled
 
@@ -332,6 +352,7 @@ class RedisBroker(Broker):
         listener = self.wakeups.listener if limit > 0 else None
         is_partial = listener is not None and not listener.begin_claim(queues)
         notice = None if listener is None else listener.idle_notice()
+
         # A fixed order is exact only if each step examines all queues.
         if len(queues) > FEW_QUEUES and limit > 0 and not (is_partial or self._queue_order.is_fixed):
             now = time.time()
@@ -341,6 +362,7 @@ class RedisBroker(Broker):
         else:
             queues = self._queue_order.arrange(queues, limit) if len(queues) > 1 else queues
             settled = self._claims.step(settlements, ClaimDemand(queues, limit, idle_notice=notice))
+
         self._queue_order.end_turns(settled.deliveries)
         if listener is not None:
             listener.end_claim(len(settled.deliveries), limit)
@@ -361,6 +383,7 @@ class RedisBroker(Broker):
         deadline = time.monotonic() + wait_s
         listener = self._listeners.acquire(queues)
         got: list[Delivery] = []
+
         try:
             while not got and self._is_open:
                 listener.arm(limit)
@@ -382,6 +405,7 @@ class RedisBroker(Broker):
         else:
             self._listeners.release(listener, may_keep=self._is_open)
             self._claims.flush_pending_work()
+
         self._claims.return_unprocessed(got[limit:])
         return got[:limit]
 

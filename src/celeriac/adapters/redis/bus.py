@@ -158,10 +158,12 @@ class _Subscription(ABC):
         if self._closed.is_set():
             return
         self._closed.set()
+
         if os.getpid() != self._pid:
             # In a forked child, the subscription still belongs to the parent.
             self._conn.close()
             return
+
         if self._reading.acquire(blocking=False):
             try:
                 with suppress(*STORE_ERRORS):
@@ -171,6 +173,7 @@ class _Subscription(ABC):
                 self._reading.release()
         else:
             self._wake()
+
         with suppress(*STORE_ERRORS):
             self._delete_keys()
 
@@ -212,20 +215,24 @@ class _Channels(_Subscription):
             # All topics of an exchange share a channel, so messages are filtered by their routing key.
             self._only = topics
             names = list(dict.fromkeys(topic.partition("/")[0] for topic in topics))
+
         self._commands: list[tuple[str, str]] = []
         for name in names:
             if name.endswith("*"):
                 self._commands.append(("PSUBSCRIBE", escape_glob(prefix + name[:-1]) + "*"))
             else:
                 self._commands.append(("SUBSCRIBE", prefix + name))
+
         self._conn.connect(_CONNECT_S)
         if self._conn.is_replica:  # the master would not count this subscriber, so requests would not wait for it
             self._conn.close()
             raise StoreUnavailable(f"{self._conn.where} is a replica now; the next attempt reconnects to the master")
+
         for reply in self._conn.run(self._commands, _CONNECT_S):
             if isinstance(reply, ServerError):
                 self._conn.close()
                 raise translate_error(reply, self._conn.where)
+
         self._silence_s = _FAILOVER_SILENCE_S if address.can_fail_over else _SILENCE_S
         self._received_at = time.monotonic()
         self._pinged_at: float | None = None
@@ -239,6 +246,7 @@ class _Channels(_Subscription):
                 self._check_master()
                 now = time.monotonic()
                 left_s = max(0.0, min(deadline - now, self._check_at - now, self._read_timeout_s(now)))
+
             reply = self._conn.receive(left_s)
             if reply is not NOTHING:
                 self._received_at = time.monotonic()
@@ -300,18 +308,22 @@ class _Replies(_Subscription):
         super().__init__(address)
         self._shared = shared
         self._topic = topic
+
         self._exchange, _, key = topic.partition("/")
         queue = f"{key}.{self._exchange}"
         self._list = keys.prefix + queue
         self._binding = keys.binding(self._exchange)
+        # A binding in Celery's format: the routing key, a pattern (empty here) and the queue.
         self._member = f"{key}{keys.sep}{keys.sep}{queue}"
         self._entry = json.dumps([self._list, self._binding, self._member])
+
         self._all_lists = keys.lists_of(queue)
         self._replies = keys.replies
         self._deadlines = keys.binding_deadlines
         self._renew_at = 0.0
         self._overdue_at: float | None = None
         """When the reply to the outstanding blocking read is overdue (monotonic), or None if there is no such read."""
+
         self._declare()
 
     def _declare(self) -> None:
@@ -338,6 +350,7 @@ class _Replies(_Subscription):
         if not conn.is_open:
             self._overdue_at = None
             conn.connect()
+
         more = ("RPOP", self._list, _READ_MAX)
         if self._overdue_at is None:
             self._check_master()
@@ -346,11 +359,13 @@ class _Replies(_Subscription):
             # The other replies are fetched afterwards, which works on Kvrocks too.
             conn.send([("BRPOP", self._list, round(wait_s, 3))])
             self._overdue_at = time.monotonic() + wait_s + _PONG_S
+
         first = conn.receive(wait_s)
         if first is NOTHING:
             if time.monotonic() >= self._overdue_at:
                 raise StoreUnavailable(f"{conn.where} has not answered for {_PONG_S:g} s")
             return ()
+
         self._overdue_at = None
         popped = conn.check(first)
         return self._topics(popped and [popped[1], *(conn.check(conn.run([more])[0]) or ())])

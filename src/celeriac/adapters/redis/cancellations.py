@@ -64,12 +64,14 @@ class CancellationExpirer:
                 return
             scan = self._start_scan()
             self._scan = scan
+
         scan.rounds += 1
         seen = 0
         while scan.location is not None and seen < _SCAN_MAX:
             seen += self._scan_batch(scan, scan.location)
             if time.monotonic() > ends_at:
                 break
+
         if scan.location is None:
             self._scan = None
             self._remove(scan.began_at)
@@ -86,6 +88,7 @@ class CancellationExpirer:
         began_at = self._shared.server_time()
         queues = self._shared.call("SMEMBERS", keys.queues)
         names = sorted(name.decode("utf-8", "replace") for name in queues)
+
         # Follow the direction in which messages move: due sets, lists, lanes, registry. The registry is also scanned
         # first, to catch the messages that are requeued during the scan.
         locations = [_Location("hash", keys.unacked)]

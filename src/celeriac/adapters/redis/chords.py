@@ -98,6 +98,7 @@ class RedisChordStore(ChordStore):
         ttl_s = _seconds(part.expires_s)
         limits = part.limits or FailureLimits()
         args: list[Argument] = [
+            # The member that counts this task, such as "7c9e6679-7425-40de-944b-e07fc1f90ae7:3".
             f"{part.task_id}:{score}",
             part.entry,
             int(self._layout.ordered_chords),
@@ -109,9 +110,11 @@ class RedisChordStore(ChordStore):
             limits.count_max,
             limits.bytes_max,
         ]
+
         status, *rest = self._connection.shared.eval_write(script("chord_add_result"), keys, args)
         if status != 1:
             return None
+
         entries, *others = rest
         return CompletedHeader(tuple(entries), *others)
 
@@ -121,6 +124,7 @@ class RedisChordStore(ChordStore):
         keys = self._keys(base)
         ttl_s = _seconds(parts[0].expires_s)
         refused: list[bytes] = []
+
         for some in batched(parts, _PARTS_PER_SCRIPT):
             # The server's msgpack has no binary type, so the entries are separate arguments.
             names = msgspec.msgpack.encode(([part.task_id for part in some], [_score(part.index) for part in some]))
@@ -181,6 +185,7 @@ class RedisChordStore(ChordStore):
         (size, extra, claim, keep_s), members, added, fields = run_repeatable(self._connection.shared, reads)
         if size is None or claim == b"done":
             return None
+
         failures = dict(zip(fields[::2], fields[1::2], strict=True))
         holder = failures.pop(b"completed_by", None)
         unnamed = int(extra or 0) - len(added) - (holder is not None)  # Celery adds tasks without their ids
@@ -207,11 +212,13 @@ class RedisChordStore(ChordStore):
             scored = list(zip(reply[::2], map(float, reply[1::2]), strict=True))
         else:
             scored = [(entry, math.inf) for entry in shared.call("LRANGE", key, 0, -1)]
+
         results = [_result_of(group_id, member, entry, keep_s) for member, entry in sorted(failures.items())]
         by_score = defaultdict[float, list[bytes]](list)
         for member in sorted(set(members).difference(failures), reverse=True):
             by_score[float(member.rpartition(b":")[2]) if is_ordered else math.inf].append(member)
         failed = set(failures.values())
+
         for number, (entry, score) in enumerate(scored):
             if entry not in failed:
                 # Older releases of Celery record no members.

@@ -140,6 +140,7 @@ class RedisClaims:
         self._lanes = lanes
         self._layout = layout
         self._decoder = DeliveryDecoder()
+
         self._lock = threading.RLock()
         self._unconfirmed: _UnconfirmedStep | None = None
         self._done: dict[Receipt, bool] = {}
@@ -151,6 +152,7 @@ class RedisClaims:
         self._lost: list[UnconfirmedClaim] = []
         self._unprocessed: dict[int | str, HeldClaim] = {}
         """Claims that were never handed to the caller. The next step returns them to their queues."""
+
         self._numbers = 0
         self._slots = 0
         self.scripts = scripts
@@ -159,6 +161,7 @@ class RedisClaims:
         """Incremented on every server error or reconnect, after which blocked connections may be dead too."""
         self.can_unblock: bool | None = None
         """Whether the server allows CLIENT UNBLOCK, without which no connection may block. None until it is asked."""
+
         shared.on_connected(self.note_connected)
 
     def note_connected(self, _conn: object) -> None:
@@ -239,6 +242,7 @@ class RedisClaims:
                 stale: list[Receipt] = []
                 batch = StepBatch(inspected)
                 receipts = self._fill(batch, settlements, stale)
+
                 answer = self._run_step(owner, batch, demand, receipts, settlements)
                 if answer is None:
                     continue
@@ -246,19 +250,24 @@ class RedisClaims:
                     assert self._layout is not None  # the batch has records
                     batch.inspect_compressed(answer.unsure, self._layout.formats)
                     continue
+
                 self._forget_settled(owner, receipts, batch)
                 if answer.stale:
+                    # The script counts positions from 1. Those after the receipts belong to the pending work.
                     stale += [receipts[at - 1] for at in answer.stale if at <= len(receipts)]
                 if self._done or self._done_without_receipt:
                     self._forget_repeated(settlements)
+
                 got = self.register_claims(owner, demand.queues, answer) if answer.envelopes else ()
                 if self._publisher.due_times:  # the reply names those that are still this owner's to wait for
                     self._publisher.forget_due(time.time(), demand.queues)
                 if answer.due:
                     self.note_due(demand.queues, answer)
+
                 if batch.broadcasts:
                     self._publisher.exchanges.send_broadcasts(batch.broadcasts)
                 return SettleResult(tuple(stale), tuple(got))
+
             raise StoreUnavailable(
                 f"{self._shared.conn.where} lost the lease of this process {_STEP_ATTEMPTS_MAX} times in a row"
             )
@@ -326,9 +335,11 @@ class RedisClaims:
         """Run the step script once. Return None if it did nothing and must be repeated."""
         self._numbers += 1
         number = self._numbers
+
         skipped = self._lanes.skipped
         if skipped and demand.limit > 0:
             demand = demand._replace(skipped=_skipped_change(owner, skipped, number))
+
         declare = self._publisher.declare(batch.queues) if batch.queues else ()
         command = self.scripts.step_command(owner, batch, demand, slot=0, number=number)
         needs_wait = _has_run if settlements else _has_claimed
@@ -340,6 +351,7 @@ class RedisClaims:
                 without_receipt = [s for s in settlements if s.receipt is None]
                 self._unconfirmed = _UnconfirmedStep(owner, number, receipts, without_receipt, batch)
             raise
+
         if type(reply) is ServerError:
             self.error_epoch += 1
             raise translate_error(reply, self._shared.conn.where)
@@ -349,6 +361,7 @@ class RedisClaims:
         if reply == SKIPPED:
             owner.skipped = NONE_SKIPPED
             return None
+
         if demand.skipped is not None:
             owner.skipped = (demand.skipped.version, skipped)
         owner.is_registered = True
@@ -391,30 +404,36 @@ class RedisClaims:
         held = self.owner.held
         seen: set[int | str] = set()
         unacknowledged: list[tuple[int, StepVerdict]] = []
+
         for settlement in settlements:
             receipt = settlement.receipt
             if receipt is None:
                 self._add_without_receipt(batch, settlement)
                 continue
+
             key = receipt.key
             claim = held.get(key)
             if claim is None or claim.delivery.receipt != receipt or key in seen:
                 if self._done.get(receipt, True):
                     stale.append(receipt)
                 continue
+
             seen.add(key)
             receipts.append(receipt)
             batch.tags.append(claim.tag)
             position = len(receipts)
+
             ordered = None
             if type(settlement.verdict) is not Ack:
                 unacknowledged.append((claim.place, self._verdict(position, settlement, claim)))
             elif claim.delivery.message.ordered:
                 ordered = claim.delivery.message
+
             if settlement.records:
                 self._add_records(batch, position, settlement.records)
             if settlement.follow_ups or ordered is not None:
                 self._add_follow_ups(batch, position, settlement.follow_ups, ordered)
+
         if self._unprocessed or self._not_due:
             self._add_pending_work(batch)
         if unacknowledged:
@@ -453,6 +472,7 @@ class RedisClaims:
                 keeps_turn=True,
             )
             batch.verdicts.append(release)
+
         not_due = dict(self._not_due)  # other threads may add to it
         batch.delayed = tuple(not_due)
         for claim, due_at in not_due.values():
@@ -481,6 +501,7 @@ class RedisClaims:
                 place=claim.place,
                 keeps_turn=verdict.keeps_turn,
             )
+
         assert isinstance(verdict, Bury)
         return BuryVerdict(
             position=position,
@@ -523,6 +544,7 @@ class RedisClaims:
         if len(messages) > 1 or (messages and messages[0].exchange):
             messages, broadcasts = self._publisher.exchanges.fan_out(messages)
             batch.broadcasts += broadcasts
+
         for message in messages:
             batch.queues.add(message.queue)
             list_key, envelope = self._publisher.encode(message)
@@ -535,6 +557,7 @@ class RedisClaims:
                 ordered = None
             else:
                 batch.verdicts.append(LaneFollowUp(position, message.queue, envelope=_as_text(envelope)))
+
         if ordered is not None:
             batch.verdicts.append(OrderedAckVerdict(position, ordered.queue))
 
@@ -544,28 +567,35 @@ class RedisClaims:
         """Record the claims in a step reply and return their deliveries. Return none if `owner` has been replaced."""
         if owner is not self.owner:
             return []
+
         scored_at = time.monotonic()
         place = round(answer.now * 1e6)
         key = answer.key_before
         revoked_at = {task_id.decode(errors="replace"): float(at) for task_id, at in answer.cancelled}
         deliveries: list[Delivery] = []
+
         for at in range(0, len(answer.runs), 3):
             step, queue_position, count = answer.runs[at : at + 3]
             queue = queues[queue_position - 1]
+            # The tags of a run differ only in their keys, so the rest is built once.
             tag_start, tag_end = claim_tag(owner.name, "KEY", step, queue).split("KEY", 1)
             first = key - answer.key_before
+
             for delivery in self._decoder.decode(answer.envelopes[first : first + count], queue, key + 1):
                 key += 1
                 place += 1
                 claim = HeldClaim(f"{tag_start}{key}{tag_end}", delivery, step, place, scored_at)
+
                 eta_at = delivery.message.eta_at
                 if eta_at is not None and eta_at > answer.now:
                     # The ETA is only in the message body, which the scripts do not read.
                     self._not_due[claim.tag] = claim, eta_at
                     self._publisher.note_due(queue, eta_at)
                     continue
+
                 owner.held[key] = claim
                 deliveries.append(with_revocations(delivery, revoked_at) if revoked_at else delivery)
+
         owner.last_key = max(owner.last_key, key)
         return deliveries
 

@@ -70,6 +70,7 @@ class _ListWaiter:
         self.conn = RedisConnection(address, "celeriac-blocking")
         self.slot = slot
         self.inbox = Inbox(step, queue)
+
         self.is_armed = False
         self.owner: RedisLeaseOwner | None = None
         self.queues: Sequence[str] = ()
@@ -105,12 +106,14 @@ class RedisQueueListener:
         self._claims = claims
         self._shared = shared
         self._keys = keys
+
         self.queues = tuple(queues)
         self._queues = tuple(dict.fromkeys(queues))
         if order.is_fixed and len(self._queues) > 1:
             # A blocked connection claims by itself, so its messages and the others would arrive in any order.
             self._queues = order.arrange(self._queues, limit=1)
             blocking_max = 0
+
         lists = [(step, queue) for step in keys.steps for queue in self._queues]
         if claims.can_unblock is False:
             blocking_max = 0
@@ -118,14 +121,17 @@ class RedisQueueListener:
             at: _ListWaiter(shared.address, claims.new_slot(), step, queue)
             for at, (step, queue) in enumerate(lists[:blocking_max])
         }
+
         self._blocked_queues = self._queues[:blocking_max]
         polled = {keys.list_of(queue, step): queue for step, queue in lists[blocking_max:]}
         self._wakeup = RedisWakeupSubscriber(shared, keys, polled, self._queues)
+
         self._poll = new_poller()
         self._pipe = Wakeup()
         self._wake_fd = self._pipe.fileno()
         self._poll.register(self._wake_fd, READABLE)
         self._by_fd: dict[int, _ListWaiter] = {}
+
         self._seen_error_epoch = claims.error_epoch
         self._limit = 1
         self._order = order
@@ -222,6 +228,7 @@ class RedisQueueListener:
         claims = self._claims
         if self._seen_error_epoch != claims.error_epoch:
             self._reset_connections()
+
         try:
             self._shared.check_enabled()
             if self._waiters and not claims.can_unblock:
@@ -231,6 +238,7 @@ class RedisQueueListener:
                     self._drop(waiter)
                 if not waiter.is_armed and not waiter.is_paused:
                     self._arm(waiter)
+
             if self._wakeup.subscribe():
                 self._poll.register(self._wakeup.conn.fileno(), READABLE)
                 if self._wakeup.confirm(claims.step_timeout_s):
@@ -266,17 +274,21 @@ class RedisQueueListener:
         conn = waiter.conn
         if not conn.is_open or waiter.owner is not claims.owner:
             self._prepare(waiter)
+
         owner = claims.owner
         queues = self._order.arrange(self._blocked_queues, self._limit)
         waiter.owner = owner
         waiter.queues = queues
         waiter.number = claims.new_number()
+
         step, queue = waiter.inbox
         keys = self._keys
         demand = ClaimDemand(queues, self._limit, waiter.inbox)
         wait = ("BLMOVE", keys.list_of(queue, step), keys.inbox(owner.name, step, queue), "RIGHT", "LEFT", _BLOCK_S)
+
         waiter.replies = []
         waiter.is_unconfirmed = True
+        # Both commands are sent together, so the server claims the message as soon as the wait ends.
         conn.send((wait, claims.scripts.step_command(owner, EMPTY, demand, waiter.slot, waiter.number)))
         waiter.is_armed = True
         waiter.waits += 1
@@ -287,11 +299,13 @@ class RedisQueueListener:
         claims = self._claims
         if not claims.owner.is_registered or claims.has_pending_work:
             claims.step((), NO_DEMAND)
+
         conn = waiter.conn
         if not conn.is_open:
             conn.connect(claims.step_timeout_s)
             self._by_fd[conn.fileno()] = waiter
             self._poll.register(conn.fileno(), READABLE)
+
         owner = claims.owner
         step, queue = waiter.inbox
         replies = conn.run(
@@ -311,6 +325,7 @@ class RedisQueueListener:
         """Return the claimed messages that have arrived, without blocking."""
         got: list[Delivery] = []
         self._wakeup.rotate()
+
         for fd, _ in self._poll.poll(0, len(self._by_fd) + 2):
             if fd == self._wake_fd:
                 self._pipe.drain()
@@ -344,6 +359,7 @@ class RedisQueueListener:
             self._claims.error_epoch += 1
             self._drop(waiter)
             return []
+
         try:
             while len(waiter.replies) < _REPLIES:
                 reply = conn.receive(timeout_s)
@@ -354,12 +370,14 @@ class RedisQueueListener:
             self._claims.error_epoch += 1
             self._drop(waiter)
             return []
+
         moved, response = waiter.replies
         waiter.replies = []
         waiter.is_armed = False
         owner = waiter.owner
         assert owner is not None
         cannot_wait = type(moved) is ServerError and moved.code != "UNBLOCKED"
+
         if type(response) is ServerError:
             self._claims.error_epoch += 1
             self._drop(waiter)
@@ -368,6 +386,7 @@ class RedisQueueListener:
             waiter.is_unconfirmed = False
             self._claims.replace_owner(owner)
             return []
+
         answer = parse_step_reply(response)
         if conn.address.replicas and answer.envelopes:
             try:
@@ -376,12 +395,14 @@ class RedisQueueListener:
                 self._claims.error_epoch += 1
                 self._drop(waiter)
                 return []
+
         waiter.is_unconfirmed = False
         # If the key is not a list or ACL rules forbid BLMOVE, poll the list like a paused one.
         waiter.is_paused = cannot_wait or (bool(answer.due) and answer.due[0] == POLL_LATER)
         if list(answer.due) == [POLL_LATER, AWAIT_WAKEUPS]:
             step, queue = waiter.inbox
             self._wakeup.watch(self._keys.list_of(queue, step), queue)
+
         got = self._claims.register_claims(owner, waiter.queues, answer)
         self._order.end_turns(got)
         if answer.due:
@@ -392,10 +413,12 @@ class RedisQueueListener:
         """Return whether to poll without a wakeup: after connection failures, for paused queues or for excess lists."""
         if not self.is_listening:
             return False
+
         now = time.monotonic()
         self._checked_at = now
         if self._seen_error_epoch != self._claims.error_epoch or self._wakeup.is_lane_ready:
             return True
+
         for waiter in self._waiters.values():
             if waiter.is_armed:
                 if now - waiter.armed_at > _BLOCK_S + _OVERRUN_S:
@@ -403,6 +426,7 @@ class RedisQueueListener:
                     return True
                 if waiter.owner is not self._claims.owner:
                     return True
+
         if self._has_polled_lists() and now - self._polled_at > (_POLL_S if self._waiters else _POLL_ALL_S):
             self._polled_at = now
             self._is_polling = True
@@ -439,10 +463,12 @@ class RedisQueueListener:
         """End all waits and return the messages that arrived. Never raises; unread claims are requeued later."""
         self.is_listening = False
         self._wakeup.unsubscribe()
+
         armed = [waiter for waiter in self._waiters.values() if waiter.is_armed]
         got: list[Delivery] = []
         if not armed:
             return got
+
         deadline = time.monotonic() + _STOP_S
         try:
             while armed and self._claims.can_unblock and time.monotonic() < deadline:
@@ -457,6 +483,7 @@ class RedisQueueListener:
                 armed = [waiter for waiter in armed if waiter.is_armed]
         except STORE_ERRORS:
             self._claims.error_epoch += 1
+
         for waiter in armed:
             self._drop(waiter)
         return got
@@ -482,6 +509,7 @@ class RedisQueueListener:
         if waiter.is_unconfirmed and waiter.owner is not None:
             self._claims.abandon_claim(UnconfirmedClaim(waiter.owner, waiter.slot, waiter.number, waiter.inbox))
         waiter.is_unconfirmed = False
+
         conn = waiter.conn
         if conn.is_open:
             fd = conn.fileno()

@@ -127,11 +127,13 @@ class RedisDeadLetters:
         broker_db = self._shared.address.db
         result_prefix = "" if failures is None else failures.prefix
         result_db = broker_db if failures is None else failures.db
+
         moved, more, *unsure = self._shared.eval_write(
             script("remove_dead_letters"),
             [keys.own_prefix, keys.prefix],
             [what, keys.sep, result_prefix, result_db, broker_db, until, len(ids), *ids, *tasks],
         )
+
         for key, value in zip(unsure[::2], unsure[1::2], strict=True):
             if failures is not None and record_of("", value, failures.formats).state != SUCCESS:
                 self._shared.eval_write(script("delete_if_equal"), [key], [value, result_db, broker_db])
@@ -169,6 +171,7 @@ def read_letters(
         numbers = [number for _, number in some]
         # The metadata first: a letter that is removed in between is then missing, instead of lacking its metadata.
         replies = shared.run([("HMGET", own_prefix + name, *numbers) for name in ("index:metadata", "dead-letters")])
+
         for (at, _), indexed, text in zip(some, *check_replies(replies), strict=True):
             letter = None if text is None else parse_dead_letter(text, at)
             if letter is not None and (metadata := parse_metadata(indexed)):

@@ -67,27 +67,33 @@ def decode_by_shape(raw: bytes, queue: str, key: int) -> Delivery | None:
     start, _, rest = raw.partition(_BODY)
     if start not in _NEW_STARTS or not rest or raw[_PROPERTIES_END] != _BRACE:
         return None
+
     body_text, _, rest = rest.partition(b'"')
     content, _, rest = rest.partition(_HEADERS)
     rest, _, tag = rest.rpartition(_TAG)
     headers, _, rest = rest.rpartition(_PROPERTIES)
     if len(headers) <= _EMPTY_BYTES:  # protocol 1, or another layout
         return None
+
     correlation_id, _, properties = rest.partition(b",")
     shape = _judge_shape(start, content, properties, tag.lstrip(_TAG_CHARS))
     if shape is None:
         return None
+
     fields, has_special_headers = decode_head_fields(headers)
     if fields is None or not fields.task or not fields.id or _encode(fields.id) != correlation_id:
         return None
+
     try:
         body = from_base64(body_text, None, True)
         head = head_of(fields.id, fields.task, fields, body, has_special_headers)
         stored_at = int(tag[TAG_TIME], 16) / 1e6 if tag[TAG_SENDER_CHARS] == _HYPHEN else None
     except (DecodeError, ValueError, IndexError):
         return None
+
     if fields.eta is not None:
         return msgspec.structs.replace(decode_delivery(raw, queue, key), head=head)
+
     message = Message(
         head.id,
         head.task,

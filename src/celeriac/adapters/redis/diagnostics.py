@@ -50,6 +50,7 @@ def build_notices(facts: Mapping[str, str], address: RedisAddress, has_tasks: bo
             f"the Redis server has appendonly off: {'tasks' if has_tasks else 'results'} that it accepted since its last "
             "snapshot are lost when it dies; set appendonly yes"
         )
+
     policy = facts.get("maxmemory_policy", _NO_EVICTION)
     if policy != _NO_EVICTION:
         what = "results" if policy.startswith("volatile") or not has_tasks else "tasks, results"
@@ -57,9 +58,11 @@ def build_notices(facts: Mapping[str, str], address: RedisAddress, has_tasks: bo
             f"the Redis server has maxmemory-policy {policy}: when memory is low it silently evicts {what} and the "
             f"journals of durable tasks; set maxmemory-policy {_NO_EVICTION}"
         )
+
     notices += _replica_notices(facts, address, has_tasks)
     if not has_tasks:
         return notices
+
     if address.db and "kvrocks_version" in facts:
         notices.append(
             f"Kvrocks ignores the database number {address.db}: apps that differ only in it take each other's tasks; "
@@ -125,6 +128,7 @@ def log_bad_keys(keys: Iterable[bytes]) -> None:
         name, _, more = key.decode("utf-8", "backslashreplace")[: 2 * _CHARS_MAX].partition("\n")
         if not _should_log(f"key {name} {more}"):
             continue
+
         if more == _WAS_RENAMED:
             text = _RENAMED
             action = "key_renamed"
@@ -134,6 +138,7 @@ def log_bad_keys(keys: Iterable[bytes]) -> None:
         else:
             text = _WRONG_TYPE
             action = "key_wrong_type"
+
         log.warning(text, {"key": name, "error": more}, extra={"action": action, "data": {"key": name, "error": more}})
 
 

@@ -41,6 +41,7 @@ def scan_bindings(shared: SharedRedisConnection, keys: RedisKeys, scan_s: float)
     found: set[tuple[str, str, str]] = set()
     begin = keys.binding("")
     until = time.monotonic() + scan_s
+
     for names in shared.scan(f"{escape_glob(begin)}*", _SCAN_COUNT, "TYPE", "set"):
         wanted = [name for name in names if not name.endswith(_CONTROL_EXCHANGES)]
         replies = check_replies(shared.run([("SMEMBERS", name) for name in wanted])) if wanted else ()
@@ -49,6 +50,7 @@ def scan_bindings(shared: SharedRedisConnection, keys: RedisKeys, scan_s: float)
             for member in members:
                 parts = member.decode("utf-8", "replace").split(keys.sep)
                 found.add((parts[-1], exchange, parts[0]))
+
         if time.monotonic() > until:
             break
     return sorted(found)
@@ -126,12 +128,14 @@ class RedisExchanges(Topology):
         """
         if not any(message.exchange for message in messages):
             return FanOut(messages)
+
         found: list[Message] = []
         broadcasts: list[tuple[str, bytes]] = []
         for message in messages:
             if not message.exchange:
                 found.append(message)
                 continue
+
             queues, keys = self._receivers(message.exchange, message.routing_key)
             encoded = self._encode_broadcasts(message, keys)
             if queues:
@@ -141,6 +145,7 @@ class RedisExchanges(Topology):
                     f"exchange {message.exchange!r} has no queue for routing_key={message.routing_key!r}: start a worker that "
                     "consumes from a bound queue, or declare one in task_queues"
                 )
+
             found += [replace(message, queue=queue) for queue in queues]
         return FanOut(found, broadcasts)
 
@@ -160,9 +165,11 @@ class RedisExchanges(Topology):
         kind = None if entity is None else entity.type
         if kind == "headers":
             raise StoreRejected(f"exchange {exchange!r} has the type headers, which only RabbitMQ supports; use topic")
+
         self._declare(exchange)
         keys = self._keys
         bound = RedisBindings(self._shared, keys).of(exchange)
+
         own = [each.queue for each in bound if not each.key and not each.is_topic]
         found = set(self._live_queues(exchange, own)) if own else set[str]()
         others: set[str] = set()
@@ -173,6 +180,7 @@ class RedisExchanges(Topology):
             self._transient |= found
         else:
             found = {each.queue for each in bound if each.matches(key)}
+
         return sorted(queue for queue in found if not keys.is_reserved(queue)), others
 
     def _live_queues(self, exchange: str, queues: Sequence[str]) -> list[str]:

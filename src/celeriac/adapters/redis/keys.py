@@ -99,7 +99,9 @@ class RedisKeys:
         self.steps = tuple(steps)
         self.lane_steps = (HIGH_STEP, *map(str, steps))
         """The steps as they stand in the entries of lanes, in delivery order."""
+
         self.unacked, self.unacked_index, self.unacked_mutex = (prefix + name for name in unacked)
+
         own_prefix = prefix + _OURS
         self.own_prefix = own_prefix
         self.queues = own_prefix + "queues"
@@ -113,11 +115,12 @@ class RedisKeys:
         """The channel that carries the name of a list in `polled_lists` when a message is pushed to that list."""
         self.janitor = own_prefix + "janitor"
         self.replies = own_prefix + "replies"
+
         self.binding_deadlines = prefix + "_kombu.binding_deadlines"
         """The expiry times of exchange bindings that are not permanent."""
 
     def list_of(self, queue: str, step: int) -> str:
-        """Return the list key of a queue and priority step."""
+        """Return the list key of a queue and priority step, such as ``mail`` for step 0 and ``mail<sep>3`` for step 3."""
         return f"{self.prefix}{queue}{self.sep}{step}" if step else self.prefix + queue
 
     def lists_of(self, queue: str) -> tuple[str, ...]:
@@ -151,7 +154,7 @@ class RedisKeys:
         return f"{self.prefix}_kombu.binding_permanent.{exchange}"
 
     def bound(self, queue: str) -> str:
-        """Return the `binding` member for a queue that is bound by its own name."""
+        """Return the `binding` member for a queue that is bound by its own name, such as ``mail<sep><sep>mail``."""
         return f"{queue}{self.sep}{self.sep}{queue}"
 
     def declaration(self, queue: str) -> list[tuple[str, str, str]]:
@@ -202,7 +205,7 @@ class RedisKeys:
 
 
 def claim_tag(owner: str, key: int | str, step: int, queue: str) -> str:
-    """Return the tag under which a claim is stored in Celery's registry."""
+    """Return the tag under which a claim is stored in Celery's registry, such as ``celeriac:<owner>:17:0:mail``."""
     return f"celeriac:{owner}:{key}:{step}:{queue}"
 
 

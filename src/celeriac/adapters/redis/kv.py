@@ -145,6 +145,7 @@ class RedisKv(AtomicKvStore):
 
     def _swap_command(self, key: str, old: bytes | None, new: bytes | None, ttl_s: float | None) -> Command:
         check_swap(key, new, ttl_s)
+        # The "=" tells an empty value from a missing key: b"7" is sent as b"=7", b"" as b"=", and None as b"".
         args: list[bytes | int] = [
             b"" if old is None else b"=" + old,
             b"" if new is None else b"=" + new,

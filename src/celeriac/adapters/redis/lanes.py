@@ -55,7 +55,10 @@ def lane_step(priority: Priority, steps: Sequence[int]) -> str:
 
 
 def with_entry(envelope: bytes, message: Message, steps: Sequence[int]) -> bytes:
-    """Return the envelope of a message that `has_entry` with that entry. Raises `BrokerRejected`."""
+    """Return the envelope of a message that `has_entry` with that entry. Raises `BrokerRejected`.
+
+    The entry of a message in the fair lane "acme" with the step 3 is ``acme f3 0000000000000000``.
+    """
     if not message.lane:
         lane = b"%b f%b" % (NO_LANE_TEXT, HIGH_STEP.encode())
     elif message.ordered:
@@ -165,8 +168,10 @@ class RedisLanes(Lanes):
             return any((created_at(each) or 0.0, each) >= (at, task_id) for each in ids)
 
         for lane in self.largest_lanes(queue, _SEARCHED_LANES_MAX):
+            # An entry has a space after its lane, and "!" is the next character, so these are the lane's bounds.
             first = self._shared.call("ZLEXCOUNT", index, "-", b"(%b " % lane_text(lane.name))
             end = self._shared.call("ZLEXCOUNT", index, "-", b"(%b!" % lane_text(lane.name))
+
             rank = bisect_left(range(end), True, lo=first, key=is_reached)
             near = self._shared.call("ZRANGE", index, max(first, rank - _CHUNK), min(end, rank + _CHUNK))
             for entry, raw in self._fetch(queue, near):
@@ -213,10 +218,12 @@ def _first(raw: bytes, queue: str) -> ScannedMessage | None:
 def _lane(queue: str, name: bytes, count: int, *first: Any) -> Lane:
     if not first:  # the janitor has yet to free the lane
         return Lane(lane_name(name), count - 1, None)
+
     state, raw, due_at = first
     envelope = decode_envelope(raw, queue)
     is_claimed = state == b"claimed"
     is_parked = state == b"parked"
+
     view = PeekedMessage(
         message=envelope.message,
         state=_STATES[state],
@@ -224,5 +231,6 @@ def _lane(queue: str, name: bytes, count: int, *first: Any) -> Lane:
         attempt=envelope.attempts + is_claimed,
         crashes=envelope.crashes,
     )
+
     waiting = count - 1 if is_claimed or is_parked else count
     return Lane(lane_name(name), waiting, view, is_parked=is_parked)

@@ -68,6 +68,7 @@ class Layout(msgspec.Struct, gc=False):
         """Return the delivery of an envelope of this layout's length, or None if it does not fit."""
         if self.cut_fixed(raw) != self.fixed:
             return None
+
         try:
             values = self.cut_values(raw.decode("ascii"))
             task_id, root_id, parent_id, group, index, argsrepr, kwargsrepr, correlation_id, reply_to, tag = values[:10]
@@ -75,10 +76,13 @@ class Layout(msgspec.Struct, gc=False):
             stored_at = int(tag[TAG_TIME], 16) / 1e6 if tag[TAG_SENDER_CHARS] == "-" else None
         except (ValueError, IndexError):
             return None
+
         text = "".join(values)
+        # JSON adds only the two quotes to a text that needs no escapes.
         needs_escapes = len(_encode(text)) != len(text) + 2
         if needs_escapes or task_id != correlation_id or (index and (index[0] == "0" or not index.isdigit())):
             return None
+
         known_head = self.head
         head = Head(
             task_id,
@@ -96,6 +100,7 @@ class Layout(msgspec.Struct, gc=False):
             kwargsrepr,
             body[NO_LINKS_SLICE] != NO_LINKS,
         )
+
         known = self.message
         message = Message(
             task_id,
@@ -119,11 +124,13 @@ def learn_layout(raw: bytes, delivery: Delivery, key: int) -> Layout | None:
     head = delivery.head
     if head is None or head.linked or not raw.isascii() or b"\\" in raw:
         return None
+
     headers_at = raw.index(delivery.message.headers)
     headers = slice(headers_at, headers_at + len(delivery.message.headers))
     members = [found for found in _find_strings(raw.decode()) if found[2]]
     if len({found[1] for found in members}) < len(members):  # only a parser can tell which one counts
         return None
+
     spans: dict[str, slice] = {}
     for found in members:
         name = found[1]
@@ -132,14 +139,18 @@ def learn_layout(raw: bytes, delivery: Delivery, key: int) -> Layout | None:
         may_vary = name not in _FIXED_HEADERS if is_header else name in ("body", *_READ_PROPERTIES)
         if may_vary and start < end:
             spans[name] = slice(start, end)
+
+    # In a pattern such as "10s120x25s", `s` takes a fixed part and `x` skips a value.
     pattern = ""
     position = 0
     for span in spans.values():
         pattern += f"{span.start - position}s{span.stop - span.start}x"
         position = span.stop
     cut_fixed = struct.Struct(f"{pattern}{len(raw) - position}s").unpack
+
     body = spans.pop("body", _ABSENT)
     read = [spans.pop(name, _ABSENT) for name in _READ_HEADERS + _READ_PROPERTIES]
+
     layout = Layout(
         cut_fixed, cut_fixed(raw), itemgetter(*read, *spans.values()), headers, body, delivery.message, head
     )
@@ -174,6 +185,7 @@ class DeliveryDecoder:
                 layout.misses += 1
                 if layout.misses >= _MISSES_MAX:
                     self._layouts.pop(len(raw), None)
+
             delivery = decode_by_shape(raw, queue, key)
             if delivery is None:
                 delivery = decode_delivery(raw, queue, key)
@@ -181,6 +193,7 @@ class DeliveryDecoder:
                 self._learn(raw, delivery, key)
                 may_learn = self._credit >= _LEARNING_COST
             deliveries.append(delivery)
+
         if self._credit < _CREDIT_MAX:
             self._credit += len(envelopes) + hits * _HIT_CREDIT
         return deliveries

@@ -139,10 +139,12 @@ class StepBatch:
         """By key, the SHA-1 of each value there that may be replaced; empty if the key holds a SUCCESS."""
         self.tags: list[str] = []
         self.verdicts: list[StepVerdict] = []
+
         self.records: list[bytes] = []
         """Flat pairs of key and value."""
         self.record_terms: list[int] = []
         """For each record, its position and its lifetime in milliseconds."""
+
         self.follow_ups: list[Any] = []
         self.queues: set[str] = set()
         """The queues of the follow-ups."""
@@ -150,6 +152,7 @@ class StepBatch:
         """Broadcasts to send after the step has completed; see `RedisExchanges`."""
         self.replaceable: dict[str, int] = {}
         """The digests in `inspected`, as a set for the script."""
+
         self.unprocessed: Sequence[int | str] = ()
         """The keys of the unprocessed claims that this step returns."""
         self.delayed: Sequence[str] = ()
@@ -266,6 +269,7 @@ class LeaseScripts:
             "IS_CLUSTER": str(is_cluster).lower(),
         }
         head = "".join(f"local {name} = {value}\n" for name, value in names.items())
+
         self.step = _with_constants("step", head)
         self.extend = _with_constants("extend", head)
         self.recover = _with_constants("recover", head)

@@ -51,6 +51,7 @@ class RedisLeases:
                 lost.append(receipt)
             else:
                 asked.append((receipt, claim))
+
         now = time.monotonic()
         must_check = self._must_check(now)
         # A check for unknown claims must not request the idle lease, because the script may then return early.
@@ -58,8 +59,10 @@ class RedisLeases:
         if is_idle and now < self._idle_until and owner.last_key == self._idle_key:
             self._ping_if_silent(now)
             return lost
+
         self._idle_until = now + _IDLE_EACH_S if is_idle else 0.0
         self._idle_key = owner.last_key
+
         old = _with_old_scores(owner, now)
         command = claims.scripts.extend_command(
             owner,
@@ -70,13 +73,16 @@ class RedisLeases:
             idle_lease_s=max(lease_s, _IDLE_LEASE_S) if is_idle else None,
         )
         reply = claims.run(self._maintenance, command)
+
         if reply == LOST:
             claims.replace_owner(owner)
             return list(receipts)
         owner.is_registered = True
+
         if reply == SHORT:
             self._idle_until = 0.0
             return lost
+
         _note_scored(owner, old, now)
         for position in reply:
             receipt, _ = asked[position - 1]

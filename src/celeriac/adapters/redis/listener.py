@@ -74,27 +74,32 @@ class RedisResultListener:
         self._key_len = len(layout.task_prefix)
         self._wanted = wanted
         self._on_record = on_record
+
         self.conn: RedisConnection | None = None
         self.answered = 0
         """The number of the last request whose initial lookup is complete."""
         self._asked = 0
         self._subscribed: set[str] = set()
+
         self._succeeded = ""
         """The id of the latest SUCCESS that was published."""
         self._spent: list[bytes] = []
         """At most one channel that is given up with the next request."""
         self._shard_exits = 0
         """The number of shard channels that have been given up without a confirmation so far."""
+
         self._seen: list[Record] = []
         """The records found while the current connection was being opened."""
         self._queue: deque[tuple[list[str], int]] = deque()
         """Lookups that have not been sent yet."""
         self._lookups: deque[_Lookup] = deque()
+
         self._round: list[str] = []
         """The ids that the current recheck round has yet to look up."""
         self._recheck_backoff = Backoff(2 * _RECHECK_FIRST_S, _RECHECK_LAST_S)
         """The delays that follow the first recheck."""
         self._recheck_at = 0.0
+
         self._down_since: float | None = None
         self._connect_backoff = Backoff(_CONNECT_FIRST_S, _CONNECT_LAST_S)
         self._connect_at = 0.0
@@ -160,12 +165,14 @@ class RedisResultListener:
             ids = [task_id for task_id in ids if task_id in self._wanted]
             if not ids:
                 continue  # no waiter needs these ids any more
+
             key = self._layout.key
             commands: list[Sequence[bytes]] = [(b"MGET", *map(key, ids))]
             new = [task_id for task_id in ids if task_id not in self._subscribed]
             if new:
                 self._subscribed.update(new)
                 commands = [*self._subscribe_commands(new), *commands]
+
             self._lookups.append(_Lookup(ids, number, time.monotonic() + self._layout.address.timeout_s, new))
             self._send(commands)
 
@@ -205,6 +212,7 @@ class RedisResultListener:
         conn = self.conn
         if conn is None:
             return
+
         try:
             reply = conn.receive(0.0)
             while reply is not NOTHING:
@@ -223,12 +231,14 @@ class RedisResultListener:
         if isinstance(reply, PushNotification) or (isinstance(reply, list) and len(reply) == 3 and reply[0] in _PUSHES):
             self._dispatch_push(conn, *reply)
             return
+
         conn.check(reply)
         assert isinstance(reply, list)
         lookup = self._lookups.popleft()
         for task_id, value in zip(lookup.ids, reply, strict=True):
             if value is not None:
                 self._report(record_of(task_id, value, self._layout.formats))
+
         self.answered = max(self.answered, lookup.number)
         # Only a reply ends an outage: a server accepts connections while it is still loading its data.
         self._down_since = None
@@ -271,6 +281,7 @@ class RedisResultListener:
         """
         conn = RedisConnection(self._layout.address, "celeriac-results")
         bound_s = max(wait_s, _CONNECT_TIMEOUT_MIN_S)
+
         try:
             conn.connect(bound_s)
             self._seen = self._fetch_existing(conn, bound_s)
@@ -295,6 +306,7 @@ class RedisResultListener:
         ends_at = time.monotonic() + bound_s
         wanted = list(self._wanted)
         found = list[Record]()
+
         for ids in batched(wanted, _CHUNK):
             values = conn.call(b"MGET", *map(self._layout.key, ids), timeout_s=bound_s)
             found += [
@@ -313,12 +325,15 @@ class RedisResultListener:
         self._seen = []
         for record in seen:
             self._on_record(record)
+
         self._recheck_backoff.reset()
         self._recheck_at = time.monotonic() + _RECHECK_FIRST_S
+
         over = {record.id for record in seen if record.state in READY_STATES and record.id in self._wanted}
         if over:  # these need no second lookup, but may still change
             self._subscribed |= over
             self._send(self._subscribe_commands(over))
+
         left = [task_id for task_id in self._wanted if task_id not in over]
         self._enqueue(left, self._asked)
         if not left:

@@ -90,6 +90,7 @@ class RedisWakeups(Wakeups):
         if not queues:
             self._stop_listening()
             return None
+
         listener = self.listener
         if listener is None or listener.queues != tuple(queues):
             if listener is not None:
@@ -97,6 +98,7 @@ class RedisWakeups(Wakeups):
                 listener.close()
             listener = self._pool.new_listener(queues)
             self.listener = listener
+
         # If blocking fails now, the caller polls instead and gets the error then.
         with suppress(*STORE_ERRORS):
             listener.arm(self._demand)

@@ -68,12 +68,14 @@ def colocated_result_layout(url: str, address: RedisAddress, options: Mapping[st
     """Return the result layout if results are stored on the broker's server, otherwise None."""
     if "result_backend" not in options:
         return RecordLayout.of(url, options)
+
     backend = options["result_backend"]
     if not isinstance(backend, Mapping):
         return None
     backend_url = backend.get("url")
     if not isinstance(backend_url, str) or backend_url.partition("://")[0].lower() not in SCHEMES:
         return None
+
     layout = RecordLayout.of(backend_url, backend.get("options") or {})
     there = layout.address
     same = there.server_id == address.server_id and there.is_cluster == address.is_cluster

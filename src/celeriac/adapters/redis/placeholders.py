@@ -56,6 +56,7 @@ class WorkSearch:
         is_paused, has_stored, *has_lower = check_replies(self._shared.run(reads, self._timeout_s))
         if is_paused:
             return
+
         if has_stored:
             self._unlist_paused(queue)
         if any(has_lower) or (has_stored and self._finds_work(queue)):
@@ -85,9 +86,12 @@ class WorkSearch:
             members = self._shared.call("ZRANGE", self._keys.due(queue), first, first + _PAGE - 1)
             if not members:
                 return
+
+            # A member is "<16 hex digits> <step> <envelope>".
             messages = [decode_envelope(member.split(b" ", 2)[-1], queue).message for member in members]
             reads = [("ZSCORE", self._keys.cancelled, message.id.encode(errors="replace")) for message in messages]
             cancellations = check_replies(self._shared.run(reads))
+
             yield [
                 PeekedMessage(message, "delayed")
                 for message, cancellation in zip(messages, cancellations, strict=True)

@@ -57,7 +57,9 @@ class RedisPublisher:
         """
         if not messages:
             return
+
         number = self._next_number()
+        # The delivery tags of batch 0x2a end in "-2a", "-2a-1", "-2a-2" and so on.
         tag = f"{self._client}-{number:x}"
         rows: list[tuple[str, str, bytes]] = []
         size_bytes = 0
@@ -67,6 +69,7 @@ class RedisPublisher:
             rows.append((message.queue, "" if message.lane else list_key, envelope))
             size_bytes += len(envelope)
             has_lanes = has_lanes or has_entry(message)
+
         queue = self._writer.queue
         thread = threading.get_ident()
         if size_bytes >= REQUEST_BYTES_MAX or queue.is_led_by(thread):

@@ -60,12 +60,14 @@ class SurveyedQueues:
         self._shared = shared
         self._order = order
         self.queues = tuple(queues)
+
         self._groups: list[_KeyGroup] = []
         for names in batched(self.queues, _QUEUES_PER_GROUP):
             own_keys = {queue: (keys.due(queue), keys.lanes(queue).entries, keys.high(queue)) for queue in names}
             self._groups.append(_KeyGroup(None, own_keys))
             for step in keys.steps:
                 self._groups.append(_KeyGroup(step, {queue: (keys.list_of(queue, step),) for queue in names}))
+
         self._commands: list[Command] = [("SMEMBERS", keys.paused)]
         self._commands += [("EXISTS", *chain(*group.keys_by_queue.values())) for group in self._groups]
         self._packed_commands = pack(self._commands)
@@ -123,8 +125,10 @@ class SurveyedQueues:
         groups = list(compress(self._groups, counts))
         if not groups:
             return _Survey()
+
         candidates = [(queue, group.step) for group in groups for queue in group.keys_by_queue]
         counts = self._run([("EXISTS", *keys) for group in groups for keys in group.keys_by_queue.values()])
+
         paused = set() if isinstance(paused_names, ServerError) else set(paused_names)
         filled = list(compress(candidates, counts))
         lists = [(queue, step) for queue, step in filled if step is not None and queue.encode() not in paused]

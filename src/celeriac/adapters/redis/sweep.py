@@ -73,6 +73,7 @@ class Restorer:
         held, *response = shared.eval(script("list_overdue"), names, [token, _MUTEX_MS, self._visibility_s, _BATCH])
         if not held:
             return 0
+
         count = 0
         bindings = RedisBindings(shared, keys)
         try:
@@ -116,11 +117,13 @@ class Restorer:
                 id=f"{_UNREADABLE}-{digest}",
                 reason=f"an entry in the unacked registry is not a valid message: {exc}",
             )
+
         exchange = _text(exchange)
         key = _text(key)
         queues = bindings.queues_of(exchange, key)
         if queues:
             return _Destination([self._keys.list_of(queue, step) for queue in queues], raw)
+
         headers = envelope["headers"]
         return _Destination(
             [],
@@ -243,29 +246,35 @@ class RedisJanitor:
         self._shared = shared
         self._keys = keys
         self._owner = owner
+
         pause_max_s = _BUSY_PAUSE_S if shared.address.can_fail_over else _PAUSE_S
         self._pause_s = max(_BUSY_PAUSE_S, min(pause_max_s, lease_s / _SWEEPS_PER_LEASE))
         self._term_s = min(self._pause_s + _TERM_EXTRA_S, lease_s)
         self._needed_at = 0.0
         """When the next sweep is needed, if that is before the end of the usual pause."""
+
         self._lease_s = lease_s
         self._outage_s = max(lease_s / 2, _OUTAGE_MIN_S)
         self._new_until = time.monotonic() + self._outage_s
         """Until then, the lack of recent sweeps only means that no worker was running."""
+
         self._dead_expires_s = dead_expires_s
         self._visibility_s = visibility_s
         self._dead_letters = RedisDeadLetters(shared, keys)
         self._cancellations = CancellationExpirer(shared, keys)
         self._restorer = Restorer(shared, keys, visibility_s)
+
         self._busy = threading.Lock()
         self._takeover_at = 0.0
         self._swept_at = 0.0
         self._dead_letters_at = 0.0
         self._batches = _BATCHES_MAX
         self._ends_at = 0.0
+
         rest_max_s = _FAILOVER_REST_S if shared.address.can_fail_over else _REST_S
         self._rest_s = min(rest_max_s, lease_s - _REST_MARGIN_S)
         self._rest_until = 0.0
+
         self.is_janitor = False
         """Whether this process was the janitor at the last sweep."""
         self.saw_parked = True
@@ -327,17 +336,21 @@ class RedisJanitor:
             *keys.steps,
         ]
         names = [keys.own_prefix, keys.prefix, keys.unacked_index]
+
         self._needed_at = 0.0
         role, owners, has_parked, needed_in_ms, *pending = self._shared.eval(script("janitor"), names, arguments)
         self._needed_at = time.monotonic() + needed_in_ms / 1000
         self._new_until = 0.0
+
         self.is_janitor = bool(role)
         self.saw_parked = bool(has_parked)
+
         if not self.is_janitor:
             self._cancellations.forget()
             pause_s = min(max(_TAKEOVER_PAUSE_MIN_S, owners / _TAKEOVERS_PER_S), _TAKEOVER_PAUSE_MAX_S)
             self._takeover_at = time.monotonic() + pause_s
             return None
+
         work = _Work(*pending)
         if work.is_urgent:
             self._needed_at = 0.0

@@ -213,6 +213,7 @@ class RedisBrokerTransfer(_RedisTransfer, SharedBrokerTransfer):
         for queue in {each.message.queue for each in messages.values()}:
             self._keys.check(queue)
             self._run(self._keys.declaration(queue))
+
         arguments: list[Argument] = [milliseconds(keep_s)]
         for key, each in messages.items():
             message = each.message
@@ -228,9 +229,11 @@ class RedisBrokerTransfer(_RedisTransfer, SharedBrokerTransfer):
                 deliveries=each.attempt,
                 crashes=each.crashes,
             )
+
             raw = with_counters(raw, each.attempt, each.crashes, each.history)
             buried_at = "" if each.burial is None else repr(each.buried_at)
             arguments += (self._key(key), list_key, raw, msgspec.json.encode(fields), buried_at)
+
         self._shared.eval_write(script("load_messages"), [self._keys.own_prefix], arguments)
 
     def cancellations(self) -> Iterator[tuple[str, float]]:

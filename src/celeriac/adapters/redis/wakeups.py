@@ -62,10 +62,12 @@ class RedisWakeupSubscriber:
         self._watched: dict[bytes, str] = {}
         """The queue of each list that has a blocked connection only at times."""
         self._queues = queues
+
         self._own_channel = f"{keys.wakeup_channel}:{keys.own_prefix}{secrets.token_hex(8)}".encode()
         self._channels = [self._own_channel.decode(), *(f"{keys.wakeup_channel}:{queue}" for queue in queues)]
         if lists:
             self._channels.append(keys.wakeup_channel)
+
         self._rotation = f"{keys.own_prefix}rotation:{sha256(repr(sorted(lists)).encode()).hexdigest()[:16]}"
         self._is_member = False
         self._is_standing_by = False
@@ -73,6 +75,7 @@ class RedisWakeupSubscriber:
         self._join_at = 0.0
         self._action: _Action | None = None
         """What the last claim means for the rotation."""
+
         self._register_at = 0.0 if lists else inf
         self.woken: set[str] = set()
         """The queues that have had a wakeup. The caller removes those from which it claims."""
@@ -80,9 +83,11 @@ class RedisWakeupSubscriber:
         """The queues that have ever had a wakeup for a lane."""
         self._unreported_queues: set[str] = set()
         """Those of them for which the server may not have this consumer among the idle ones."""
+
         self.has_seen_lanes = False
         self.is_lane_ready = False
         """Set by a wakeup for a lane, and reset by the caller."""
+
         self._is_subscribed = False
         self._is_refused = False
         """Whether the server refused the subscription, so that the lists are only polled."""
@@ -133,6 +138,7 @@ class RedisWakeupSubscriber:
         """
         if self._lists:
             return False
+
         for _ in self._channels:
             reply = self.conn.receive(timeout_s)
             if reply is NOTHING:
@@ -141,6 +147,7 @@ class RedisWakeupSubscriber:
             self._is_wakeup(reply)
             if self._is_refused:
                 return True
+
         self.woken.clear()
         missed = self.was_notified()
         keys = [self._keys.lanes(queue).entries for queue in self._queues]
@@ -188,6 +195,7 @@ class RedisWakeupSubscriber:
         self._action = None
         if action is None or not self._is_subscribed:
             return
+
         self._is_member = action != "leave"
         if not self._run_rotation(action):
             self._join_at = time.monotonic() + _JOIN_EACH_S
@@ -256,6 +264,7 @@ class RedisWakeupSubscriber:
             log.warning(_NO_WAKEUPS, error, extra={"action": "no_wakeups"})
             self.woken.update(self._queues)
             return True
+
         kind, channel, data = reply
         if kind == b"subscribe" and channel == self._channels[-1].encode():
             # The wakeups that were sent before the subscription began are lost, so its confirmation counts as one.
@@ -263,6 +272,7 @@ class RedisWakeupSubscriber:
             return True
         if kind != b"message":
             return False
+
         if not data:
             self.is_lane_ready = True
             self._note_lane(channel.decode().removeprefix(f"{self._keys.wakeup_channel}:"))

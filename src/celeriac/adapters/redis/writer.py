@@ -130,6 +130,7 @@ class MessageWriter:
                 return
             for send in sends:
                 send.error = send.error or (copy(exc) if is_shared else exc)
+
         for send in sends:
             send.is_done = True
 
@@ -177,10 +178,12 @@ class MessageWriter:
         pushes: list[Command] = []
         for send in request.sends:
             pushes += send.pushes()
+
         if is_shared:
             self._declare_apart(partial(self._undeclared, pushes), timeout_s)
         commands, push_at, data = self._storing_commands(pushes, request.number)
         storing_count = len(commands)
+
         polled = self._polled_lists
         if polled:
             commands += self._wakeups(pushes, polled)  # best effort: a consumer that misses one polls soon
@@ -188,8 +191,10 @@ class MessageWriter:
         if time.monotonic() - self._polled_lists_at > _POLLED_REFRESH_S:
             refresh_at = len(commands)
             commands.append(("SMEMBERS", self._keys.polled_lists))
+
         if data and len(commands) > storing_count:
             data += pack(commands[storing_count:])
+
         errors = shared.conn.errors_seen
         replies = shared.write(commands, timeout_s, data)
         try:
@@ -201,6 +206,7 @@ class MessageWriter:
                 self._roll_back(pushes, replies[push_at])
                 raise
             self._fail_refused(request.sends, replies[push_at])
+
         if refresh_at is not None:
             self._refresh_polled_lists(replies[refresh_at], pushes)
 
@@ -317,6 +323,7 @@ class MessageWriter:
                 marker = self._shared.call_write("GET", self._marker, timeout_s=left_s)  # the replicas may lack it
                 if marker is not None and int(marker) == number:
                     return
+
                 request.is_in_doubt = False
                 self._send(request, max(deadline - time.monotonic(), 0.001))
                 return
@@ -325,6 +332,7 @@ class MessageWriter:
                 if exc.maybe_done:
                     old_id = self._shared.conn.client_id  # this attempt may be in transit too
                 time.sleep(min(_PAUSE_S, max(0.0, deadline - time.monotonic())))
+
         cause.maybe_sent = True
         raise cause
 

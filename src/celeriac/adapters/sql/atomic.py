@@ -118,6 +118,7 @@ class SqlTaskTransaction(ABC):
         self._name = ""
         self._savepoint = f"SAVEPOINT celeriac_{id(self)}"
         """It can be released only if the transaction has neither ended nor failed since it began."""
+
         self._locks: list[int] = []
         self._is_open = False
         self._is_lost = False
@@ -166,6 +167,7 @@ class SqlTaskTransaction(ABC):
             if isinstance(exc, CeleriacError):
                 raise
             raise self._db.error(exc) from exc
+
         if found is not None:
             self.rollback()
         return found
@@ -177,6 +179,7 @@ class SqlTaskTransaction(ABC):
         call_lock = _lock_of(db, self._name)
         message_lock = _lock_of(db, call.receipt.key)
         self._locks = [call_lock, message_lock]
+
         backoff = Backoff(0.005, 0.2)
         deadline = time.monotonic() + _TAKEOVER_S
         while not self._query(_LOCK[db.family], (message_lock,))[0]:
@@ -188,11 +191,14 @@ class SqlTaskTransaction(ABC):
                 )
             end_sessions(db, sessions)
             time.sleep(backoff.next_delay())
+
         is_locked, self._reads_current = self._query(_LOCK[db.family], (call_lock,))
         if not is_locked:
             raise StoreUnavailable("another message with the same task id is being run")
+
         self._query(self._savepoint)
         self._require_held(call)
+
         row = self._read(_COMPLETION, completion, self._name)
         if self._reads_current:  # unlocks the tables, or a migration would wait for the body and block the queue
             self._query(f"ROLLBACK TO {self._savepoint}")
@@ -276,11 +282,13 @@ class AlchemyTransaction(SqlTaskTransaction):
             self.connection = self._outer
             self._transaction: sa.Transaction = self._outer.begin_nested()
             return
+
         self._tasks.open(lambda: None)
         self._pool = self._tasks.pool
         self.connection = self._pool.engine.connect()
         self._driver: Any = self.connection.connection.dbapi_connection
         self._transaction = self.connection.begin()
+
         may_commit = [False]
         self._may_commit = may_commit
 

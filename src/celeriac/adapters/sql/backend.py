@@ -62,6 +62,7 @@ class SqlBackend(StateBackend):
         db, options = backend_database(url, options)
         self.database = db
         self.results = Results(db, options)
+
         self._may_create = options.get("create_tables", True)
         self._has_results = options.get("has_results", True)
         self._tables = schema.Tables(
@@ -70,6 +71,7 @@ class SqlBackend(StateBackend):
             components=(schema.RESULTS, schema.HISTORY),
             unversioned=self.results.tables if self._has_results else (),
         )
+
         self._expiring = ExpiringTables(self._tables, cleanups=(kv.delete_expired, chords.delete_expired))
         self.chords = chords.SqlChords(db, self._expiring)
         self.kv = kv.SqlKv(self._expiring, db.family)
@@ -77,6 +79,7 @@ class SqlBackend(StateBackend):
         self.waits = SqlWaits(db, self.results, options)
         if db.family != ORACLE:
             self.make_broker = broker_factory("postgresql", _database_url(url, options), options)
+
         self.facts = BackendFacts(
             name=db.family,
             shared=db.is_shared,

@@ -140,11 +140,13 @@ def _scan(conn: sa.Connection, queue: str, state: WaitingState | None, start: Po
     ranges: list[Any] = [first & (m.precedence == precedence) & (key < POSITION), first & (m.precedence > precedence)]
     if state != "delayed":
         ranges += map(in_state, _WAITING[_WAITING.index(stored) + 1 :])
+
     found: list[ScannedMessage] = []
     for where in ranges:
         if len(found) < limit:
             query = _ROWS.where(where, m.queue == queue).order_by(m.precedence, POSITION).limit(limit - len(found))
             found += map(_view, conn.execute(query))
+
     after = found[-1].cursor if len(found) == limit else None
     return ScanStep([each for each in found if state in {None, each.state}], after)
 
@@ -159,13 +161,16 @@ def _change(
         _, _, key = decode_position(old.cursor)
         old_by_key[key] = old
         new_by_key[key] = new
+
     # Only the primary key is named, so that no other index is read or locked.
     query = sa.select(m.id, m.state, m.queue, m.lane).order_by(m.id)
     locked = lock_rows(conn, query, m.id, old_by_key)
     if any(row.lane for row in locked):
         notify_queues(conn, [queue])  # an ordered lane may have a new first message
+
     allowed = (DELAYED,) if makes_ready else _WAITING
     waiting = [row for row in locked if row.queue == queue and row.state in allowed]
+
     deleted: list[int] = []
     replaced: dict[int, list[Row]] = {READY: [], DELAYED: []}
     for row in waiting:
@@ -175,6 +180,7 @@ def _change(
         else:
             state = DELAYED if row.state == DELAYED and not makes_ready else READY
             replaced[state].append({"key": row.id, "queue": new["queue"], "data": new["data"]})
+
     delete_rows(conn, m.id, deleted)
     for state, rows in replaced.items():
         if rows:
@@ -235,6 +241,7 @@ def _sample(conn: sa.Connection, queue: str, state: WaitingState, size: int, tot
     low, high = conn.execute(sa.select(sa.func.min(m.id), sa.func.max(m.id))).one()
     if low is None or not total:
         return []
+
     span = high - low + 1
     if span <= total * _PROBES_PER_ROW_MAX:
         keys = [low + index for index in spread(span, size * span // total)]
@@ -244,6 +251,7 @@ def _sample(conn: sa.Connection, queue: str, state: WaitingState, size: int, tot
         numbered = sa.select(m.id, number).where(where, m.queue == queue).subquery()
         wanted = [index + 1 for index in spread(total, size)]
         keys = list(conn.scalars(sa.select(numbered.c.id).where(numbered.c.number.in_(wanted))))
+
     rows = (row for some in batched(keys, BATCH_ROWS) for row in conn.execute(_ROWS.where(m.id.in_(some))))
     views = (_view(row) for row in rows if row.queue == queue and row.state in _WAITING)
     return [view for view in views if view.state == state]

@@ -142,9 +142,11 @@ class ScanBounds:
         paused = quoted(sa.table(paused_queue.name, schema=db.schema))
         self._names = {"table": self._table, "paused": paused}
         self._names |= {"now": str(NOW.compile(dialect=dialect)), "position": str(POSITION.compile(dialect=dialect))}
+
         self._check = self._text(_CHECK)
         self.next_ready = self._text(_NEXT).columns(message.c.id)
         """Locks up to ``limit`` messages of the queue ``source``, given the parameters of `spans_of`."""
+
         self.claims = 0
         """The number of messages that the consumer has claimed."""
         self._queues: frozenset[str] = frozenset()
@@ -204,6 +206,7 @@ class ScanBounds:
         is_due = now >= check_at or self.claims >= self._check_at_claims
         if not is_due or not self._lock.acquire(blocking=False):
             return
+
         try:
             self._check_at = now + CHECK_EACH_S
             self._check_at_claims = self.claims + _CHECK_EACH_CLAIMS
@@ -222,6 +225,7 @@ class ScanBounds:
         (found,) = self._db.read(fetch, self._check, values, timeout=timeout)
         last_id, at, next_xid, age, oldest_age = found
         mark = _Mark(last_id, at - _MARGIN_S)
+
         if xid is None or (oldest_age or 0) < age or age <= 0:
             self._survey = None
             self._watched = (next_xid, now, self._claims_at_mark)
@@ -232,6 +236,7 @@ class ScanBounds:
                 previous = _Survey()
                 self._full_at = now
             self._survey = self._db.read(self._next_survey, previous, mark, timeout=timeout)
+
         self._mark = mark
         self._claims_at_mark = self.claims
 

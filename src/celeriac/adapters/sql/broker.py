@@ -279,6 +279,7 @@ class SqlBroker(Broker):
                 now = time.monotonic()
                 if deliveries or now >= deadline:
                     return deliveries
+
                 notified.wait(min(deadline - now, delays.idle_s(), LOOKUP_EACH_S, self._listener.interval_s))
                 notified.clear()
         finally:
@@ -430,6 +431,7 @@ class SqlBroker(Broker):
         verdicts = [(each.receipt, each.verdict) for each in settlements if each.receipt is not None]
         were_held = iter(self._messages.apply(conn, self._owner, verdicts))
         bury_acknowledged(conn, [each.verdict for each in settlements if each.receipt is None])
+
         stale: list[Receipt] = []
         applied: list[Settlement] = []
         applied_follow_ups: list[list[Row]] = []
@@ -439,6 +441,7 @@ class SqlBroker(Broker):
                 applied_follow_ups.append(rows)
             else:
                 stale.append(settlement.receipt)
+
         deliveries = self._write_and_claim(conn, applied, applied_follow_ups, claim)
         return _Committed(SettleResult(tuple(stale), tuple(deliveries or ())), is_claim_left=deliveries is None)
 
@@ -456,6 +459,7 @@ class SqlBroker(Broker):
         """
         if self._results is not None:
             self._results.write(conn, [record for each in applied for record in each.records])
+
         freed: set[_QueueAndLane] = set()
         if self._ordered:
             freed = self._lanes_of(applied)
@@ -473,6 +477,7 @@ class SqlBroker(Broker):
             if self._is_one_statement(claim) and not freed:
                 return self._claim_plain(conn, claim)
             deliveries = self._messages.claim(conn, self._owner, self._lease_s, claim)
+
         if freed:  # other consumers can claim from the lanes that this one has not taken again
             freed -= {(each.message.queue, each.message.lane) for each in deliveries}
             notify_queues(conn, (queue for queue, _ in freed))
@@ -534,14 +539,17 @@ class SqlBroker(Broker):
             self._bounds.refresh_if_due(timeout, is_idle=is_quiet)
             is_claimed = self._bounds.is_claimed()
             needs = leases.SweepNeeds() if is_quiet else db.read(leases.sweep_needs, is_claimed, timeout=timeout)
+
         requeued = 0
         has_lost_claims = needs.has_lost_claims and self._outages.leases_may_end()
         if has_lost_claims:
             requeued, sessions = db.write(leases.recover, db, is_claimed, timeout=timeout)
             end_sessions(db, sessions)
         self._recovery_log.note_sweep(now, has_lost_claims=has_lost_claims, requeued=requeued)
+
         if needs.has_ended_cancellations:
             self._cancellations.advance(db, timeout)
+
         if now >= self._clean_at:
             deleted = db.write(leases.delete_expired, self._dead_expires_s, timeout=timeout)
             self._clean_at = now + cleanup_pause_s(deleted)

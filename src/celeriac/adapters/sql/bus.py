@@ -124,8 +124,10 @@ class SqlSubscription:
                 self._poll_at = -math.inf
             if self._is_closed:
                 return ()
+
             if time.monotonic() >= self._renew_at:
                 self._renew()
+
             found = self._poll() if time.monotonic() >= self._poll_at or wait_s <= 0 else ()
             left_s = deadline - time.monotonic()
             if found or left_s <= 0:

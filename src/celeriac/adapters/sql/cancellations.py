@@ -94,12 +94,14 @@ def _continue_scan(conn: sa.Connection, scan: _Scan | None) -> _Scan | None:
     """Read the next messages. After the last, delete what had expired when the scan began. Return None when that is done."""
     scan = scan or _Scan(began_at=conn.execute(sa.select(NOW)).scalar_one(), last_id=0)
     has_expired = c.expires_at < scan.began_at
+
     rows = conn.execute(sa.select(m.id, m.runs_for).where(m.id > scan.last_id).order_by(m.id).limit(_SCAN_ROWS)).all()
     _renew(conn, sorted(decode_owners(row.runs_for for row in rows)), has_expired)
     if rows:
         scan = scan._replace(last_id=rows[-1].id)
     if len(rows) == _SCAN_ROWS:
         return scan
+
     has_message = sa.exists().where(m.task_id == c.task_id)
     # Read first, because in an UPDATE, MySQL's subquery would wait for a message that is not committed.
     _renew(conn, conn.scalars(sa.select(c.task_id).where(has_expired, has_message)).all(), has_expired)

@@ -116,6 +116,7 @@ def _counting_statement() -> sa.Select[Any]:
         ~is_complete | (last_id.is_not(None) & ~_KEPT_FAILURES.exists()),
         ~sa.select(given.c.task_id).where(~lacks(_FAILED)).exists(),
     )
+
     ends_at = NOW + sa.bindparam("expires_s", type_=SECONDS)
     is_extended = (ends_at > chord.c.expires_at) | (ends_at.is_not(None) & (chord.c.expires_at >= NEVER))
     update = _UPDATE.where(*is_ordinary).values(
@@ -127,6 +128,7 @@ def _counting_statement() -> sa.Select[Any]:
             else_=chord.c.expires_at,
         ),
     )
+
     updated = update.returning(chord.c.id, chord.c.completed_by).cte("updated")
     rows = sa.select(updated.c.id, sa.literal(_RESULT), new).select_from(updated.join(new, sa.true()))
     stored = chord_part.insert().from_select(("chord_id", "kind", *names), rows).cte("stored")
@@ -233,6 +235,7 @@ def _count_ordinary(conn: sa.Connection, parts: Sequence[HeaderResult], last_id:
         "last_id": last_id,
         "results_ttl_s": results_ttl_s(parts[0].expires_s),
     }
+
     submit(conn, _LOCK, chord_id)  # by itself, so that the next statement sees the rows of the previous holder
     rows = fetch_and_commit(conn, _COUNT, chord_id | values)
     return rows[0].completed_by is not None if rows else None
@@ -248,21 +251,25 @@ def add_result(conn: sa.Connection, part: HeaderResult) -> bool | CompletedHeade
     state = _lock(conn, group_id)
     if state.completed_by is not None:
         return state.completed_by == task_id
+
     row = {"chord_id": group_id, "task_id": task_id}
     result = {**row, "kind": _RESULT, "header_index": part.index, "entry": part.entry}
     is_added = is_new = _add_part(conn, **result)
     if not is_new and not part.is_failure and conn.scalar(_HAS_PART, {**row, "kind": _FAILED}):
         state = _withdraw(conn, group_id, state, [task_id])
         is_added = _add_part(conn, **result)
+
     if is_new and part.is_failure:
         _add_part(conn, **row, kind=_FAILED, keep_s=keep_s_of(part))
         # Only a chord with an added task can have a hold.
         if state.added and conn.scalar(sa.select(1).where(_IS_HOLD), {"group_id": group_id}):
             part = replace(part, expires_s=max(part.expires_s or 0, keep_s_of(part)))
+
     counted = state.counted + is_added
     has_begun_hold = not is_new and bool(conn.scalar(_HAS_PART, {**row, "kind": _HELD}))
     keep_s = _keep_s(conn, group_id) if is_full(state.size, counted) else 0.0
     outcome = chord_outcome(state.size, counted, keep_s=keep_s, has_begun_hold=has_begun_hold)
+
     if outcome is ChordOutcome.HOLD:
         return _hold(conn, part, state._replace(counted=counted))
     if outcome is ChordOutcome.COMPLETE:
@@ -281,17 +288,21 @@ def add_results(conn: sa.Connection, parts: Sequence[HeaderResult]) -> list[str]
     by_id: dict[str, HeaderResult] = {}
     for part in parts:
         by_id.setdefault(part.task_id, part)
+
     state = _lock(conn, group_id)
     if state.completed_by is not None:
         return [state.completed_by] if state.completed_by in by_id else []
+
     kinds = _rows_of(conn, group_id, [*by_id])
     if failed := [task_id for task_id, kind in kinds if kind == _FAILED]:
         state = _withdraw(conn, group_id, state, failed)
         kinds = _rows_of(conn, group_id, [*by_id])
+
     holder_ids = [task_id for task_id, kind in kinds if kind == _HELD]
     new_parts = [
         part for task_id, part in by_id.items() if (task_id, _RESULT) not in kinds and task_id not in holder_ids
     ]
+
     refused_ids = list(holder_ids)
     rows: list[dict[str, Any]] = []
     row = {"chord_id": group_id, "kind": _RESULT}
@@ -300,6 +311,7 @@ def add_results(conn: sa.Connection, parts: Sequence[HeaderResult]) -> list[str]
             refused_ids.append(part.task_id)
         else:
             rows.append({**row, "task_id": part.task_id, "header_index": part.index, "entry": part.entry})
+
     if rows:
         conn.execute(chord_part.insert(), rows)
     _update(conn, group_id, state, parts[0].expires_s, counted=state.counted + len(rows))
@@ -327,13 +339,17 @@ def _hold(conn: sa.Connection, part: HeaderResult, state: _Chord) -> CompletedHe
     log = {"group_id": HOLD_LOG_ID}
     completed = _read_failed(conn, group_id)
     dropped = 0
+
     ttl_s = held_ttl_s(completed.keep_s)
     _update(conn, group_id, state, None, counted=state.counted, added=state.added + 1, expires_at=state.now + ttl_s)
     _update(conn, HOLD_LOG_ID, _lock(conn, HOLD_LOG_ID), ttl_s)
+
     last_offset = conn.scalar(sa.select(sa.func.max(columns.task_id)).where(_OF_CHORD), log)
+    # An offset is padded, as in "00000000000000004096", so that it sorts as text.
     offset, displaced = (f"{number:020}" for number in next_offsets(part, completed.entries, int(last_offset or 0)))
     _add_part(conn, chord_id=HOLD_LOG_ID, task_id=offset, kind=_ADDED, entry=group_id.encode())
     _add_part(conn, chord_id=group_id, task_id=part.task_id, kind=_HELD, entry=offset.encode())
+
     oldest = sa.select(columns.task_id, columns.entry).where(_OF_CHORD, columns.task_id <= displaced)
     for old_offset, entry in conn.execute(oldest.order_by(columns.task_id).limit(DROPS_MAX), log).all():
         old_chord = {"group_id": entry.decode()}
@@ -359,12 +375,14 @@ def withdraw_failures(
     state = _Chord(*row)
     if state.is_expired or state.expected is None or state.completed_by is not None:
         return None
+
     kinds = _rows_of(conn, group_id, task_ids)
     counted = frozenset(task_id for task_id, kind in kinds if kind == _RESULT)
     failed = frozenset(task_id for task_id, kind in kinds if kind == _FAILED)
     total = conn.scalar(sa.select(sa.func.count()).select_from(_FAILURES.subquery()), chord_id) or 0
     held_by = conn.scalar(sa.select(chord_part.c.task_id).where(_IS_HOLD), chord_id) if total else None
     failures = ChordFailures(total, held_by is not None, failed, counted - failed)
+
     if failed and not dry_run:
         if reopens(failures):
             _update(conn, group_id, state, REOPENED_CHORD_TTL_S)
@@ -403,6 +421,7 @@ def read_stored(conn: sa.Connection, row: Any) -> StoredChord:
         chord_part.select().where(_OF_CHORD).order_by(chord_part.c.task_id), {"group_id": row.id}
     ).all()
     keep_s_by_id = {part.task_id: part.keep_s for part in parts if part.kind == _FAILED}
+
     return StoredChord(
         header=ChordHeader(row.id, row.expected, row.saved or b"", row.left_s),
         added_ids=[part.task_id for part in parts if part.kind == _ADDED],

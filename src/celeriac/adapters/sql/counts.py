@@ -44,10 +44,12 @@ def count_all(conn: sa.Connection, queues: Sequence[str]) -> list[Depth]:
         depths = count_up_to(conn, queues, _SHORT_QUEUE)
         if not any(each.is_lower_bound for each in depths):
             return depths
+
     in_any_queue = IN_ANY_QUEUE if conn.dialect.name == POSTGRESQL else sa.true()
     is_wanted = m.queue.in_(queues) if queues else in_any_queue
     stored = sa.select(m.queue, m.state, sa.func.count()).where(m.state.in_(_STATES), is_wanted)
     due = sa.select(m.queue, sa.literal(_DUE), sa.func.count()).where(IS_DUE, is_wanted)
+
     counts = _tally(conn.execute(sa.union_all(stored.group_by(m.state, m.queue), due.group_by(m.queue), *_ALWAYS)))
     for each in counts.values():
         each["delayed"] -= each["due"]

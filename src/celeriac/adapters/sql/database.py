@@ -106,18 +106,21 @@ class Database:
         has_own_schema = self.family == POSTGRESQL and options.get("has_own_schema", True)
         self.schema = self.named_schema or (DEFAULT_SCHEMA if has_own_schema else None)
         """The schema of Celeriac's own tables, or None for that of the connection."""
+
         self._tls = DatabaseTls(parsed.difference_update_query(["schema"]), options)
         self.url = self._tls.url
         self.store_id = dialects.store_id(self.family, self.url, self.named_schema)
         self.is_shared = not dialects.is_in_memory(self.family, self.url)
         self.description = f"the database {unquote(self.store_id.partition('#')[0])}"
         """Names the database in error messages."""
+
         self._options = options
         self._timeout_s = parse_seconds_option(options, ("connect_timeout_s",), DEFAULT_CONNECT_TIMEOUT_S)
         self.fixed_timeout = Timeout(self._timeout_s)
         self._growing_timeout = Timeout(self._timeout_s, dialects.STALL_S)
         self._grown_s: dict[object, float] = {}
         """By the code of a function whose last call timed out, the timeout of its next call."""
+
         self._pool: SqlPool | None = None
         self._opening = threading.Lock()
         _databases.add(self)
@@ -164,11 +167,13 @@ class Database:
     def _engine_options(self) -> dict[str, Any]:
         given: dict[str, Any] = {"pool_recycle": _RECYCLE_S, **(self._options.get("engine_options") or {})}
         given |= {name: self._options[name] for name in ENGINE_OPTIONS if name in self._options}
+
         if self._options.get("for_tasks"):
             if given.get("isolation_level") == "AUTOCOMMIT":
                 del given["isolation_level"]
             # A size of 0 is no limit: each running task has a connection.
             return given | {"pool_pre_ping": True} | ({} if "poolclass" in given else {"pool_size": 0})
+
         # Idle connections are always tested, and the isolation level is part of the adapter's guarantees.
         given |= {"pool_pre_ping": False, "isolation_level": "READ COMMITTED"}
         if self.family in dialects.BEGIN:
@@ -176,12 +181,14 @@ class Database:
             given["isolation_level"] = "AUTOCOMMIT"
             if _SKIPS_ROLLBACK:
                 given["skip_autocommit_rollback"] = True
+
         if not self.is_shared:
             given |= {"poolclass": sa.pool.QueuePool, "pool_size": 1, "max_overflow": 0, "pool_recycle": -1}
         if "poolclass" not in given:
             # SQLAlchemy 1.4 has no pool for SQLite by default.
             given = {"poolclass": sa.pool.QueuePool, "pool_timeout": self._timeout_s, **given}
             given.setdefault("pool_use_lifo", True)  # a connection that is used again and again needs no test
+
         if self.schema:
             execution: Any = given.get("execution_options") or {}
             schemas = {**(execution.get("schema_translate_map") or {}), None: self.schema}
@@ -195,6 +202,7 @@ class Database:
         may_prepare = _preparation_test(given.get("connect_args", {}))
         if not is_own:
             defaults.pop("read_timeout", None)  # a task's statements may take as long as its time limit allows
+
         try:
             if self.url.get_dialect().is_async:
                 raise StoreMisconfigured(f"{self.url.drivername} is an unknown asyncio driver; leave it out of the URL")
@@ -207,14 +215,17 @@ class Database:
             raise _driver_error(self.family, f"{self.description} needs a driver ({exc})") from exc
         except (TypeError, ValueError, sa_exc.ArgumentError) as exc:
             raise StoreMisconfigured(f"{self.description}: {exc}; check the URL and the engine options") from exc
+
         if self._options.get("engine_setup"):
             self._options["engine_setup"](engine)
         self._tls.install(engine)
+
         if self.family == MYSQL and is_own:
             event.listen(engine, "connect", _prepare_mysql_session)
             event.listen(engine, "before_cursor_execute", _fit_mysql_packet, retval=True)
         if engine.driver == "psycopg" and is_own:
             use_pipelines(engine, may_prepare)
+
         if self._options.get("database_engine_callback"):
             self._options["database_engine_callback"](engine)
         if self.family != SQLITE:  # after the callback, whose handlers may change the arguments
@@ -247,11 +258,13 @@ class Database:
                 return cast("T", run_joined(body, args))
             except (sa_exc.SQLAlchemyError, ValueError) as exc:
                 raise self.error(exc) from exc
+
         pool = self.pool
         code = getattr(body, "__code__", type(body))
         may_grow = timeout.max_s > timeout.first_s
         running_s = self._grown_s.get(code, timeout.first_s) if may_grow else timeout.first_s
         call = _Call(running_s, connecting_s=min(timeout.first_s, self._timeout_s))
+
         with pool.watching(call):
             while True:
                 call.attempts += 1
@@ -278,6 +291,7 @@ class Database:
             pool.discard()
             if call.attempts == 1 and not maybe_done and not call.has_timed_out(exc):
                 return 0.0
+
         if isinstance(exc, CommitsStalled):
             raise self.error(exc) from exc
         if call.is_expired or isinstance(exc, (TimeoutError, sa_exc.TimeoutError)):
@@ -292,11 +306,13 @@ class Database:
         call.has_started = False
         call.is_committing = False
         call.limit_s = call.connecting_s
+
         generation = pool.generation
         # Only a transaction has a lock timeout. Without one, each repeat would leave a session waiting on the server.
         # And a COMMIT that is sent ahead would leave the outcome of each timeout in doubt.
         may_be_locked = self.family == POSTGRESQL and pool.has_timed_out()
         in_transaction = mode == "write" or may_be_locked
+
         with pool.connect(call.limit_s) as conn:
             host = conn.info.get("host")
             attempt = SqlAttempt(conn, self.family, is_write=mode != "read", may_pipeline=not may_be_locked)
@@ -340,6 +356,7 @@ class Database:
                 f"{self.description} has not answered for {exc.args[0]:g} s; check the server and its locks, or raise "
                 "broker_connection_timeout if it is merely slow"
             )
+
         if isinstance(error, StoreUnavailable):
             error.maybe_done = maybe_done
         return error
@@ -415,11 +432,13 @@ def _connect(
 
     call = current_call.get()
     several = hosts.hosts_in(kwargs) if dialect.driver in LIBPQ_DRIVERS else []
+
     if several:
         left_s = timeout_s if call is None else call.left_s
         host, connection = hosts.connect_to_any(several, kwargs, connect, left_s, dialect.dbapi.OperationalError)
         record.info["host"] = host
         return connection
+
     if call is None:
         return connect(kwargs)
     # The drivers' own timeouts are whole seconds, and leave out the name lookup or the login.
@@ -466,8 +485,10 @@ def _prepare_mysql_session(connection: Any, record: Any) -> None:
     cursor.execute("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
     # Otherwise a value that is too long may be cut off without an error.
     cursor.execute("SET SESSION sql_mode = CONCAT_WS(',', NULLIF(@@sql_mode, ''), 'STRICT_ALL_TABLES')")
+
     cursor.execute("SELECT @@max_allowed_packet, @@version")
     record.info["packet_bytes"], version = cursor.fetchone()
+
     # The server does not notice that a client's machine is lost, and would keep the locks of its transaction for hours.
     # MySQL has no timeout for transactions alone, so there an idle connection ends too, and is replaced at its next use.
     idle = "idle_transaction_timeout" if "MariaDB" in version else "wait_timeout"
@@ -498,6 +519,7 @@ def fit_mysql_row(row: Any, limit: int) -> Any:
             size += len(value) + sum(map(value.count, b"\0\n\r\x1a\\'\""))
         else:
             size += 2 * len(value) + 16 if isinstance(value, (bytes, str)) else 32
+
     if size > limit:
         raise StoreRejected(
             f"a row needs {size} bytes in a statement, more than the server accepts; store less, or raise the server's "

@@ -148,12 +148,14 @@ class DelayedMessages:
             self._due_at = {}
         self._needs_lookup = False
         self._looked_up_at = time.monotonic()
+
         began_at = time.time()
         try:
             rows, promoted = run(body, self._bounds.due_from)
         except BaseException:
             self.note_new()
             raise
+
         if rows:
             self.note_clock(rows[0].read_at, began_at)
         for row in rows:

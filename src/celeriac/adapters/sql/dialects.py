@@ -88,17 +88,20 @@ def parse_database_url(text: str, base_dir: str = "") -> tuple[str, sa.URL]:
     text = re.sub(r"^[^/]*//[^/?#]*(?=@)", lambda start: start[0].replace("@", "%40"), text)
     prefix, _, rest = text.partition("+")
     plain = rest if prefix.lower() in {"db", "database", "sqla", "sqlalchemy"} else text
+
     try:
         url = parse_postgresql_url(plain) if plain.lower().startswith("postgres") else sa.engine.make_url(plain)
     except (sa_exc.ArgumentError, ValueError):
         raise StoreMisconfigured(
             f"{mask_url(text)} is not a database URL; write it as db+postgresql://user:password@host/database"
         ) from None
+
     name, _, driver = url.drivername.lower().partition("+")
     name = POSTGRESQL if name == "postgres" else name
     family = _FAMILIES.get(name)
     if family is None:
         raise StoreMisconfigured(f"{mask_url(text)}: {name} is not supported; use one of {', '.join(_FAMILIES)}")
+
     if driver in _BLOCKING_DRIVERS:
         url = _with_blocking_parameters(url, driver)
         driver = _BLOCKING_DRIVERS[driver]
@@ -106,6 +109,7 @@ def parse_database_url(text: str, base_dir: str = "") -> tuple[str, sa.URL]:
         # SQLAlchemy 1.4 knows neither psycopg 3 nor oracledb.
         known = [each for each in _DRIVERS[family] if importlib.util.find_spec(f"sqlalchemy.dialects.{family}.{each}")]
         driver = next((each for each in known if importlib.util.find_spec(_DRIVERS[family][each])), known[0])
+
     if family == SQLITE and not is_in_memory(family, url) and "uri" not in url.query:
         url = url.set(database=str(Path(base_dir, url.database or "").absolute()))
     return family, url.set(drivername=f"{name}+{driver}" if driver else name)
@@ -135,7 +139,10 @@ def is_in_memory(family: str, url: sa.URL) -> bool:
 
 
 def store_id(family: str, url: sa.URL, schema: str | None) -> str:
-    """Return a text that is equal for URLs that reach the same tables with the same rights. It has no password."""
+    """Return a text that is equal for URLs that reach the same tables with the same rights. It has no password.
+
+    An example is ``postgresql://shop@localhost:5432/orders#jobs``, where ``jobs`` is the schema.
+    """
     if family == POSTGRESQL:
         url = _with_address_from_environment(url)
     where = {name: url.query[name] for name in ("host", "port", "options", "unix_socket") if name in url.query}
@@ -167,6 +174,7 @@ def connect_arguments(url: sa.URL, timeout_s: float) -> dict[str, Any]:
     }
     if url.get_backend_name() == POSTGRESQL:
         libpq |= keepalives_for(url)
+
     of_mysql = {"connect_timeout": seconds, "read_timeout": 2 * STALL_S, "charset": "utf8mb4"}
     by_driver: dict[str, Mapping[str, Any]] = {
         # Prepared statements do not work through every pooler. The pipeline prepares its own on direct connections.
@@ -176,6 +184,7 @@ def connect_arguments(url: sa.URL, timeout_s: float) -> dict[str, Any]:
         "mysqldb": of_mysql,
         "pysqlite": {"timeout": timeout_s, "check_same_thread": False},
     }
+
     return {name: value for name, value in by_driver.get(url.get_driver_name(), {}).items() if name not in url.query}
 
 
@@ -356,6 +365,7 @@ def translate(exc: Exception, where: str) -> Exception:
     error: BaseException = getattr(exc, "orig", None) or exc
     code = _code(exc)
     text = str(error).strip().partition("\n")[0][:300]
+
     if code in _TOO_LARGE or isinstance(exc, (sa_exc.DataError, sa_exc.IntegrityError, ValueError)):
         return StoreRejected(f"{where} refuses a value: {text}; store less, or enlarge the column that it names")
     for codes, fix in _TRANSIENT_FIXES:
@@ -365,6 +375,7 @@ def translate(exc: Exception, where: str) -> Exception:
         return StoreUnavailable(f"{where}: {text}; raise the server's max_connections, or use a pooler")
     if isinstance(exc, sa_exc.OperationalError) and (refused := connect_error(error, where)):
         return refused
+
     for error_class, codes, parts, fix in _FIXES:
         if code in codes or (code is None and any(part in text for part in parts)):
             return error_class(f"{where}: {text}; {fix}")

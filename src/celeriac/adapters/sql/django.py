@@ -177,11 +177,13 @@ class _DjangoTaskTransaction(SqlTaskTransaction):
                 f"an atomic task needs a transaction of its own, but the database {django.alias!r} is already in one; "
                 "turn AUTOCOMMIT on, and open no transaction in signal receivers or before_start"
             )
+
         try:
             self._block.__enter__()
         except Exception:
             django.close_if_unusable_or_obsolete()
             raise
+
         self._is_entered = True
         self._driver = django.connection
         self._depth = len(django.atomic_blocks)
@@ -292,12 +294,15 @@ def _translate(url: str, options: Mapping[str, Any], is_backend: bool = False) -
         address = _url_of(connection)
     except ImproperlyConfigured as exc:
         raise StoreMisconfigured(f"django://: {exc}") from exc
+
     engine = dict(options.get("engine_options") or {})
     if address.query.get("mode") == "memory":
         engine.setdefault("poolclass", sa.pool.NullPool)
+
     # A `partial` of plain values, because the broker and the backend share an engine only if this has the same `repr`.
     setup = partial(_set_up_engine, alias, {**engine.get("connect_args", {}), **options.get("connect_args", {})})
     own = {"engine_options": engine, "engine_setup": setup, "join_caller": partial(_join, alias, is_backend)}
+
     return address.render_as_string(), {
         "create_tables": False,
         **options,
@@ -314,8 +319,10 @@ def _url_of(connection: Any) -> sa.URL:
         name = str(settings["NAME"])
         if not name.startswith("file:"):
             return sa.engine.URL.create(SQLITE, database=name)
+        # For example "file:memorydb_default?mode=memory&cache=shared", the name of Django's test database.
         path, _, parameters = name.partition("?")
         return sa.engine.URL.create(SQLITE, database=path, query={**dict(parse_qsl(parameters)), "uri": "true"})
+
     host = settings["HOST"] or None
     port = str(settings["PORT"])
     query: dict[str, Any] = {}
@@ -326,6 +333,7 @@ def _url_of(connection: Any) -> sa.URL:
     elif host and host.startswith("/"):
         query["host" if connection.vendor == POSTGRESQL else "unix_socket"] = host
         host = None
+
     driver = f"{connection.vendor}+{connection.Database.__name__.lower()}"
     number = int(port) if port.isdigit() else None
     return sa.engine.URL.create(driver, settings["USER"] or None, None, host, number, settings["NAME"] or None, query)
@@ -341,6 +349,7 @@ def _set_up_engine(alias: str, given: Mapping[str, Any], engine: sa.Engine) -> N
             if is_testing():
                 with ThreadPoolExecutor(1) as thread:  # Django refuses the check on an event loop
                     thread.submit(_check_allowed_in_test, alias).result()
+
             if django.vendor == SQLITE:
                 positional[:] = [str(django.settings_dict["NAME"])]
                 named["uri"] = True

@@ -103,6 +103,7 @@ def _count(conn: sa.Connection, entries: Iterable[Any], sign: int) -> None:
         for key in keys:
             numbers[key] += sign
             sizes[key] += sign * each["size_bytes"]
+
     for key, number in numbers.items():
         _add(conn, *key, number, sizes[key])
     if sign < 0:
@@ -112,11 +113,13 @@ def _count(conn: sa.Connection, entries: Iterable[Any], sign: int) -> None:
 def index(conn: sa.Connection, buried: Sequence[tuple[int, Bury]], times: Mapping[int, float] | None = None) -> None:
     """Index the messages with these keys, which this transaction has buried: now, or at their `times`."""
     lock_index(conn)
+
     keys = [key for key, _ in buried]
     last, now = conn.execute(sa.select(counts.total, NOW).where(_is_count(_STORE, _POSITION))).one()
     groups = set(conn.scalars(sa.select(counts.name).where(counts.kind == _GROUP)))
     described = sa.select(m.id, m.queue, m.task, sa.func.length(m.data).label("size"))
     rows = {row.id: row for some in batched(keys, BATCH_ROWS) for row in conn.execute(described.where(m.id.in_(some)))}
+
     position = last
     entries = []
     for key, verdict in buried:
@@ -125,6 +128,7 @@ def index(conn: sa.Connection, buried: Sequence[tuple[int, Bury]], times: Mappin
         if group not in groups and len(groups) >= GROUPS_MAX:
             group = base.MIXED_GROUPS[verdict.failed]
         groups.add(group)
+
         entries.append(
             {
                 "message_id": key,
@@ -136,6 +140,7 @@ def index(conn: sa.Connection, buried: Sequence[tuple[int, Bury]], times: Mappin
                 "error": base.encode_error(verdict),
             }
         )
+
     conn.execute(dead_letter.insert(), entries)
     _count(conn, entries, 1)
     _add(conn, _STORE, _POSITION, position - last)

@@ -61,10 +61,12 @@ def parse_postgresql_url(text: str) -> sa.URL:
     else:
         url = sa.engine.make_url(text)
         entries = []
+
     query = url.normalized_query
     in_query = [entry for value in query.get("host", ()) for entry in value.split(",")]
     if not entries and len(in_query) < 2:
         return url
+
     # As in libpq, the query overrides what comes before it.
     found = [_split_port(entry) for entry in in_query or entries]
     hosts = [host.host if in_query else unquote(host.host) for host in found]

@@ -28,6 +28,7 @@ class KombuTables(Broker):
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         self._db = Database(url, {**options, "has_own_schema": False})
+
         metadata = sa.MetaData()
         self._queue = sa.Table(
             options.get("queue_tablename", "kombu_queue"),
@@ -42,6 +43,7 @@ class KombuTables(Broker):
             sa.Column("visible", sa.Boolean),
             sa.Column("payload", sa.Text),
         )
+
         self._last_id = 0
         self.facts = BrokerFacts(
             name="kombu",
@@ -85,10 +87,12 @@ class KombuTables(Broker):
             .order_by(message.id)
             .limit(limit)
         )
+
         rows = self._db.read(lambda conn: conn.execute(query).all())
         if not rows:
             time.sleep(wait_s)
             return ()
+
         self._last_id = rows[-1].id
         return [Delivery(decode_envelope(row.payload.encode(), row.name).message, Receipt(row.id, 1)) for row in rows]
 

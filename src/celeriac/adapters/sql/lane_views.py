@@ -117,9 +117,11 @@ def _delete_pauses(conn: sa.Connection, queue: str, names: Sequence[str]) -> Non
 def _lane(conn: sa.Connection, queue: str, name: str) -> Lane | None:
     if not name.isascii() or "\0" in name:
         return None
+
     values = {"source": queue, "name": name}
     parts = [(key, count) for key, count in zip(conn.execute(_FIRST_IDS, values).one(), _COUNTS, strict=True) if key]
     counts = [conn.execute(count, values).scalar_one() for _, count in parts]
+
     first = conn.execute(_FIRST.where(m.held_lane == name, unindexed_queue == queue)).first()
     if first is None:
         keys = [key for key, _ in parts]
@@ -129,6 +131,7 @@ def _lane(conn: sa.Connection, queue: str, name: str) -> Lane | None:
         first = min(
             firsts, key=lambda row: (row.lane_rank, keys.index(row.id) if row.lane_rank == UNORDERED else row.id)
         )
+
     is_later = first.state == DELAYED and first.later
     is_parked = first.state == PARKED
     state: MessageState = "ready"
@@ -136,6 +139,7 @@ def _lane(conn: sa.Connection, queue: str, name: str) -> Lane | None:
         state = "claimed"
     elif is_later or is_parked:
         state = "delayed"
+
     due_at = first.due_at if is_later else None
     seen = PeekedMessage(decode_message(first.data), state, due_at=due_at, attempt=first.attempt, crashes=first.crashes)
     return Lane(name, waiting=sum(counts), first=seen, is_estimate=_COUNTED_MAX in counts, is_parked=is_parked)
@@ -150,10 +154,12 @@ def _count_lanes(conn: sa.Connection, queue: str, limit: int) -> LaneCounts:
     rows = conn.execute(sizes.order_by(size.desc(), m.lane).limit(max(limit, 1))).all()
     if not rows:
         return LaneCounts(0, ())
+
     firsts = {view.message.lane: view for view in read_rows(conn, [row.first for row in rows])}
     ordered = {row.lane: row.first for row in rows if row.lane in firsts and firsts[row.lane].message.ordered}
     for name in _held_up(conn, queue, ordered) if ordered else ():
         del firsts[name]
+
     return LaneCounts(int(rows[0].total), [LaneCount(row.lane, row.size, firsts.get(row.lane)) for row in rows[:limit]])
 
 

@@ -243,20 +243,24 @@ def _share_out(
         serving = sorted(unfinished + serving, key=lambda name: len(taken[name]))
         if not serving and nameless is None:
             break
+
         shares = _shares(serving[:keyed_room], keyed_room)
         shares[""] = limit - sum(shares.values())
         rows = sorted(take(shares), key=attrgetter("id"))
+
         counts = Counter[str]()
         for row in rows:
             name = _turn_of(row.precedence, row.lane)
             taken[name].append(row)
             counts[name] += 1
+
         limit -= len(rows)
         keyed_share -= len(rows) - counts[""]
         unfinished = [name for name in serving if counts[name] >= shares.get(name, 0)]
         # Another consumer may have locked the oldest ordered messages, so a short share alone does not end the turn.
         if nameless is not None and counts[""] < shares[""] and not nameless.waiting:
             nameless = None
+
     plain = taken.pop("")
     return plain, _interleaved(taken.values())
 
@@ -293,6 +297,7 @@ class LaneClaims:
         self.left_in: set[str] = set()
         """The queues in which a claim may have left messages. The caller removes a queue before it claims from it."""
         self.skipped: frozenset[str] = frozenset()
+
         self._last: dict[tuple[str, int], str] = {}
         """By queue and precedence, the lane that was served last."""
         self._given_back: set[tuple[str, int]] = set()
@@ -302,9 +307,11 @@ class LaneClaims:
         self._paged: dict[str, set[int]] = {}
         """By queue, the precedences whose lanes the last claim has read."""
         self._read_ahead: dict[_PageStart, StatementReply] = {}
+
         self._ordered_level = LEVELS - 1 - priority_level(ordered_priority)
         self._is_postgresql = db.family == POSTGRESQL
         self._names = _names(db)
+
         settings = [f"set_config('{name}', '{value}', true)" for name, value in _PLAN_SETTINGS.items()]
         self._levels = self._text(", ".join([*_LEVELS, *(settings if self._is_postgresql else ())]))
         steps = partial((_STEPS if self._is_postgresql else _GROUPS).format, limit="LIMIT :count", **self._names)
@@ -316,6 +323,7 @@ class LaneClaims:
         self._named = self._text(_PAGE, heads=named).bindparams(
             sa.bindparam("names", expanding=not self._is_postgresql)
         )
+
         self._unlocked = self._text("SELECT " + _CHOSEN.replace("{lock}", ""))
         self._new = self._text(_NEW)
         self._paused = self._text("SELECT lane FROM {paused_lanes} WHERE queue = :source")
@@ -347,15 +355,18 @@ class LaneClaims:
             if level == 0:
                 self._submit_first_pages(conn, values)
             (found,) = reply.all()
+
             if level == 0 and found.first_in_lanes is None and found.ordered is None:
                 self.queues.discard(values["source"])
                 return None
+
             ends = (found.first_in_lanes, found.first_plain, found.last_in_lanes, found.last_plain)
             levels: set[int] = {each for each in ends if each is not None}
             if found.ordered is not None and level <= self._ordered_level:
                 levels.add(self._ordered_level)
             if found.is_paused or not levels:
                 break
+
             level = min(levels)
             at_level = values | {"level": level, "limit": values["limit"] - len(rows), "last_id": found.last_id or 0}
             rows += self._claim_at_level(conn, at_level, found, is_last=is_last and level == max(levels))
@@ -400,6 +411,7 @@ class LaneClaims:
         of_ordered = values | {"level": ORDERED_PRECEDENCE, "limit": values["limit"] + HEADS_COMPARED}
         if found.last_in_lanes == level:
             values = values | {"last_id": found.last_id_in_lanes}
+
         closed = self.skipped.union(conn.scalars(self._paused, values)) if found.has_paused_lanes else self.skipped
         walk = self._begin_walk(conn, values, closed, has_lanes=found.first_in_lanes == level)
         ordered_walk = self._begin_walk(conn, of_ordered, closed, has_lanes=has_ordered)
@@ -407,6 +419,7 @@ class LaneClaims:
             heads=islice(ordered_walk.offering(), of_ordered["limit"]),
             read_plain_ids=partial(conn.scalars, self._plain_ids, values) if has_plain else None,
         )
+
         sides = self._sides[queue, level]
         may_commit = is_last and not has_plain and found.first_in_lanes != level
         plain, keyed = _share_out(
@@ -416,6 +429,7 @@ class LaneClaims:
             keyed_share=sides.keyed_share(values["limit"]),
             take=partial(self._take, conn, values, nameless, may_commit),
         )
+
         if keyed:
             self._last[queue, level] = keyed[-1].lane
             self._given_back.discard((queue, level))
@@ -455,6 +469,7 @@ class LaneClaims:
         wanted = _first_page(values["level"], start, values["limit"])
         after = start
         has_wrapped = False
+
         while True:
             reply = self._read_ahead.pop(wanted, None) or submit(conn, self._page, values | wanted.values())
             page = _in_turn_order(reply.all(), after)[: wanted.count_max]
@@ -464,6 +479,7 @@ class LaneClaims:
                 after = name
                 has_wrapped = name <= start
                 yield _Head(name, first_id)
+
             if len(page) < wanted.count_max:
                 return
             wanted = _PageStart(wanted.level, after, min(wanted.count_max * _PAGE_GROWTH, _PAGE_MAX))
@@ -489,13 +505,16 @@ class LaneClaims:
         values = values | nameless.choose(shares.get("", 0))
         if not (named or values["first_ids"] or values["plain_share"]):
             return ()
+
         if self._is_postgresql:
             run = fetch_and_commit if may_commit and not nameless.waiting else fetch
             return run(conn, self._claim, values | {"names": list(named), "shares": list(named.values())})
+
         ids = list(conn.scalars(self._firsts, values)) if values["first_ids"] else []
         ids += self._ids_of_shares(conn, values, {**named, "": values["plain_share"]}, self._names["lock"])
         if not ids:
             return ()
+
         conn.execute(self._mark, {name: values[name] for name in ("first_ids", "owner_id", "lease_s")} | {"ids": ids})
         return conn.execute(self._delivered, {"ids": ids}).all()
 
@@ -519,10 +538,12 @@ class LaneClaims:
         """
         values: Row = {"source": queue, "level": 0, "after": "", "count": limit, "plain_share": 0}
         found = conn.execute(self._levels, values).one()
+
         ids: list[int] = []
         if found.ordered is not None:
             page = conn.execute(self._page, values | {"level": ORDERED_PRECEDENCE})
             ids += [row.first_id for row in page if row.first_id]
+
         while found.first_in_lanes is not None and len(ids) < 2 * limit:
             values["level"] = found.first_in_lanes
             shares = _shares(conn.scalars(self._page, values).all(), limit)

@@ -122,6 +122,7 @@ class RecoveryLog:
         if requeued and self._has_warned:
             text = "the locks of a lost worker were released; %d of its tasks are delivered again"
             log.warning(text, requeued, extra={"action": "lost_claims_unlocked"})
+
         if requeued or not has_lost_claims:
             self._locked_since = None
             self._has_warned = False

@@ -119,9 +119,11 @@ class Listener:
             finally:
                 self.is_listening = False
                 self._has_tried.set()
+
             self._dispatch(None)
             if wait_readable([stop.fileno()], backoff.next_delay()):
                 break
+
         if self._owns_db:
             self._db.close()
         with self._lock:
@@ -131,9 +133,11 @@ class Listener:
         """Dispatch notifications until `stop` is readable. Return at once if the connection goes through a pooler."""
         if self._owns_db:
             self._db.open(lambda: None)
+
         pool = self._db.pool
         main_pool = self._main_db.pool
         generation = main_pool.generation
+
         with ExitStack() as stack:
             with pool.watching(call := WatchedCall(self._db.fixed_timeout.first_s)):
                 pooled = pool.engine.raw_connection()
@@ -144,21 +148,25 @@ class Listener:
                 pooled.detach()
                 stack.callback(pooled.invalidate)
                 stack.callback(conn.close)
+
                 if not is_direct(conn):  # a pooler would accept LISTEN and give the notifications to others
                     self.is_possible = False
                     return
                 conn.execute(LISTENER_LOCK, [self._channel()])
                 conn.execute(f'LISTEN "{self._channel()}"')
+
             self.is_listening = True
             backoff.reset()
             self._dispatch(None)
             self._has_tried.set()
+
             while stop.fileno() not in wait_readable([stop.fileno(), conn.fileno()], _CHECK_POOL_S):
                 # This connection sends nothing, so it cannot tell that its server is silent or no longer the primary.
                 if main_pool.generation != generation:
                     raise ConnectionError("the other connections were given up")
                 if host is not None and hosts.has_failed(host):
                     raise ConnectionError(f"the other connections have left {host}")
+
                 conn.pgconn.consume_input()
                 while (notification := conn.pgconn.notifies()) is not None:
                     self._dispatch(notification.extra.decode("utf-8", "replace"))

@@ -115,10 +115,12 @@ def _row_of(new: Message, now: float) -> Row:
             raise BrokerRejected(
                 f"message {new.id[:60]!r}: {field} has a zero byte or more than {_NAME_CHARS_MAX} characters"
             )
+
     try:
         data = _encode((new, now))
     except UnicodeEncodeError as exc:
         raise BrokerRejected(f"message {new.id!r}: {exc.object!r} is not valid text") from exc
+
     row: Row = {
         "state": READY,
         "queue": new.queue,
@@ -129,6 +131,7 @@ def _row_of(new: Message, now: float) -> Row:
         "runs_for": encode_owners(new),
         "data": data,
     }
+
     if new.lane:
         if not is_lane_name(new.lane):
             raise BrokerRejected(
@@ -140,6 +143,7 @@ def _row_of(new: Message, now: float) -> Row:
         row["held_lane"] = None
         if new.ordered:
             row["precedence"] = ORDERED_PRECEDENCE
+
     if new.eta_at is not None and new.eta_at > now:
         row["state"] = DELAYED
         row["due_at"] = float(new.eta_at)
@@ -284,14 +288,17 @@ class Messages:
     def __init__(self, db: Database, ordered_priority: Priority = None) -> None:
         self.claims_in_one_statement = db.family == POSTGRESQL
         self.bounds = ScanBounds(db)
+
         self._insert = BulkInsert(db.family, message, ROW_COLUMNS)
         self._insert_in_lanes = BulkInsert(db.family, message, (*ROW_COLUMNS, *NO_LANE))
+
         delivered = (m.precedence, m.id, m.attempt, m.crashes, m.history, *claim_columns(db.family), m.data)
         limit = sa.bindparam("limit", type_=sa.Integer)
         source: sa.BindParameter[str] = sa.bindparam("source")
         plain = _next_ready(source, READY).limit(limit).with_for_update(skip_locked=True)
         either = _next_ready(source, IN_LANE, READY).limit(limit).with_for_update(skip_locked=True)
         self._next = either.add_columns(m.state)
+
         mark = message.update().values(
             state=CLAIMED,
             owner=sa.bindparam("owner_id"),
@@ -302,9 +309,11 @@ class Messages:
         """PostgreSQL's claim. `_claimed` reads its rows."""
         self._bounded_claim = _claim_statement(mark, self.bounds.next_ready, delivered)
         """The same, with the parameters of `ScanBounds.spans_of`."""
+
         self.lanes = LaneClaims(db, mark, delivered, ordered_priority)
         self._mark = mark.where(db.among(m.id, "ids"))
         self._delivered = sa.select(*delivered).where(db.among(m.id, "ids"))
+
         mine = (db.among(m.id, "ids"), m.owner == sa.bindparam("owner_id"))
         # These two are for PostgreSQL, whose pipeline needs long-lived statements.
         self._held = _HELD.where(*mine).with_for_update()
@@ -375,12 +384,14 @@ class Messages:
             statement = self._bounded_claim if spans else self._unbounded_claim
             run = fetch_and_commit if is_last else fetch
             return self._claimed(conn, queue, run(conn, statement, values | spans))
+
         found = conn.execute(self._next, values).all()
         if not found:
             return []
         if found[0].state == IN_LANE:
             self.lanes.queues.add(queue)
             return None
+
         ids = [row.id for row in found]
         conn.execute(self._mark, {"ids": ids, "owner_id": values["owner_id"], "lease_s": values["lease_s"]})
         return _deliveries_of(conn, sorted(conn.execute(self._delivered, {"ids": ids}), key=_DELIVERY_ORDER))
@@ -414,6 +425,7 @@ class Messages:
         for ids in batched([receipt.key for receipt, _ in verdicts], BATCH_ROWS):
             for row in self._lock_held(conn, owner, ids):
                 held[Receipt(row.id, row.attempt)] = row
+
         were_held: list[bool] = []
         acked: list[Receipt] = []
         returned: list[tuple[Any, Release | Bury]] = []
@@ -428,6 +440,7 @@ class Messages:
                 returned.append((row, verdict))
             if isinstance(verdict, Release) and verdict.keeps_turn:
                 self.lanes.give_back(row.queue, row.precedence, row.lane or "")
+
         self.acknowledge(conn, owner, acked)
         release_or_bury(conn, returned)
         return were_held
@@ -466,6 +479,7 @@ def release_or_bury(conn: sa.Connection, verdicts: Sequence[tuple[Any, Release |
             if not verdict.parked:
                 buried.append((row.id, verdict))
         changes.append(change | {"key": row.id, "new_crashes": row.crashes + verdict.crashed})
+
     if changes:
         submit_each(conn, _RELEASE_OR_BURY, changes)
         notify(conn, notifications_of(released))
@@ -507,5 +521,6 @@ def bury_acknowledged(conn: sa.Connection, verdicts: Iterable[Verdict]) -> None:
             }
             inserted: Any = conn.execute(message.insert().values(row)).inserted_primary_key
             buried.append((inserted[0], verdict))
+
     if buried:
         failures.index(conn, buried)

@@ -123,6 +123,7 @@ class Pipeline:
         """Run the queued statements in one round trip. Raises the error of the first that fails."""
         if not self.queue:
             return
+
         queue = _with_syncs(self.queue)
         self.queue = []
         self.is_interrupted = True
@@ -136,6 +137,7 @@ class Pipeline:
         except psycopg.Error as exc:
             raise _wrapped(exc, is_lost=True) from exc
         self.is_interrupted = False
+
         for failure in failures:
             if failure is not None:
                 error = error_from_result(failure, encoding=self._encoding)
@@ -147,6 +149,7 @@ class Pipeline:
         if request is None:
             pgconn.pipeline_sync()
             return False
+
         key = (request.text, request.types)
         may_prepare = self.prepares and len(self._prepared) < _PREPARED_MAX
         is_new = may_prepare and key not in self._prepared and not request.text.startswith(_NEVER_PREPARED)
@@ -154,6 +157,7 @@ class Pipeline:
             self._prepared_count += 1
             self._prepared[key] = b"celeriac_%d" % self._prepared_count
             pgconn.send_prepare(self._prepared[key], request.text.encode(self._encoding), request.types)
+
         if key in self._prepared:
             pgconn.send_query_prepared(self._prepared[key], request.data, request.formats, Format.BINARY)
         else:
@@ -169,12 +173,14 @@ class Pipeline:
                 return None
             self._next_result()  # the commit has failed, and the reply to the Sync follows
             return result
+
         if is_new:
             preparation = result
             result = self._next_result()
             if preparation.status not in _SUCCEEDED:
                 del self._prepared[request.text, request.types]
                 result = preparation
+
         request.result = result
         return result if result.status == ExecStatus.FATAL_ERROR and not request.is_optional else None
 

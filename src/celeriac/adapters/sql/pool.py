@@ -95,8 +95,10 @@ class SqlPool:
         watchdog = self.watchdog
         token = current_call.set(call)
         watchdog.add(call)
+
         # Two slow calls must not keep a lease from being renewed, so a third one soon gets a connection of its own.
         has_slot = slots is not None and slots.acquire(timeout=call.limit_s / 4)
+
         try:
             yield
         finally:

@@ -110,6 +110,7 @@ class ResultTable:
         self._key = key
         self._names = [each.name for each in table.c if each.name in present and each.name != "id"]
         self._upserts = db.family == POSTGRESQL
+
         now = sa.bindparam("now", type_=SECONDS)
         self._is_expired: sa.ColumnElement[bool] = sa.false()
         if "expires_at" in present:
@@ -117,10 +118,12 @@ class ResultTable:
         replaceable: sa.ColumnElement[bool] = sa.true()
         if "status" in table.c:
             replaceable = sa.and_(*map(table.c.status.is_distinct_from, sorted(kept_states))) | self._is_expired
+
         named = db.among(key, "ids")
         self._read = sa.select(*(table.c[name] for name in self._names)).where(named, ~self._is_expired)
         self.all_rows = sa.select(table.c.id, *self._read.selected_columns)
         self._read_one = sa.select(*self._read.selected_columns).where(key == sa.bindparam("key"), ~self._is_expired)
+
         status = table.c.status if "status" in table.c else sa.null()
         self._lock = sa.select(key.label("record_id"), status.label("status")).where(named).with_for_update()
         self._update = table.update().where(key == sa.bindparam("record_id"), replaceable)
@@ -139,6 +142,7 @@ class ResultTable:
         now = time.time()
         # Sorted, so that concurrent writers lock in the same order.
         new = {_key_of(each): self._stored_row(each, rows[each]) for each in sorted(rows)}
+
         if not self._upserts:
             states: dict[str, str | None] = {}
             for ids in batched(list(new), BATCH_ROWS):
@@ -149,6 +153,7 @@ class ResultTable:
                 if self._touch is not None and (kept := [key for key in found if states[key] == SUCCESS]):
                     conn.execute(self._touch, {"ids": kept, "now": now})
                 conn.execute(self._update, [new.pop(key) | {"record_id": key, "now": now} for key in found])
+
         if new:
             self._insert(conn, list(new.values()), now=now)
 
@@ -208,6 +213,7 @@ class Results:
         self._formats = options.get("result_formats", JSON_ONLY)
         self._expires_s: float | None = options.get("result_expires_s")
         self._may_create = options.get("create_tables", True)
+
         names = options.get("database_table_names") or {}
         schemas = options.get("database_table_schemas") or {}
         if not isinstance(names, Mapping) or not isinstance(schemas, Mapping):
@@ -218,6 +224,7 @@ class Results:
             task_table(names.get("task") or "celery_taskmeta", schemas.get("task")),
             group_table(names.get("group") or "celery_tasksetmeta", schemas.get("group")),
         )
+
         if db.schema != db.named_schema:
             for table in self.tables:
                 _leave_to_search_path(table)
@@ -248,6 +255,7 @@ class Results:
                 rows[key] = _row_of(record, now)
                 if keeps_dates:
                     rows[key]["date_done"] = _naive_utc(done_at(record) or now)
+
         if tasks:
             self.tasks.write(conn, tasks)
         if groups:
@@ -272,6 +280,7 @@ class Results:
             for each in records
             if each.state in READY_STATES
         ]
+
         with suppress(*STORE_ERRORS):  # the caller raises the first error
             self._db.write(self.write, failures)
 
@@ -290,12 +299,14 @@ class Results:
     def unexpired_record(self, row: Row) -> Record | None:
         """Return the record of a row of either table with the time that it has left, or None."""
         row = (self.groups if "taskset_id" in row else self.tasks).with_whole_id(row)
+
         expires_at = row.get("expires_at")
         if expires_at is None and self._expires_s and (done := row["date_done"]):
             expires_at = done.replace(tzinfo=done.tzinfo or timezone.utc).timestamp() + self._expires_s
         left_s = None if expires_at is None or expires_at >= NEVER else expires_at - time.time()
         if left_s is not None and left_s <= 0:
             return None
+
         if "taskset_id" in row:
             record = record_of(SAVED_GROUP + row["taskset_id"], _GROUP_STATE, row, self._formats)
         elif _has_record(row):

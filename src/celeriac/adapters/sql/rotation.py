@@ -47,6 +47,7 @@ class Rotation:
 
     def receive(self, payload: str) -> bool:
         """Adopt the list of members in a payload that begins with `topic`. Return whether this consumer must claim."""
+        # For example "rotation 9f86d081884c7d65 join 3fa85f64 b7e23ec2".
         change, *members = payload.removeprefix(self.topic).split()
         was_listed = self.is_listed
         self.is_listed = self._name in members
@@ -77,9 +78,11 @@ class Rotation:
     def _text_of_change(self, conn: sa.Connection, change: Change) -> str:
         leaving = sa.true() if change == "reset" else s.subscriber == self._name
         row = {"subscriber": self._name, "topic": self.topic, "is_prefix": 0, "expires_at": NOW + KEEP_S}
+
         # In a new order each time, because the count starts again.
         members = self._alive.order_by(sa.func.random()).limit(_MEMBERS_MAX)
         names = sa.func.array_to_string(sa.func.array(members.scalar_subquery()), " ")
+
         statements: list[sa.ClauseElement] = [
             sa.text("SET TRANSACTION ISOLATION LEVEL READ COMMITTED"),
             # Otherwise the list that is sent last could miss an earlier change.

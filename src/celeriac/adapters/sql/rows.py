@@ -60,15 +60,19 @@ def _split(record: Record) -> dict[str, Any]:
     payload = record.payload
     method = ""
     if payload.startswith(COMPRESSED_MARK):
+        # The name of the method, such as "gzip", follows the mark and ends with a zero byte.
         method = payload[len(COMPRESSED_MARK) :].partition(b"\0")[0].decode()
         payload = decompress_record(payload)
+
     columns = _split_json(payload) if record.content_type == JSON.content_type else None
     if columns is None:
         columns = _split_decoded(payload, by_content_type(record.content_type))
+
     for name in _PLAIN:
         if isinstance(text := columns.get(name), str):
             # PostgreSQL cannot store a zero byte in text. A long name is not worth losing the result.
             columns[name] = text.replace("\0", "\\x00")[: None if name == "traceback" else _NAME_CHARS_MAX]
+
     if method:
         columns["result"] = b"%b%b\0%b" % (COMPRESSED_MARK, method.encode(), compress(columns["result"], method)[0])
     return columns
@@ -96,6 +100,7 @@ def _split_json(payload: bytes) -> dict[str, Any] | None:
         return None
     if "stamped_headers" in fields:
         return None
+
     columns: dict[str, Any] = {"result": bytes(fields.pop("result"))}
     for name, raw in fields.items():
         if name in _ENCODED and (data := bytes(raw)) != b"null" and (name, data) != ("children", b"[]"):
@@ -112,13 +117,16 @@ def record_of(record_id: str, state: str, row: Mapping[Any, Any], formats: Resul
     if result.startswith(_UNSPLIT):
         kind, _, payload = result[len(_UNSPLIT) :].partition(b"\0")
         return Record(record_id, state, payload, content_type=kind.decode("utf-8", "replace"))
+
     meta = {} if record_id.startswith(SAVED_GROUP) else _plain_fields(record_id, state, row)
     content_type = PickleSerializer.content_type if _is_pickle(result) else JSON.content_type
+
     try:
         encoded = {name: _decompressed(data) for name, data in encoded.items()}
         serializers = {name: _serializer_of(data, formats) for name, data in encoded.items()}
         if "stamps" not in encoded and all(each.content_type == JSON.content_type for each in serializers.values()):
             return Record(record_id, state, _join_json(meta, encoded))
+
         serializer = serializers.get("result", JSON)
         content_type = serializer.content_type
         for each in serializers.values():

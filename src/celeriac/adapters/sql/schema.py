@@ -347,6 +347,7 @@ class Tables:
             return
         if component.name in self._usable_until and now < _confirmed_at.get(self.database.store_id, -inf) + RECHECK_S:
             return
+
         if self._read_versions(timeout).get(component.name, 0) < component.version:
             problem = f"the {component.name} tables are missing or outdated"
             fix = "run `celeriac schema upgrade` as a user who may create tables"
@@ -357,6 +358,7 @@ class Tables:
                 self._read_versions(timeout)  # notes when they were created
             except StoreMisconfigured as exc:
                 raise StoreMisconfigured(f"{problem} and cannot be created ({exc}); {fix}") from exc
+
         self._usable_until[component.name] = now + RECHECK_S
 
     def note_probe(self, *, is_current: bool) -> None:
@@ -421,12 +423,14 @@ class Tables:
     def _changes(self, conn: sa.Connection, *, may_upgrade: bool) -> Iterator[Any]:
         """Yield the statements that bring all components to their versions. A version is recorded after its tables."""
         found = self._versions(conn)
+
         db = self.database
         is_in_default = db.family == POSTGRESQL and db.schema == DEFAULT_SCHEMA
         # IF NOT EXISTS would need the right to create schemas even if this one exists.
         if is_in_default and not conn.dialect.has_schema(conn, DEFAULT_SCHEMA):
             yield sa.schema.CreateSchema(DEFAULT_SCHEMA)
         yield from _creation(conn, [versions])
+
         for component in self._components:
             version = found.get(component.name)
             numbers = {"version": component.version, "oldest_version": component.oldest_version}
@@ -543,6 +547,7 @@ def change_schema(db: Database, change: Callable[..., T], *args: object) -> T:
         elif db.family == MYSQL:  # each statement commits, so the lock belongs to the session
             conn.execute(sa.select(sa.func.get_lock("celeriac_schema", STALL_S)))
             conn.exec_driver_sql(f"SET SESSION lock_wait_timeout = {_ALTER_WAIT_S}")
+
         try:
             result = change(conn, *args)
             if db.family == MYSQL:

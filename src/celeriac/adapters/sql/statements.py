@@ -85,9 +85,11 @@ class SqlAttempt:
         """Whether `begin` was called, and `commit` has not succeeded."""
         self._has_plan_settings = False
         """Whether the open transaction has `_PLAN_FOR_ANY_SIZE`."""
+
         self.pipeline: Pipeline | None = conn.info.get("pipeline") if may_pipeline else None
         if self.pipeline is not None and _is_observed(conn.engine):
             self.pipeline = None
+
         self.notifications: list[Notification] = []
         self.may_have_committed = False
         """Whether the body may have taken effect if the connection is lost now."""
@@ -169,6 +171,7 @@ class SqlAttempt:
             conn.invalidate()
         if conn.invalidated:
             return
+
         try:
             if pipeline is not None:
                 pipeline.queue.clear()

@@ -49,6 +49,7 @@ class DatabaseTls:
         driver = url.drivername.partition("+")[2]
         self._driver = driver
         in_url = {name: values[-1] for name, values in url.normalized_query.items() if is_tls_option(name)}
+
         self.options = None
         if driver in LIBPQ_DRIVERS:
             in_url = {name: value for name, value in in_url.items() if not _LIBPQ_PARAMETER.fullmatch(name)}
@@ -62,6 +63,7 @@ class DatabaseTls:
                 in_url = {name: in_url[name] for name in in_url.keys() & (OPTION_NAMES - {"ssl_check_hostname"})}
             fix = "use postgresql+psycopg://, mysql+pymysql:// or the driver's own parameters"
             refuse_tls_options("", {**options, **in_url}, url.drivername, fix)
+
         self.url = url.difference_update_query(in_url)
         arguments = options.get("connect_args") or (options.get("engine_options") or {}).get("connect_args") or {}
         if self.options is not None and (own := next(filter(is_tls_option, (*self.url.query, *arguments)), None)):
@@ -88,6 +90,7 @@ class DatabaseTls:
                 )
             arguments.update(_libpq_arguments(self.options))
             return
+
         given = {name for name, value in arguments.items() if value and _LIBPQ_PARAMETER.fullmatch(name)}
         if given and not ("sslmode" in given or "PGSSLMODE" in os.environ or "service" in arguments):
             # In its default mode, libpq connects again without TLS if a certificate is not accepted.
@@ -111,6 +114,7 @@ def _libpq_arguments(tls: TlsOptions) -> dict[str, Any]:
         "ssl_min_protocol_version": tls.min_version and tls.min_version.name.replace("_", "."),
         "ssl_max_protocol_version": tls.max_version and tls.max_version.name.replace("_", "."),
     }
+
     if tls.verifies:
         arguments["sslmode"] = "verify-full" if tls.check_hostname else "verify-ca"
         # The value "system" needs libpq 16, and in psycopg's wheels it names a directory of the build machine.

@@ -193,6 +193,7 @@ def _insert_letters(conn: sa.Connection, messages: Sequence[StoredMessage]) -> N
     for each in messages:
         if each.burial is None:
             continue
+
         ended = FAILED if each.burial.failed else DEAD
         row = _row_of(each) | {
             "state": PARKED if each.burial.parked else ended,
@@ -203,6 +204,7 @@ def _insert_letters(conn: sa.Connection, messages: Sequence[StoredMessage]) -> N
         if not each.burial.parked:
             buried.append((inserted[0], each.burial))
             times[inserted[0]] = each.buried_at
+
     if buried:
         failures.index(conn, buried, times)
 

@@ -171,9 +171,11 @@ class SqlWakeups(Wakeups):
         self._leave()
         if not queues:
             return None
+
         self._db.check_open()
         if not self._listener.start():
             return None
+
         self._pipe = self._pipe or Wakeup()
         by_payload = {queue_payload(queue): queue for queue in queues}
         if not self._queues:
@@ -182,6 +184,7 @@ class SqlWakeups(Wakeups):
         if by_payload != self._queues:
             self._queues = by_payload
             self._rotation = Rotation(queues, self._db.schema)
+
         self._rotation.forget()
         self._wants_wakeups = True
         return self._pipe.fileno()
@@ -251,6 +254,7 @@ class SqlWakeups(Wakeups):
     def _on_notification(self, payload: str | None) -> None:
         queues = self._queues
         rotation = self._rotation
+
         if payload is None:
             rotation.forget()
             self.delays.note_new()
@@ -340,10 +344,12 @@ class SqlWakeups(Wakeups):
         values = {"queues": list(self._queues.values()), "soon_s": holds_s}
         began_at = time.time()
         (found,) = self._db.read(fetch, _PROBE, values, timeout=self._timeout)
+
         self._tables.note_creation(found.created_at)
         self._tables.note_probe(is_current=not found.needs_sweeps)
         if found.has_in_lanes and self._has_left_in_lanes(self._queues.values()):
             self._poll_for(holds_s)
+
         self.delays.note_clock(found.read_at, began_at)
         self.delays.note_probe(found.due_at)
         self.saw_parked = found.has_parked
@@ -356,6 +362,7 @@ class SqlWakeups(Wakeups):
         now = time.monotonic()
         self._probe_at = now + self._probe_each_s
         found = self._read_probe()
+
         is_ready = found.has_ready or found.has_in_lanes
         # If the last claim has left messages in lanes, the consumer polls by now, and they are no sign of a fault.
         if is_ready and now - self._notified_at > _ANSWER_S and self.is_claiming():
@@ -368,6 +375,7 @@ class SqlWakeups(Wakeups):
             self._renew_at = now + KEEP_S / 2
             if not self._db.execute(self._rotation.renew, timeout=self._timeout):
                 self._change("join")  # for a new list: amid frequent notifications, a dead member shows in no other way
+
         is_due = found.due_at is not None and found.due_at <= found.read_at
         return bool(is_ready or is_due)
 

@@ -153,18 +153,22 @@ class SqlWatch:
                 if is_poll:
                     wanted.schedule_recheck()
                 ids = self._ids_to_read()
+
             records = self._read(ids, deadline - began_at) if ids else ()
             now = time.monotonic()
+
             with self._changed:
                 for record in filter(None, records or ()):
                     wanted.offer(record)
                 found = wanted.pop_updates()
+
                 if records is None:
                     self._poll_at = now + _POLL_AFTER_FAILURE_S
                 elif is_poll:
                     if found:
                         self._backoff.reset()
                     self._poll_at = now + max(self._backoff.next_delay(), self._pacer.pause_after(now - began_at))
+
                 if found or wanted.woken or now >= deadline:
                     wanted.woken = False
                     return found

@@ -125,6 +125,7 @@ def _depth(conn: ClockedConnection, queues: Sequence[str], limits: CountLimits |
         rows = [row for name in queues for row in conn.execute(f"{query} where q.name=:name", {**values, "name": name})]
     else:
         rows = conn.execute(query, values).fetchall()
+
     found = {name: Depth(name) for name in queues}
     for name, paused, failed, *totals in rows:
         counts = Counter(paused=paused, failed=failed)
@@ -149,6 +150,7 @@ def _peek(conn: ClockedConnection, queue: str, limit: int, wanted: MessageState 
     if row is None or limit <= 0:
         return []
     (queue_id,) = row
+
     views: list[PeekedMessage] = []
     # A message that is due but not yet promoted is listed as ready, in its delivery position.
     sources: tuple[tuple[str, MessageState], ...] = (
@@ -164,6 +166,7 @@ def _peek(conn: ClockedConnection, queue: str, limit: int, wanted: MessageState 
         ),
         ("select rank, key, attempt, crashes, null from claimed where queue=:queue order by key", "claimed"),
     )
+
     for source, state in sources:
         if wanted not in {None, state}:
             continue
@@ -183,6 +186,7 @@ def _purge(conn: ClockedConnection, queue: str) -> int:
     if row is None:
         return 0
     (queue_id,) = row
+
     keys = conn.execute(
         "select key from ordered where queue=? and is_blocked=1 limit ?", (queue_id, _PURGE_MAX)
     ).fetchall()
@@ -191,6 +195,7 @@ def _purge(conn: ClockedConnection, queue: str) -> int:
     ready = conn.execute("select queue, rank, key from ready where queue=? limit ?", batch).fetchall()
     due = conn.execute("select queue, due_at, key from due where queue=? limit ?", batch).fetchall()
     keys += [(key,) for _, _, key in ready + due]
+
     messages_sql.start_cancellation_expiry(conn, [key for (key,) in keys])
     conn.executemany("delete from ready where queue=? and rank=? and key=?", ready)
     conn.executemany("delete from due where queue=? and due_at=? and key=?", due)

@@ -63,11 +63,13 @@ class SqliteBackend(StateBackend):
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         self._store = self._get_store(url, options)
         self._handle = StoreHandle(self._store, BackendUnavailable)
+
         self.chords = SqliteChords(self._handle)
         self.kv = SqliteKv(self._handle)
         self.sorted = SqliteSortedKeys(self._handle)
         self.waits = SqliteWaits(self._handle)
         self.make_broker = broker_factory("sqlite", url, options)
+
         self.facts = BackendFacts(
             name="sqlite",
             shared=True,

@@ -94,9 +94,11 @@ class SqliteBacklog(Backlog):
                 changes.append((old, messages_sql.pack([rewritten])[0]))
         if not changes:
             return ScanStep([], step.cursor)
+
         changed = self._handle.connection().write(
             _change, self._handle.store.queues, queue, changes, change.makes_ready
         )
+
         freed = {queue for old in changed if old.message.ordered}
         for target in freed | {new.queue for _, new in changes if new is not None}:
             self._handle.store.notify_queue(target)
@@ -138,6 +140,7 @@ def _read(
     part, place, key = start
     column, sources = _PARTS[part]
     now = conn.clock.wall()
+
     # Two ranges, because SQLite does not seek to a pair of values that ends with the rowid.
     ranges = (f"{column}=:place and key>:key", f"{column}>:place and {column}<=:until")
     columns = f"select {column}, key, attempt, crashes from"
@@ -148,6 +151,7 @@ def _read(
         f") w cross join message m on m.key=w.key order by {column}, w.key",
         {"queue": queue, "place": place, "key": key, "limit": limit, "until": until, "skip": skip},
     )
+
     found: list[ScannedMessage] = []
     for place, key, attempt, crashes, data in rows:
         is_delayed = part == _DUE_PART and place > now
@@ -157,6 +161,7 @@ def _read(
             place if is_delayed else None,
             attempt,
             crashes,
+            # A key is the microsecond at which its message was accepted.
             stored_at=key / 1e6,
             cursor=encode_cursor(part, place, key),
         )
@@ -173,6 +178,7 @@ def _scan(conn: ClockedConnection, queue: str, state: WaitingState | None, curso
         start = (_DUE_PART, now, 0)
     else:
         start = _DUE_START
+
     part, _, _ = start
     found: list[ScannedMessage] = []
     if part == _DUE_PART:
@@ -180,6 +186,7 @@ def _scan(conn: ClockedConnection, queue: str, state: WaitingState | None, curso
         start = _READY_START
     if state != "delayed" and len(found) < limit:
         found += _read(conn, queue, start, limit - len(found))
+
     after = found[-1].cursor if len(found) == limit else None
     return ScanStep([each for each in found if state in {None, each.state}], after)
 
@@ -226,6 +233,7 @@ def _change(
         waiting = _find_waiting(conn, queue, old.cursor)
         if waiting is None:
             continue
+
         changed.append(old)
         if new is None:
             conn.execute(f"delete {waiting.clause}", waiting.values)
@@ -233,6 +241,7 @@ def _change(
         else:
             target = queues.known().get(new.queue) or queues.declare(conn, new.queue)
             _replace(conn, waiting, new.data, target, due_at=None if makes_ready else waiting.due_at)
+
     messages_sql.start_cancellation_expiry(conn, deleted)
     conn.executemany("delete from message where key=?", [(key,) for key in deleted])
     return changed
@@ -294,6 +303,7 @@ def _search_starts(conn: ClockedConnection, queue: str, task_id: str, at: float)
         if row is None or (created_at(decode_or_placeholder(*row).id) or math.inf) > at:
             break
         start = row[0]
+
     for front in _fronts(conn, queue):  # a message gets a new key when a worker moves it to a lane
         part, rank, key = decode_position(front.cursor)
         if part == _READY_PART and front.message.lane:
@@ -305,6 +315,7 @@ def _sample(conn: ClockedConnection, queue: str, state: WaitingState, size: int,
     now = conn.clock.wall()
     starts: list[Position] = [(_DUE_PART, now, 0)] if state == "delayed" else [_DUE_START, _READY_START]
     until = now if state == "ready" else math.inf
+
     found: list[ScannedMessage] = []
     passed = 0
     for index in spread(total, size):
@@ -337,6 +348,7 @@ def _fronts(conn: ClockedConnection, queue: str) -> list[ScannedMessage]:
             firsts += first
             _, rank, _ = decode_position(first[0].cursor)
             start = (_READY_PART, rank, _ABOVE_ALL_KEYS)
+
         found += [each for each in firsts if not each.message.lane]
         found += sorted((each for each in firsts if each.message.lane), key=lambda each: each.stored_at or 0.0)[:1]
     return found
@@ -372,11 +384,13 @@ _NEXT_IN_LANE = "select key from ready where queue=? and rank=? order by key lim
 def _next_tasks(conn: ClockedConnection, queues: Sequence[str], limit: int) -> set[str]:
     now = conn.clock.wall()
     filled = [queue for name in queues for (queue,) in conn.execute(_IF_FILLED, (name, now)).fetchall()]
+
     names: set[str] = set()
     for queue in filled:
         count = limit_per_queue(limit, len(filled))
         names |= _tasks_of(conn, conn.execute(_NEXT_PLAIN, (queue, count)).fetchall())
         names |= _tasks_of(conn, conn.execute(_NEXT_DUE, (queue, now, count)).fetchall())
+
         heads = (head for priority in priorities(conn, queue) for head in all_heads(conn, queue, priority, priority))
         ranks = [head.rank for head in islice(heads, count)]
         heads.close()

@@ -79,20 +79,24 @@ class SqliteBroker(Broker):
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         lease_s = float(options.get("lease_s", DEFAULT_LEASE_S))
         dead_expires_s = float(options.get("dead_expires_s", DEFAULT_DEAD_EXPIRES_S))
+
         self._store = self._get_store(url, options)
         self._handle = StoreHandle(self._store, BrokerUnavailable)
         turns = LaneTurns(self._store.main, ordered_priority(options))
         self._owner = SqliteLeaseOwner(self._store.main.path, lease_s, self._store.oid, turns)
         self._store.owners.add(self._owner)
+
         self._sweeper = self._sweeper_class(self._store, dead_expires_s, lease_s)
         self._queue_order = QueueOrder(options.get("queue_order_strategy"))
         self._wakeups = SqliteWakeups(self._handle)
+
         self.admin = SqliteAdmin(self._handle)
         self.backlog = SqliteBacklog(self._handle)
         self.bus = SqliteBus(self._handle)
         self.failures = SqliteFailures(self._handle)
         self.lanes = SqliteLanes(self._handle, self._owner.turns)
         self.wakeups = self._wakeups
+
         self.facts = BrokerFacts(
             name="sqlite",
             lease="timed",
@@ -157,12 +161,14 @@ class SqliteBroker(Broker):
         """Claim up to `limit` messages. Return as soon as there is one, or nothing after about `wait_s`."""
         self._handle.checked_store()
         request = Claim(tuple(queues), limit)
+
         if self._wakeups.was_notified:
             # A wakeup announced a message, so skip the read-only check before claiming.
             self._wakeups.was_notified = False
             deliveries = self._claim(request)
             if deliveries or wait_s <= 0:
                 return deliveries
+
         deadline = time.monotonic() + wait_s
         try:
             deliveries = self._claim_if_available(request)
@@ -203,6 +209,7 @@ class SqliteBroker(Broker):
                     if deliveries:
                         return deliveries
                     searched = state
+
                 left_s = deadline - time.monotonic()
                 if left_s <= 0 or not self._handle.is_open:
                     return ()
@@ -244,10 +251,12 @@ class SqliteBroker(Broker):
                 store.main.write(transaction.settle_each)
         else:
             store.main.write(transaction.settle_each)
+
         if transaction.records:
             store.notify_waiters(transaction.records, transaction.all_stored)
         for queue in transaction.touched:
             store.notify_queue(queue)
+
         deliveries = self._deliver(transaction.claimed_rows) if transaction.claimed_rows.rows else ()
         return SettleResult(tuple(transaction.stale), tuple(deliveries))
 

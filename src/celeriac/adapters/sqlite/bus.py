@@ -123,10 +123,12 @@ class SqliteSubscription:
         if self._closed:
             return
         self._closed = True
+
         # Another thread may be waiting.
         self._store.channels.notify_once(_channel_of(self._subscriber))
         if self._listener is not None:
             self._listener.close()
+
         with suppress(*STORE_ERRORS):
             self._store.main.write(
                 lambda conn: conn.execute("delete from subscription where subscriber=?", (self._subscriber,)).rowcount

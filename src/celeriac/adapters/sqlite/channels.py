@@ -91,6 +91,7 @@ def runtime_dir(path: str) -> str | None:
     """Return this user's private directory for the database at `path`, creating it if needed; None if unavailable."""
     user_dir = user_runtime_dir()
     database_dir = f"{user_dir}/{hashlib.sha256(os.fsencode(os.path.normcase(path))).hexdigest()[:16]}"
+
     try:
         for folder in (user_dir, database_dir):
             with suppress(FileExistsError):
@@ -159,6 +160,7 @@ class FileChannels(Notifier):
         """Return a listener for these channels, or None if wakeups are unavailable."""
         if self.folder is None:
             return None
+
         paths = [f"{self.folder}/{name}" for name in names]
         try:
             listener = ChannelListener(paths)
@@ -171,6 +173,7 @@ class FileChannels(Notifier):
                 return None
         except OSError:
             return None
+
         self._listeners.add(listener)
         return listener
 

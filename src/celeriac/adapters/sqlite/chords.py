@@ -196,8 +196,10 @@ def _add_result(conn: ClockedConnection, part: HeaderResult) -> int | CompletedH
         return results.key if results is not None and results.is_alive else _NO_RESULTS
     if row.completed_by is not None:
         return None
+
     is_new = _count(conn, row, part, now)
     remove_expired(conn, now)
+
     has_begun_hold = not is_new and _first_mark(conn, row, _HELD) == _HELD + part.task_id
     keep_s = _keep_s(conn, row) if is_full(row.size, row.counted) else 0.0
     outcome = chord_outcome(row.size, row.counted, keep_s=keep_s, has_begun_hold=has_begun_hold)
@@ -207,6 +209,7 @@ def _add_result(conn: ClockedConnection, part: HeaderResult) -> int | CompletedH
         return replace(_read_results(conn, row.key), keep_s=_keep_s(conn, row))
     if outcome is ChordOutcome.HOLD:
         return _hold(conn, row, part, keep_s, now)
+
     conn.execute(_END, {"id": results_id})  # an earlier chord with this id may not have been removed yet
     conn.execute(_COMPLETE, {**now, "key": row.key, "id": results_id, "ttl": results_ttl_s(part.expires_s)})
     conn.execute(_NEW, {**now, "id": part.group_id, "task": part.task_id, "ttl": COMPLETED_CHORD_TTL_S})
@@ -221,8 +224,10 @@ def _count(conn: ClockedConnection, row: _Row, part: HeaderResult, now: Clocks) 
         if part.is_failure or not _withdraw(conn, row, part.task_id):
             return False
         conn.execute(_ADD_RESULT, params)
+
     conn.execute(_COUNT, {"key": row.key, "added": 1})
     row.counted += 1
+
     if part.is_failure:
         conn.execute(_MARK, {"key": row.key, "mark": _FAILED + part.task_id, "position": keep_s_of(part)})
         if _first_mark(conn, row, _HELD) is not None:
@@ -238,13 +243,17 @@ def _hold(conn: ClockedConnection, row: _Row, part: HeaderResult, keep_s: float,
     """Keep a chord that has failed, in place of the oldest others if there is no room."""
     completed = _read_results(conn, row.key)
     ttl_s = held_ttl_s(keep_s)
+
     log = _get_or_create(conn, HOLD_LOG_ID, ttl_s, now).key
     (last_offset,) = conn.execute("select max(task_id) from chord_part where chord=?", (log,)).fetchone()
     offset, displaced = next_offsets(part, completed.entries, int(last_offset or 0))
+    # An offset is padded, as in "00000000000000004096", so that the marks sort in its order.
     conn.execute(_MARK, {"key": log, "mark": f"{offset:020}", "position": row.key})
+
     conn.execute(_MARK, {"key": row.key, "mark": _HELD + part.task_id, "position": offset})
     conn.execute(_ADD_TO_SIZE, {"key": row.key, "added": 1})
     conn.execute(_SET_LIFE, {**now, "key": row.key, "ttl": ttl_s})
+
     dropped = 0
     for old_offset, key in conn.execute(_DISPLACED, (log, f"{displaced:020}", DROPS_MAX)).fetchall():
         conn.execute(_UNMARK, {"key": log, "mark": old_offset})
@@ -257,6 +266,7 @@ def _add_results(conn: ClockedConnection, parts: Sequence[HeaderResult]) -> list
     row = _get_or_create(conn, parts[0].group_id, parts[0].expires_s, now)
     if row.completed_by is not None:
         return [part.task_id for part in parts if part.task_id == row.completed_by]
+
     added = 0
     refused: list[str] = []
     hold_mark = None
@@ -264,6 +274,7 @@ def _add_results(conn: ClockedConnection, parts: Sequence[HeaderResult]) -> list
         for part in parts:
             _withdraw(conn, row, part.task_id)
         hold_mark = _first_mark(conn, row, _HELD)
+
     for part in parts:
         params = {"key": row.key, "task": part.task_id, "position": part.index, "entry": part.entry}
         if hold_mark == _HELD + part.task_id:
@@ -272,6 +283,7 @@ def _add_results(conn: ClockedConnection, parts: Sequence[HeaderResult]) -> list
             added += conn.execute(_ADD_RESULT, params).rowcount
         elif conn.execute(_IS_COUNTED, params).fetchone() is None:
             refused.append(part.task_id)
+
     conn.execute(_COUNT, {"key": row.key, "added": added})
     remove_expired(conn, now, _REMOVE_WITH_EACH_WRITE * len(parts))
     return refused
@@ -286,6 +298,7 @@ def _withdraw_failures(
         return None
     if row.size is None or row.completed_by is not None:
         return None
+
     key = {"key": row.key}
     hold_mark = _first_mark(conn, row, _HELD)
     counted = frozenset(
@@ -298,6 +311,7 @@ def _withdraw_failures(
     failures = ChordFailures(total, hold_mark is not None, failed, counted - failed)
     if dry_run:
         return failures
+
     if reopens(failures):
         conn.execute(_RENEW, {**now, **key, "ttl": REOPENED_CHORD_TTL_S})
     if hold_mark is not None and hold_mark.removeprefix(_HELD) in failed:  # its next run is no repetition
@@ -312,11 +326,13 @@ def _withdraw(conn: ClockedConnection, row: _Row, task_id: str) -> bool:
     key = {"key": row.key}
     if not conn.execute(_UNMARK, {**key, "mark": _FAILED + task_id}).rowcount:
         return False
+
     conn.execute(_UNCOUNT, {**key, "task": task_id})
     conn.execute(_COUNT, {**key, "added": -1})
     row.counted -= 1
     if _first_mark(conn, row, _FAILED) is not None:
         return True
+
     hold_mark = _first_mark(conn, row, _HELD)
     if hold_mark is not None:
         conn.execute(_UNMARK, {**key, "mark": hold_mark})
@@ -346,6 +362,7 @@ def read_stored(conn: ClockedConnection, key: int, row_id: str, size: int, left_
     (completed_by,) = conn.execute("select max(completed_by) from chord where id=?", (group_id,)).fetchone()
     if (hold_mark := _first_mark(conn, _Row(key), _HELD)) is not None:
         completed_by = hold_mark.removeprefix(_HELD)
+
     keep_s_by_mark = dict(conn.execute(f"select task_id, position {_MARKS}", {"key": key, "mark": _FAILED}).fetchall())
     parts = conn.execute("select task_id, position, announced, entry from chord_part where chord=?", (key,)).fetchall()
     results = [

@@ -154,6 +154,7 @@ def claim(
         return NOTHING_CLAIMED
     if statuses is None:
         statuses = queue_status(conn, owner.node, request.queues)
+
     taken: list[TakenRow] = []
     more: list[str] = []
     has_cancellations = False
@@ -161,15 +162,18 @@ def claim(
         status = statuses.get(name)
         if status is None or not (status.has_ready or status.has_due):
             continue
+
         has_cancellations = status.has_cancellations
         if not taken and owner.needs_renewal(status.lease_until, conn.clock.monotonic()):
             owner.ensure(conn)
         taken += _claim_from_queue(conn, owner, status, request.limit - len(taken))
         order.end_turn(name)
+
         if len(taken) == request.limit:
             if conn.execute("select 1 from ready where queue=? limit 1", (status.id,)).fetchone():
                 more.append(name)
             break
+
     cancelled = _cancelled(conn, taken) if has_cancellations else {}
     retries = _retries(conn, taken) if owner.turns.is_used else _NO_KEYS
     return ClaimedRows(taken, more, cancelled, retries)
@@ -183,12 +187,14 @@ def _claim_from_queue(
     if status.has_due:
         _promote(conn, status.id, max(limit, _PROMOTE_MAX))
         has_lanes = has_lanes or lanes.has_ready(conn, status.name)
+
     starved = owner.starvation_guard.find_starved(conn, status.id, owner.turns)
     first: Sequence[TakenRow] = ()
     if starved is not None:
         first = _read_lane(conn, status.id, starved.rank, after_key=starved.key - 1, limit=1)
         _move_to_claimed(conn, owner.node, status.id, first)
         limit -= 1
+
     if has_lanes:
         owner.turns.is_used = True
         owner.turns.allow_shortlists(conn)
@@ -196,6 +202,7 @@ def _claim_from_queue(
         _move_to_claimed(conn, owner.node, status.id, rows)
     else:
         rows = _claim_front(conn, owner.node, status.id, limit)
+
     if rows:
         owner.starvation_guard.record_claim(status.id, len(rows), owner.turns.turn_of(rows[-1].rank))
     return [*first, *rows] if first else rows
@@ -242,14 +249,18 @@ def _read_priority(
     has_plain = has_ordered or lanes.head_of(conn, queue, priority) is not None
     keyed_share = sides.keyed_share(limit) if has_plain else limit
     keyed = _read_keyed(conn, turns, queue, priority, keyed_share)
+
     plain_share = limit - len(keyed) if has_plain else 0
     plain: list[TakenRow] = []
     if plain_share and has_ordered:
         plain = _read_by_age(conn, turns, queue, plain_share)
     elif plain_share:
         plain = _read_lane(conn, queue, priority, after_key=0, limit=plain_share)
+
+    # The lanes are read again with the room that the plain side has left.
     if len(plain) < plain_share and len(keyed) == keyed_share:
         keyed = _read_keyed(conn, turns, queue, priority, limit - len(plain))
+
     if keyed:
         turns.end_turn(queue, keyed[-1].rank)
     return sides.take_turns(plain, keyed)
@@ -271,6 +282,7 @@ def _read_keyed(
         return []
     ranks = [head.rank for head in turns.next_lanes(conn, queue, priority, limit)]
     shares: dict[float, list[TakenRow]] = {rank: [] for rank in ranks}
+
     while ranks and limit:
         size = max(1, limit // len(ranks))
         unfinished = ranks[limit:]  # they get no turn in this round, and go first in the next
@@ -282,6 +294,7 @@ def _read_keyed(
             if len(rows) == size:
                 unfinished.append(rank)
         ranks = unfinished
+
     return [row for turn in zip_longest(*shares.values()) for row in turn if row is not None]
 
 
@@ -342,6 +355,7 @@ def decode_deliveries(claimed: ClaimedRows) -> tuple[list[Delivery], list[Damage
         except UNREADABLE as exc:
             damaged.append(DamagedRow(receipt, f"the stored message is damaged: {exc}", row.data))
             continue
+
         delivery = Delivery(
             message,
             receipt,

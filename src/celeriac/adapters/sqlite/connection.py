@@ -145,6 +145,7 @@ class SqliteConnection:
         """Incremented by every connect and rollback, so that callers can invalidate their caches."""
         self.stalled_at = -inf
         """The monotonic time at which a write last failed or waited long for another writer."""
+
         self._migrations = migrations
         self._lock = new_database_lock()
         self._writer_lock = WriterLock(f"{path}-lock")
@@ -171,10 +172,12 @@ class SqliteConnection:
                         lock_file(self._writer_lock.fd, TRY_EXCLUSIVE)
                 except BlockingIOError:
                     self._wait(now, self._writer_lock.acquire, deadline)
+
                 try:
                     conn.execute("begin immediate")
                 except sqlite3.OperationalError as exc:
                     self._wait(now, _execute_with_retry, conn, "begin immediate", deadline, exc)
+
                 result = work(conn, *args, **kwargs)
                 conn.execute("commit")
                 return result
@@ -235,6 +238,7 @@ class SqliteConnection:
             raise StoreUnavailable(
                 f"{self.path!r} was removed or replaced while it was open; the next attempt opens the current file"
             )
+
         if self._closed_permanently:
             raise StoreUnavailable(f"{self.path!r} was closed by another thread; call open() first")
         self._writer_lock.open()
@@ -243,6 +247,7 @@ class SqliteConnection:
             conn = self._connect(deadline)
         finally:
             self._writer_lock.release()
+
         self._conn = conn
         self._recheck_at = now + _RECHECK_S
         self.generation += 1
@@ -270,6 +275,7 @@ class SqliteConnection:
             factory=ClockedConnection,
         )
         conn.clock = self.clock
+
         try:
             _execute_with_retry(conn, "pragma journal_mode=WAL", deadline)
             conn.execute(f"pragma synchronous={'FULL' if self.durable else 'NORMAL'}")
@@ -277,6 +283,7 @@ class SqliteConnection:
             conn.execute(f"pragma cache_size=-{_CACHE_KIB}")
             conn.execute(f"pragma mmap_size={_MMAP_BYTES}")
             conn.execute("pragma temp_store=MEMORY")
+
             if not check_version(conn, self._migrations):
                 # The lock file's size tells connections that are already open to read the version again.
                 os.ftruncate(self._writer_lock.fd, len(self._migrations))
@@ -287,6 +294,7 @@ class SqliteConnection:
         except BaseException:
             conn.close()
             raise
+
         self._file = (stat.st_ino, stat.st_dev)
         return conn
 
@@ -296,17 +304,20 @@ class SqliteConnection:
             return StoreRejected(f"the database cannot hold a value of that size: {text}")
         if isinstance(exc, UnicodeError) or "binding parameter" in text:
             return StoreRejected(f"the database cannot hold a value of that kind: {text}")
+
         for sign, advice in _MISCONFIGURED.items():
             if sign in text:
                 self._disconnect()
                 error_class = StoreDenied if sign == "readonly" else StoreMisconfigured
                 return error_class(f"{self.path!r} {advice} (SQLite: {text})")
+
         if "locked" in text:
             return StoreUnavailable(
                 f"{self.path!r} is locked by another program; stop it, or try again (SQLite: {text})"
             )
         if "full" in text or "No space" in text:
             return StoreDiskFull(f"no space is left for {self.path!r}; free some disk space (SQLite: {text})")
+
         self._disconnect()
         if "no such table" in text:
             return TableMissing(f"{self.path!r} has {text}; restore it, or use a new file; {ALEMBIC_ADVICE}")

@@ -109,7 +109,9 @@ def _largest_lanes(conn: ClockedConnection, queue: str, limit: int) -> list[Lane
                 break
             # The last lane may have been cut short, so the next statement counts it again.
             for rank, count in rows[:-1] or rows:
+                # The fraction of a rank identifies its lane, and is 0 for a message without one.
                 counts[rank % 1] += count if source in _WAITING else 0
+
     del counts[0]
     found = (_describe(conn, number, fraction) for fraction, _ in counts.most_common(max(limit, 0)))
     return sorted((each for each in found if each is not None and each.name), key=lambda each: -each.waiting)
@@ -119,11 +121,13 @@ def _count_lanes(conn: ClockedConnection, queue: str, limit: int) -> LaneCounts:
     number = _queue_id(conn, queue)
     if not conn.execute(_HAS_LANES, {"queue": number}).fetchone()[0]:
         return LaneCounts(0, ())
+
     counts = Counter[float]()
     first_ranks: dict[float, float] = {}
     for rank, count in conn.execute(_COUNT_LANES, {"queue": number}):
         counts[rank % 1] += count
         first_ranks.setdefault(rank % 1, rank)
+
     lanes: list[LaneCount] = []
     for fraction, count in counts.most_common(max(limit, 0)):
         rank = first_ranks[fraction]
@@ -145,11 +149,13 @@ def _describe(conn: ClockedConnection, queue: int, fraction: float) -> Lane | No
         for source in _WAITING
         for place in places
     ]
+
     for source, state in _FIRST:
         for place in places:
             row = conn.execute(f"select key, attempt, crashes, {source} limit 1", place).fetchone()
             if row is None:
                 continue
+
             key, attempt, crashes, due_at, is_parked = row
             (data,) = conn.execute("select data from message where key=?", (key,)).fetchone()
             message = decode_or_placeholder(key, data)

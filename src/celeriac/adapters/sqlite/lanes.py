@@ -119,12 +119,14 @@ class LaneTurns:
         self.skipped = frozenset[float]()
         self.sides: defaultdict[tuple[int, int], Alternation] = defaultdict(Alternation)
         """By queue and whole rank, whether the lanes or the other messages go next."""
+
         self._connection = connection
         self._fractions: dict[str, float] = {}
         self._last: dict[tuple[int, int], float] = {}
         """By queue and whole rank, the rank of the lane that was served last."""
         self._given_back: set[tuple[int, int]] = set()
         """The keys of `_last` in which a turn was given back since the last claim."""
+
         self._shortlists: dict[tuple[int, int], set[float]] = {}
         """By queue and whole rank, the ranks of all lanes that are not known to be empty, paused or skipped."""
         self._last_entry = 0
@@ -206,10 +208,12 @@ class LaneTurns:
             if head.rank % 1 in self.skipped:
                 passed += 1
                 continue
+
             heads.append(head)
             is_worth_listing = may_list and passed > max(PASSED_MAX, len(heads))
             if len(heads) >= limit and not is_worth_listing:
                 return heads
+
         if may_list and passed > PASSED_MAX:
             self._shortlists[queue, priority] = {head.rank for head in heads}
         return heads

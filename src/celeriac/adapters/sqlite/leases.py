@@ -67,6 +67,7 @@ class StarvationGuard:
         if count < STARVATION_CHECK_EVERY:
             return None
         del self._taken[queue]
+
         oldest: LaneHead | None = None
         # Of each of the ten priorities, only the lane whose turn it is: a check must not visit all lanes.
         for priority in priorities(conn, queue, worst + 1):
@@ -78,6 +79,7 @@ class StarvationGuard:
                     oldest = head
         if oldest is None:
             return None
+
         # A key is the microsecond at which its message was accepted.
         waited_s = conn.clock.wall() - oldest.key / 1e6
         return oldest if waited_s > STARVED_AFTER_S else None
@@ -110,10 +112,12 @@ class SqliteLeaseOwner:
         self.oid = oid
         self.starvation_guard = StarvationGuard()
         self.turns = turns
+
         self.node = 0
         """Id of this owner's row in the `node` table, or 0 before it has one."""
         self.region = -1
         self.units = 0
+
         self._path = path
         self._lock_fd = -1
         self._unit_fds: list[int] = []
@@ -171,9 +175,11 @@ class SqliteLeaseOwner:
                 os.close(lock_fd)
                 self.close_files()
                 raise
+
             self._lock_fd = lock_fd
             self.region = region
             self.units = units
+
         self.ensure(conn)
         conn.execute("update node set region=?, units=? where id=?", (self.region, self.units, self.node))
         return self._slot_table_fd

@@ -96,12 +96,14 @@ class DatagramSender:
         """Send records to every waiting process except `own`, this one. Never blocks and never raises."""
         if self._folder is None:
             return
+
         by_address: dict[str, list[Record]] = {}
         for record in records:
             if record.reply_to and record.reply_to != own:
                 by_address.setdefault(record.reply_to, []).append(record)
         if not by_address:
             return
+
         with self._lock:
             if self._socket is None:
                 self._socket = datagram_sender()
@@ -139,14 +141,17 @@ class SqliteResultListener:
     def __init__(self, folder: str | None, read: Callable[[Sequence[str]], list[Record | None]]) -> None:
         self._folder = folder
         self.read = read
+
         # Acquire this lock directly: an asynchronous exception inside the condition's Python code could leave it held.
         self.lock = threading.RLock()
         self.changed = threading.Condition(self.lock)
+
         self._socket: socket.socket | None = None
         self._wakeup_socket: socket.socket | None = None
         """Wakes the thread that reads the socket."""
         self._path = ""
         self._reading = False
+
         self._wanted: dict[str, int] = {}
         self._arrived: dict[str, Record | None] = {}
         """Received records by id. None means that the record must be read from the database."""
@@ -167,11 +172,13 @@ class SqliteResultListener:
                     self._arrived[record.id] = record
                 for wanted in self._watches:
                     wanted.offer(record)
+
             for task_id in datagram.ids:
                 if task_id in self._wanted:
                     self._arrived[task_id] = None
                 for wanted in self._watches:
                     wanted.schedule_fetch(task_id)
+
             self.changed.notify_all()
 
     def wait(self, address: str, ids: Sequence[str], wait_s: float, final: bool) -> list[Record]:
@@ -180,6 +187,7 @@ class SqliteResultListener:
         With `final`, only records in a ready state count.
         """
         deadline = time.monotonic() + wait_s
+
         # A time limit may interrupt the wait itself, but not the bookkeeping of waiters.
         guard = shield.mine
         guard.enter()
@@ -190,6 +198,7 @@ class SqliteResultListener:
                 for task_id in ids:
                     self._wanted[task_id] = self._wanted.get(task_id, 0) + 1
                 is_wanted = True
+
             # Read only after registering, so that no result stored in between is missed.
             backoff = Backoff(POLL_FIRST_S, POLL_MAX_S)
             while True:
@@ -199,6 +208,7 @@ class SqliteResultListener:
                 left_s = deadline - time.monotonic()
                 if found or left_s <= 0:
                     return found
+
                 found = self.wait_until(lambda: self._collect(ids, final), min(left_s, backoff.next_delay()))
                 if found:
                     return found
@@ -239,6 +249,7 @@ class SqliteResultListener:
         while True:
             if guard.pending_interrupt is not None:
                 guard.opened(bool)
+
             with self.lock:
                 found = available()
                 if found is not None:
@@ -250,6 +261,7 @@ class SqliteResultListener:
                     self.changed.wait(left_s)
                     continue
                 self._reading = True
+
             try:
                 self._receive(left_s)
             finally:
@@ -378,9 +390,11 @@ class SqliteWatch:
                 unseen = wanted.unseen()
             if unseen:
                 self._poll(unseen)
+
             now = time.monotonic()
             found = result_listener.wait_until(self._collect, min(deadline, self._next_poll_at) - now)
             now = time.monotonic()
+
             with result_listener.lock:
                 if found or wanted.woken or now >= deadline:
                     wanted.woken = False
@@ -401,10 +415,12 @@ class SqliteWatch:
                 for task_id in unseen:
                     self._wanted.schedule_fetch(task_id)
             raise
+
         with self._result_listener.lock:
             for record in records:
                 if record is not None:
                     self._wanted.offer(record)
+
         now = time.monotonic()
         self._next_poll_at = max(self._next_poll_at, now + self._pacer.pause_after(now - began_at))
 

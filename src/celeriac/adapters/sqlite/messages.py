@@ -110,9 +110,11 @@ def insert(conn: ClockedConnection, queues: QueueIds, packed_messages: Sequence[
     if len(packed_messages) == 1 and not packed_messages[0].ordered:
         _insert_one(conn, queues, packed_messages[0])
         return
+
     now = conn.clock.wall()
     known = queues.known()
     (first_key,) = conn.execute(f"select {_NEW_KEY}", (conn.lowest_new_key(len(packed_messages)),)).fetchone()
+
     bodies: list[tuple[int, bytes]] = []
     ready: list[tuple[int, float, int]] = []
     due: list[tuple[int, float, int, float]] = []
@@ -126,6 +128,7 @@ def insert(conn: ClockedConnection, queues: QueueIds, packed_messages: Sequence[
             ready.append((queue, rank, key))
         else:
             due.append((queue, due_at, key, rank))
+
     conn.executemany("insert into message(key, data) values(?,?)", bodies)
     if ready:
         conn.executemany(_INSERT_READY, ready)
@@ -234,11 +237,13 @@ def _apply_verdict(conn: ClockedConnection, key: int | str, state: StateRow, ver
         start_cancellation_expiry(conn, [key])
         conn.execute("delete from message where key=?", (key,))
         return
+
     if verdict.crashed:
         state = state._replace(crashes=state.crashes + 1)
     if isinstance(verdict, Bury):
         _bury(conn, key, state, verdict, conn.clock.wall())
         return
+
     if verdict.interruption:
         count_start(conn, key, verdict.interruption)
     release(conn, key, state, verdict.after_s)
@@ -268,6 +273,7 @@ def _bury(conn: ClockedConnection, key: int | str, state: StateRow, verdict: Bur
     """Add the state row of a dead letter. Unless it is parked, it gets a position and a group in the index of failures."""
     data = _data_of(conn, key)
     message = decode_message(data)
+
     position = None
     group = None
     error = None
@@ -276,6 +282,7 @@ def _bury(conn: ClockedConnection, key: int | str, state: StateRow, verdict: Bur
         position, group = _next_position_and_group(conn, buried_at, message.task, verdict)
         buried_at = position / 1e6
         error = failures.encode_error(verdict)
+
     conn.execute(
         "insert into dead(key, queue, rank, attempt, crashes, parked, reason, buried_at, task_id, task, "
         "failed, position, group_id, size, error) values(?,?,?,?,?,?,?,?,?,?,?,?,?,?,?)",
@@ -339,6 +346,7 @@ def enqueue_as_new(conn: ClockedConnection, key: int, row: StateRow, due_at: flo
     if is_in_lane:
         with suppress(*UNREADABLE):
             message = decode_message(_data_of(conn, key))
+
     if message is not None and message.ordered:
         copy = f"insert into message(key, data, history) select {_NEW_KEY}, data, history from message where key=?"  # noqa: S608
         new_key = conn.execute(copy, (conn.lowest_new_key(1), key)).lastrowid
@@ -347,6 +355,7 @@ def enqueue_as_new(conn: ClockedConnection, key: int, row: StateRow, due_at: flo
         key = new_key
         if not lanes.join(conn, key, row, due_at):
             return
+
     enqueue(conn, key, row, due_at)
 
 

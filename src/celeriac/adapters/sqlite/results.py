@@ -92,14 +92,17 @@ def _step(conn: ClockedConnection, now: float) -> tuple[ExpiryScan, int]:
     if scan.after is None:
         scan = ExpiryScan("")
         conn.execute(_SET_META, (EARLIEST_EXPIRY, _NEVER))
+
     rows = conn.execute(
         "select id, expires_at from result where id>? order by id limit ?", (scan.after, _STEP)
     ).fetchall()
     expired = [(task_id,) for task_id, at in rows if at is not None and at <= now]
     conn.executemany("delete from result where id=?", expired)
+
     left = [at for _, at in rows if at is not None and at > now]
     if left:
         conn.execute(LOWER_EARLIEST_EXPIRY, (min(left), min(left)))
+
     seen = scan.seen + len(rows)
     removed = scan.removed + len(expired)
     worked_s = scan.worked_s + time.monotonic() - began_at
@@ -110,6 +113,7 @@ def _step(conn: ClockedConnection, now: float) -> tuple[ExpiryScan, int]:
         # A scan that removed most of its rows was worth its cost and needs no pause.
         pause_s = 0.0 if removed * 2 > seen else min(worked_s * _PAUSE_FACTOR, _PAUSE_MAX_S)
         scan = ExpiryScan(paused_until=now + pause_s)
+
     conn.execute(_SET_META, (_SCAN_STATE, _encode(scan)))
     return scan, len(expired)
 
@@ -162,6 +166,7 @@ def read_records(conn: ClockedConnection, ids: Sequence[str]) -> list[Record | N
         rows = conn.execute(_READ_MANY, (json.dumps(list(ids)),)).fetchall() if ids else []
         for odd in [task_id for task_id in ids if _NUL in task_id]:
             rows += conn.execute(_READ_ONE, (odd,)).fetchall()
+
     now = conn.clock.wall()
     found = {
         task_id: Record(task_id, state, payload, content_type=content_type)

@@ -60,6 +60,7 @@ class SettleTransaction:
         self._settlements = settlements
         self._request = then_take
         self._order = order
+
         self._receipts: list[Receipt] = []
         self._packed: list[PackedMessage] = []
         self._packed_by_index: dict[int, list[PackedMessage]] = {}
@@ -69,6 +70,7 @@ class SettleTransaction:
         self.all_stored = True
         self.stale: list[Receipt] = []
         self.claimed_rows = NOTHING_CLAIMED
+
         for index, one in enumerate(settlements):
             if one.receipt is not None:
                 self._receipts.append(one.receipt)
@@ -82,6 +84,7 @@ class SettleTransaction:
                 self._packed += packed_messages
                 if any(packed.ordered for packed in packed_messages):
                     self.only_acks = False
+
         self.touched = {packed.queue for packed in self._packed} if self._packed else set[str]()
         """Queues whose consumers must be notified."""
 
@@ -92,15 +95,19 @@ class SettleTransaction:
         statuses: dict[str, QueueStatus] = {}
         if request is not None and request.queues:
             statuses = queue_status(conn, self._owner.node, request.queues)
+
         if self._receipts:
             status = next(iter(statuses.values()), None)
             has_cancellations = any_cancellation(conn) if status is None else status.has_cancellations
             settle_acks(conn, self._owner.node, self._receipts, has_cancellations)
+
         if self.records:
             self.all_stored = write_records(conn, self.records)
         if self._packed:
             insert(conn, self._queues, self._packed)
+
         if request is not None:
+            # Follow-ups and freed lanes may have made messages ready since the statuses were read.
             are_outdated = self._packed or freed
             self.claimed_rows = claim(conn, self._owner, request, self._order, None if are_outdated else statuses)
         if freed:
@@ -121,6 +128,7 @@ class SettleTransaction:
         freed = self._queues_with_ordered(conn) if self._owner.turns.is_used else None
         effective: list[int] = []
         retries: dict[int, int] = {}
+
         for index, settlement in enumerate(self._settlements):
             if settlement.receipt is None:
                 verdict = settlement.verdict
@@ -128,12 +136,14 @@ class SettleTransaction:
                     bury_acknowledged(conn, self._queues, verdict.message, verdict)
                 effective.append(index)
                 continue
+
             place = self._retry_in_lane(conn, settlement.receipt, settlement)
             if place is not None:
                 retries[index] = place
                 released.add(settlement.follow_ups[place].queue)
                 effective.append(index)
                 continue
+
             state = settle_one(conn, self._owner.node, settlement.receipt, settlement.verdict)
             if state is None:
                 self.stale.append(settlement.receipt)
@@ -143,8 +153,10 @@ class SettleTransaction:
                 released.add(queue_name(conn, state.queue))
                 if settlement.verdict.keeps_turn:
                     self._owner.turns.give_back(state.queue, state.rank)
+
         self._store_effects(conn, effective, retries)
         self.touched |= released
+
         if self._request is not None:
             self.claimed_rows = claim(conn, self._owner, self._request, self._order)
         if freed:

@@ -44,14 +44,18 @@ class SqliteStore:
         self.store_id = store_id
         self.oid = random_id()
         """Identifies this store to other processes. A forked child gets a new id."""
+
         self.main = main
         self.renewal = renewal
         self.connections = (main,) if renewal is main else (main, renewal)
+
         self.channels = channels
         self.result_sender = DatagramSender(channels.folder)
         self.result_listener = SqliteResultListener(channels.folder, lambda ids: main.read(read_records, ids))
+
         self.queues = QueueIds(main)
         self.group_commit = GroupCommit(main, self.queues)
+
         self.owners: weakref.WeakSet[SqliteLeaseOwner] = weakref.WeakSet()
         self._users: set[int] = set()
         _live_stores.add(self)
@@ -166,6 +170,7 @@ def get_sqlite_store(url: str, options: Mapping[str, Any]) -> SqliteStore:
         raise StoreMisconfigured(f"durability={durability!r} is unknown; use one of {_DURABILITIES}")
     timeout_s = float(options.get("connect_timeout_s", DEFAULT_CONNECT_TIMEOUT_S))
     durable = durability == "power"
+
     with _lock:
         store = _stores.get(path)
         if store is None:
@@ -178,6 +183,7 @@ def get_sqlite_store(url: str, options: Mapping[str, Any]) -> SqliteStore:
             _stores[path] = store
             # A store that was never closed must not leave its connections to the garbage collector.
             weakref.finalize(store, _close_connections, store.connections)
+
         store.tighten_options(timeout_s, durable)
         return store
 

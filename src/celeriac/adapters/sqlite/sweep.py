@@ -76,9 +76,11 @@ class SqliteSweeper:
                 self._refused += 1
                 if self._refused < _REFUSED_MAX:
                     return 0
+
             requeued, queues = self._reclaim(fd)
             for queue in queues:
                 self._store.notify_queue(queue)
+
             self._expire()
             if time.monotonic() - self._cleaned_at > _CLEAN_EACH_S:
                 self._cleaned_at = time.monotonic()
@@ -112,6 +114,7 @@ class SqliteSweeper:
             # If this process could not write, no owner could, so each gets another lease period.
             stalled_at = max(self._store.main.stalled_at, self._store.renewal.stalled_at)
             was_stalled = time.monotonic() - stalled_at < self._lease_s
+
             for node, region, units, is_dead in find_lost_owners(conn, fd, self._store.main.path):
                 if not is_dead and (was_stalled or node not in reclaimable):
                     continue
@@ -151,16 +154,20 @@ class SqliteSweeper:
         ).fetchall()
         old_broadcasts = [(number,) for number, at in broadcasts if at <= now - _BROADCAST_TTL_S]
         conn.executemany("delete from broadcast where id=?", old_broadcasts)
+
         conn.execute("delete from subscription where lease_until<=? or boot_id<>?", (conn.clock.monotonic(), BOOT_ID))
+
         dead_letters = conn.execute(
             "select key from dead indexed by unfailed_by_time where not failed and buried_at<=? limit ?",
             (now - self._dead_expires_s, _EXPIRE_MAX),
         ).fetchall()
         messages_sql.delete_dead(conn, [key for (key,) in dead_letters])
+
         flags = conn.execute(
             f"delete from cancellation where id in (select id from cancellation where {_CANCEL_EXPIRED} limit ?)",  # noqa: S608
             (now, _EXPIRE_MAX),
         ).rowcount
+
         had_chord = chords.remove_expired(conn, kv.clocks(conn), _EXPIRE_MAX)
         return had_chord or max(len(old_broadcasts), len(dead_letters), flags) >= _EXPIRE_MAX
 
@@ -202,6 +209,7 @@ def remove_owner(conn: ClockedConnection, node: int, running: Collection[int]) -
     for (key,) in keys:
         # A message that is not marked as running may have finished without being committed.
         messages_sql.count_start(conn, key, Cause.WORKER_LOST if key in running else Cause.HELD_BY_LOST_WORKER)
+
     for key in running:
         row = conn.execute(
             "select queue, rank, attempt, crashes + 1 from claimed where key=? and node=?", (key, node)
@@ -210,6 +218,7 @@ def remove_owner(conn: ClockedConnection, node: int, running: Collection[int]) -
             conn.execute("delete from claimed where key=?", (key,))
             state = StateRow(*row)
             messages_sql.release(conn, key, state, _PAUSE_AFTER_CRASH_S.get(state.crashes, 0.0))
+
     conn.execute(
         "insert into ready(queue, rank, key, attempt, crashes) "
         "select queue, rank, key, attempt, crashes from claimed where node=?",

@@ -63,5 +63,6 @@ def parse_redirect(error: ServerError) -> tuple[str, int] | None:
     """Return the target of a MOVED or ASK error, or None for any other error."""
     if error.code not in {"MOVED", "ASK"}:
         return None
+    # For example "MOVED 3999 127.0.0.1:6381", where 3999 is the slot.
     host, _, port = error.text.split(" ")[2].rpartition(":")
     return host, int(port)

@@ -61,6 +61,7 @@ class RedisConnection(RedisTransport):
         """The server's id for this connection, as needed by CLIENT UNBLOCK."""
         self.redirect: Endpoint | None = None
         """The target of the next connect, set after a cluster redirection."""
+
         self._version: tuple[int, int] | None = None
         self._nodes = known_nodes(address)
         self._in_use = server_in_use(address)
@@ -84,6 +85,7 @@ class RedisConnection(RedisTransport):
         """
         self.close()
         deadline = time.monotonic() + min(timeout_s or self.address.connect_timeout_s, self.address.connect_timeout_s)
+
         try:
             if self.address.master_name:
                 self._connect_master(deadline)
@@ -152,6 +154,7 @@ class RedisConnection(RedisTransport):
         known = self._master
         if known is None:
             return False
+
         timeout_s = min(timeout_s, _CHECK_TIMEOUT_S)
         if self.address.master_name:
             deadline = time.monotonic() + timeout_s
@@ -161,6 +164,7 @@ class RedisConnection(RedisTransport):
                 return find_master(self.address, deadline) != known.endpoint
             except (StoreUnavailable, StoreMisconfigured):
                 return None
+
         in_use = self._in_use
         assert in_use.node is not None
         if time.monotonic() - in_use.checked_at >= _CHECK_EACH_S:
@@ -203,6 +207,7 @@ class RedisConnection(RedisTransport):
                 raise
             except StoreUnavailable as exc:
                 last = exc
+
             if time.monotonic() + _MASTER_RETRY_S >= deadline:
                 try:
                     raise last
@@ -218,6 +223,7 @@ class RedisConnection(RedisTransport):
         search = NodeSearch(self._nodes, deadline)
         if self._in_use.node is not None:
             search.prefer(self._in_use.node.endpoint)
+
         read_only: list[Endpoint] = []
         for target in search:
             share_s = search.share_s()
@@ -228,11 +234,13 @@ class RedisConnection(RedisTransport):
             except StoreUnavailable as exc:
                 search.note_failure(target, exc)
                 continue
+
             if refusal is None:
                 self._use(RedisNode(target, id=self.where))
                 return
             search.note_failure(target, translate_error(refusal, self.where))
             read_only.append(target)
+
         if not read_only or time.monotonic() >= deadline:
             raise search.error("no server of the failover list is available")
         self._handshake(read_only[0], deadline, search.share_s())
@@ -247,6 +255,7 @@ class RedisConnection(RedisTransport):
         if self.redirect is not None:
             search.refer(self.redirect)
             self.redirect = None
+
         for target in search:
             try:
                 if self._try_node(target, search, deadline):
@@ -269,12 +278,14 @@ class RedisConnection(RedisTransport):
             self.mode = "standalone"
             self._master = None
             return True
+
         slot = prefix_slot(self.address.prefix, self.where)
         commands = (("CLUSTER", "SLOTS"), ("CLUSTER", "MYID"), self._empty_write())
         slots, own_id, written = self._exchange_setup(commands, deadline, share_s)
         check_replies([slots, own_id], self.where)
         node = RedisNode(target, own_id.decode())
         self._nodes.check_identity(node)
+
         view = parse_slots(slots, slot, target[0])
         self._nodes.add(view.ids)
         if view.owner is None:
@@ -284,9 +295,11 @@ class RedisConnection(RedisTransport):
         if view.owner.id != node.id:
             search.refer(view.owner.endpoint)
             return False
+
         # A master that is cut off from the majority still claims its slots.
         if isinstance(written, ServerError) and written.code == "CLUSTERDOWN":
             raise translate_error(written, self.where)
+
         self._nodes.replace(view.ids)
         self.mode = "cluster"
         self._use(node)
@@ -331,6 +344,7 @@ class RedisConnection(RedisTransport):
             if str(exc).endswith("closed the connection"):
                 exc.args = (f"{exc} during the handshake; if it is a proxy, {_NO_PROXIES}",)
             raise
+
         hello = HelloReply(check_replies(replies, self.where)[0])
         version = _parse_version(hello.version)
         if version is not None and _HELLO_VERSION <= version < MIN_VERSION:
@@ -338,6 +352,7 @@ class RedisConnection(RedisTransport):
                 f"{self.where} is Redis {hello.version}; celeriac needs 6.2 or newer, or Valkey. If it is a proxy, "
                 f"{_NO_PROXIES}"
             )
+
         self._version = version
         self.client_id = hello.client_id
         self.is_replica = hello.role == "replica"

@@ -103,16 +103,19 @@ def _classify(error: ServerError, where: str) -> StoreUnavailable | StoreRejecte
         return refusal(_format_error(where, _MISCONFIGURED[error.code], error))
     if error.code in _REJECTED:
         return StoreRejected(_format_error(where, _REJECTED[error.code], error))
+
     text = error.text.lower()
     # A script wraps the errors of its commands in its own text.
     for code in (*_UNAVAILABLE, *_MISCONFIGURED, *_REJECTED):
         if f"-{code} ".lower() in text or f": {code} ".lower() in text:
             return translate_error(ServerError(f"{code} {error.text}"), where)
+
     for fragment, kind, meaning in _BY_TEXT:
         if fragment in text:
             store_error = kind(_format_error(where, meaning, error))
             assert isinstance(store_error, (StoreUnavailable, StoreRejected, StoreMisconfigured))
             return store_error
+
     return StoreRejected(f"{where} rejected the request: {error.text}")
 
 

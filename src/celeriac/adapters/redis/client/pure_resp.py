@@ -75,11 +75,14 @@ class Reader:
         kind = bytes(buffer[:1])
         if kind not in _KINDS:
             raise ValueError(f"got {kind!r} as reply type byte")
+
         end = buffer.find(b"\r\n")
         if end < 0:
             return _INCOMPLETE
+        # The line "$5\r\n" announces a string of 5 bytes, and "*2\r\n" an array of 2 elements.
         line = bytes(buffer[1:end])
         end = end + 2
+
         value: Any
         if kind == b"+":
             value = line
@@ -99,6 +102,7 @@ class Reader:
             value = _OPENED
         else:
             value = _aggregate(kind, [])
+
         del buffer[:end]
         return value
 

@@ -176,16 +176,19 @@ def find_master(address: RedisAddress, deadline: float) -> Endpoint:
                 continue
             # The caller still has to connect to the master.
             timeout_s = min(timeout_s / 2, _SHORT_S)
+
         try:
             report = _query_sentinel(address, sentinel, timeout_s)
         except (StoreUnavailable, StoreMisconfigured) as exc:
             search.note_failure(sentinel, exc)
             continue
+
         sentinels.note_success(sentinel)
         sentinels.add(report.sentinel_ids)
         reports.append(report)
     if not reports:
         raise _no_master_error(address, search)
+
     newest = max(reports, key=lambda report: report.epoch)
     sentinels.replace(newest.sentinel_ids)
     sentinel_connections(address).keep_only(sentinels.in_order())
@@ -225,13 +228,16 @@ def _query_sentinel(address: RedisAddress, sentinel: Endpoint, timeout_s: float)
         ["SENTINEL", "MYID"],
     ]
     hello, where, facts, others, own_id = sentinel_connections(address).run(sentinel, commands, timeout_s)
+
     host, port = sentinel
     check_replies([hello, where], f"the sentinel at {host}:{port}")
     if not where:
         raise StoreMisconfigured(f"{host}:{port} does not know the master {address.master_name!r}")
+
     # ACL rules may forbid the last three commands.
     info = _fields(facts)
     _check_min_other_sentinels(address, sentinel, info)
+
     ids: dict[Endpoint, str] = {}
     if isinstance(others, list) and isinstance(own_id, bytes):
         known_nodes(address).check_identity(RedisNode(sentinel, own_id.decode()))

@@ -56,15 +56,18 @@ class SharedRedisConnection:
         """Incremented on every connect and for each write after a failed wait, so that callers can invalidate per-connection caches."""
         self.is_enabled = True
         """Whether it may connect. A broker clears this while it is closed, so that every request fails."""
+
         self._lock = self._new_lock()
         self._used_at = 0.0
         self._trust_s = 0.0 if address.master_name or address.is_failover_list else _TRUST_S
+
         # Matched by text, because Redis 6.2 reports these errors under another code when a script raises them.
         codes = NOT_SERVING if address.is_failover_list else _NOT_MASTER
         self._is_reason_to_leave = re.compile("|".join(f"{code} " for code in codes)).search
         self._suspect_until = 0.0
         self._check_at = 0.0
         """The end of the period of frequent Sentinel checks, and the time of the next check (monotonic)."""
+
         self._hooks: list[Hook] = []
         _shared_connections.add(self)
 
@@ -196,18 +199,23 @@ class SharedRedisConnection:
         was_open = conn.is_open
         if not was_open or now - self._used_at > self._trust_s or now >= self._check_at:
             was_open = self._ensure_connected(deadline)
+
         errors = conn.errors_seen
         # Reuse the same timeout while it is nearly accurate, which avoids resetting the socket options.
         left_s = bound_s if time.monotonic() - now < bound_s / 10 else _time_left(deadline)
         try:
             replies = conn.exchange(data, len(commands), left_s)
         except StoreUnavailable as exc:
+            # Only a request that was not sent is repeated, and only if the connection is an old one, which may have
+            # died.
             if exc.maybe_done or not was_open:
                 raise
             self._ensure_connected(deadline)
             replies = conn.exchange(data, len(commands), _time_left(deadline))
+
         if conn.errors_seen != errors:
             replies = self._retry_recoverable(commands, replies, deadline)
+
         done_at = time.monotonic()
         self._used_at = done_at
         if done_at - now > SLOW_S:
@@ -268,11 +276,13 @@ class SharedRedisConnection:
             if not conn.is_stale() and not self._master_changed(deadline):
                 return True
             conn.close()
+
         conn.connect(_time_left(deadline))
         self.generation += 1
         now = time.monotonic()
         self._suspect_until = now + _SUSPECT_FOR_S
         self._check_at = now + _SUSPECT_CHECK_S
+
         try:
             for hook in self._hooks:
                 hook(conn)
@@ -304,6 +314,7 @@ class SharedRedisConnection:
         """Retry the commands that failed because of a missing script or a redirection, and return the updated replies."""
         if any(type(reply) is ServerError and reply.code in _REDIRECTED for reply in replies):
             replies = self._follow_redirect(commands, replies, deadline)
+
         again = [
             index for index, reply in enumerate(replies) if type(reply) is ServerError and reply.code == "NOSCRIPT"
         ]
@@ -312,6 +323,7 @@ class SharedRedisConnection:
             if all(texts):
                 for index, reply in zip(again, self.conn.run(texts, _time_left(deadline)), strict=True):
                     replies[index] = reply
+
         if any(type(reply) is ServerError and self._is_reason_to_leave(reply.text) for reply in replies):
             # Another server may be the master now. Reconnecting finds it.
             self.conn.close()
@@ -329,9 +341,11 @@ class SharedRedisConnection:
         again = [
             i for i, reply in enumerate(replies) if whole or (type(reply) is ServerError and reply.code in _REDIRECTED)
         ]
+
         target = parse_redirect(errors[0])
         assert target is not None
         target = (target[0] or self.address.endpoints[0][0], target[1])
+
         if errors[0].code == "ASK":
             again = [i for i in again if not whole and commands[i][0] not in {"EVALSHA", "EVAL"}]
             if not again:
@@ -343,6 +357,7 @@ class SharedRedisConnection:
             conn.redirect = target
             self._ensure_connected(deadline)
             answers = conn.run([commands[i] for i in again], _time_left(deadline))
+
         for index, reply in zip(again, answers, strict=True):
             replies[index] = reply
         return replies

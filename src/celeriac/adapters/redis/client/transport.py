@@ -52,6 +52,8 @@ _CORES = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else o
 def pack(commands: Sequence[Command]) -> bytes:
     """Encode commands as RESP. Numbers use Python's formatting.
 
+    The command ``("GET", "a")`` becomes the lines ``*2``, ``$3``, ``GET``, ``$1`` and ``a``, each ended by CRLF.
+
     Raises:
         StoreRejected: A string cannot be encoded, for example because it contains a lone surrogate.
     """
@@ -61,8 +63,10 @@ def pack(commands: Sequence[Command]) -> bytes:
         for command in map(tuple, commands):
             if len(command) > _PIECE_ARGUMENTS:
                 return _pack_in_pieces(commands)
+
             last = command[-1]
             if type(last) is bytes and len(last) > _LARGE_BYTES:
+                # The last argument is packed empty and then replaced, so that hiredis does not copy it.
                 head = one((*command[:-1], b"")).removesuffix(b"0\r\n\r\n")  # type: ignore[arg-type]
                 parts += (head, b"%d\r\n" % len(last), last, b"\r\n")
             else:
@@ -98,10 +102,12 @@ class RedisTransport:
         self._spin_pause = 0
         self._spin_misses = 0
         self._wait_s = 0.0
+
         self._chunk = bytearray()
         """The buffer for reads. It is allocated once a socket is open, so that a refused attempt to connect needs none."""
         self._reader = self._fresh_reader()
         self._gets = self._reader.gets
+
         self.where = ""
         """A description of the server for messages. Contains no secrets."""
         self.trips = 0
@@ -138,12 +144,14 @@ class RedisTransport:
         self.where = f"Redis at {target}" if isinstance(target, str) else f"Redis at {target[0]}:{target[1]}"
         # Not kept for the next connection, because certificates on disk may be renewed while the process runs.
         context = tls and tls.context()
+
         try:
             sock = _create_socket(target, timeout_s)
         except PermissionError as exc:
             raise StoreMisconfigured(f"{self.where} cannot be reached: {exc}; check the socket's permissions") from exc
         except (OSError, UnicodeError) as exc:
             raise StoreUnavailable(f"{self.where} cannot be reached: {str(exc) or type(exc).__name__}") from exc
+
         try:
             if tls and context:
                 host = target[0] if isinstance(target, tuple) else "localhost"
@@ -153,6 +161,7 @@ class RedisTransport:
             if isinstance(exc, OSError):
                 raise handshake_error(exc, self.where) from exc
             raise
+
         # Kernel timeouts save a system call per read. Monkey-patched and TLS sockets need Python's timeouts.
         self._kernel_timeouts = (
             bool(NATIVE_DONT_WAIT) and type(sock) is socket.socket and socket.socket.__module__ == "socket"
@@ -161,8 +170,10 @@ class RedisTransport:
         self._spin_pause = 0
         self._spin_misses = 0
         self._wait_s = 0.0
+
         self._reader = self._fresh_reader()
         self._gets = self._reader.gets
+
         if self._kernel_timeouts:
             sock.settimeout(None)
         self._chunk = self._chunk or bytearray(_CHUNK_BYTES)
@@ -185,6 +196,7 @@ class RedisTransport:
         """
         self.write(data, timeout_s)
         self.trips += 1
+
         gets = self._gets
         replies: list[Any] = []
         try:
@@ -196,6 +208,7 @@ class RedisTransport:
                 if reply is not NOTHING:
                     replies.append(reply)
                     continue
+
                 if not deadline:
                     deadline = time.monotonic() + timeout_s
                 elif time.monotonic() > deadline:
@@ -212,11 +225,13 @@ class RedisTransport:
         sock = self._sock or self._socket()
         if timeout_s != self._wait_s:
             self._set_timeout(timeout_s)
+
         try:
             sent = sock.send(data)
         except BaseException as exc:
             self._fail(exc, timeout_s, sent=False)
             raise
+
         if sent < len(data):
             try:
                 sock.sendall(memoryview(data)[sent:])
@@ -243,6 +258,7 @@ class RedisTransport:
         reply = self._buffered()
         if reply is not NOTHING:
             return reply
+
         self._socket()
         deadline = time.monotonic() + timeout_s
         try:
@@ -302,6 +318,7 @@ class RedisTransport:
         if self._spin_pause > 0:
             self._spin_pause -= 1
             return
+
         chunk = self._chunk
         receive = self._socket().recv_into
         until_ns = time.monotonic_ns() + _SPIN_NS
@@ -314,6 +331,7 @@ class RedisTransport:
                 self._spin_misses = min(self._spin_misses + 1, _SPIN_MISSES_MAX)
                 self._spin_pause = 1 << self._spin_misses
                 return
+
             if not size:
                 raise EOFError
             self._reader.feed(chunk, 0, size)  # type: ignore[arg-type]  # any buffer will do
@@ -348,6 +366,7 @@ class RedisTransport:
         # With TLS 1.3, the server refuses the client's certificate only after the handshake.
         if isinstance(exc, ssl.SSLError) and (error := tls_error(exc, self.where)):
             raise error from exc
+
         if isinstance(exc, (BlockingIOError, TimeoutError, ssl.SSLWantReadError)):
             text = f"{self.where} did not answer within {timeout_s:.3g} s"
         elif isinstance(exc, _ENDED):

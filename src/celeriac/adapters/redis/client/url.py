@@ -108,7 +108,7 @@ class RedisAddress(Struct, frozen=True, kw_only=True):
 
     @property
     def store_id(self) -> str:
-        """An identifier of the key space: server, database and prefix."""
+        """An identifier of the key space: server, database and prefix, such as ``redis://localhost:6379/0#shop:``."""
         return f"{self.server_id}/{self.db}" + (f"#{self.prefix}" if self.prefix else "")
 
     def __repr__(self) -> str:
@@ -149,13 +149,16 @@ def _parse(url: str, options: Mapping[str, Any]) -> RedisAddress:
     query: dict[str, Any] = {}
     for each in urls:
         query.update(each.query)
+
     # Query parameters take precedence over transport options.
     merged = {**options, **query}
     merged["default_db"] = options.get("db", options.get("virtual_host", options.get("default_db")))
     reject_misspelled_options(merged, OPTIONS, "Redis")
+
     address = _connection_settings(urls, merged, parse_tls_options(url, options, wanted=scheme in _TLS_SCHEMES))
     if scheme in _SOCKET_SCHEMES:
         return replace(address, unix_path=_socket_path(urls[0], merged, url), db=_db(query, merged, "", url))
+
     last_path = next((each.path for each in reversed(urls) if each.path), "")
     address = replace(address, endpoints=_endpoints(urls, merged), db=_db(query, merged, last_path, url))
     if scheme == "sentinel":
@@ -247,9 +250,11 @@ def _with_sentinel(address: RedisAddress, merged: Mapping[str, Any], url: str) -
             f"{mask_url(url)!r}: Sentinel needs the name of the master; set master_name in the transport options, or in the "
             "URL as ?master_name="
         )
+
     kwargs = merged.get("sentinel_kwargs") or {}
     if not isinstance(kwargs, Mapping):
         raise StoreMisconfigured("sentinel_kwargs: expected a mapping with keys such as username, password and ssl")
+
     return replace(
         address,
         master_name=name,
