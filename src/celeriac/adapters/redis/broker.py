@@ -320,7 +320,8 @@ class RedisBroker(Broker):
             # An owner with an expired lease gets nothing until a sweep has reclaimed its messages.
             self._janitor.sweep_if_due()
 
-        if not got and wait_s > 0 and active is None:
+        may_block = wait_s > 0 and active is None
+        if not got and may_block:
             return self._take_waiting(tuple(queues), limit, wait_s)
         wakeups.note_demand(limit - len(got))
         return got
@@ -332,8 +333,9 @@ class RedisBroker(Broker):
 
         buffered = self.wakeups.take_buffered(then_take.queues, then_take.limit)
         missing_count = then_take.limit - len(buffered)
+        queues = then_take.queues if missing_count else ()
         try:
-            settled = self._step(settlements, then_take.queues if missing_count else (), missing_count)
+            settled = self._step(settlements, queues, missing_count)
         except BaseException:
             self.wakeups.restore_buffered(buffered)
             raise
@@ -353,8 +355,10 @@ class RedisBroker(Broker):
         is_partial = listener is not None and not listener.begin_claim(queues)
         notice = None if listener is None else listener.idle_notice()
 
+        claims_from_many = len(queues) > FEW_QUEUES and limit > 0
         # A fixed order is exact only if each step examines all queues.
-        if len(queues) > FEW_QUEUES and limit > 0 and not (is_partial or self._queue_order.is_fixed):
+        uses_survey = claims_from_many and not is_partial and not self._queue_order.is_fixed
+        if uses_survey:
             now = time.time()
             settled = self._surveyed(queues).step(settlements, limit, notice)
             if len(settled.deliveries) < limit:  # the queues that the survey has left out have no delayed messages

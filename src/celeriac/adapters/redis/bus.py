@@ -22,7 +22,7 @@ from celeriac._core.model.ports import Bus, Subscription
 from celeriac._core.system.sockets import shut_down
 from celeriac._core.wire.envelope_parts import parse_envelope_lenient
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected, StoreUnavailable
-from celeriac.adapters.redis.client.connection import RedisConnection
+from celeriac.adapters.redis.client.connection import MasterCheck, RedisConnection
 from celeriac.adapters.redis.client.errors import ServerError, translate_error
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
@@ -185,7 +185,7 @@ class _Subscription(ABC):
         """Disconnect and raise `StoreUnavailable` if the check is due and another server has taken over."""
         if time.monotonic() < self._check_at:
             return
-        has_changed = self._conn.master_changed()
+        has_changed = self._conn.check_master() is MasterCheck.CHANGED
         self._check_at = time.monotonic() + _MASTER_CHECK_S
         if has_changed:
             self._conn.close()

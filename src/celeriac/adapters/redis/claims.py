@@ -28,6 +28,7 @@ import threading
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from enum import Enum, auto
 from operator import itemgetter
 from typing import Any, NamedTuple
 
@@ -113,6 +114,14 @@ class UnconfirmedClaim(NamedTuple):
     inbox: Inbox
 
 
+class Unblocking(Enum):
+    """Whether the server allows CLIENT UNBLOCK, without which no connection may block."""
+
+    NOT_ASKED = auto()
+    ALLOWED = auto()
+    REFUSED = auto()
+
+
 class RedisClaims:
     """The messages that one `RedisBroker` has claimed, and the steps that claim and settle them.
 
@@ -159,8 +168,7 @@ class RedisClaims:
         self.owner = self._new_owner(0.0)
         self.error_epoch = 0
         """Incremented on every server error or reconnect, after which blocked connections may be dead too."""
-        self.can_unblock: bool | None = None
-        """Whether the server allows CLIENT UNBLOCK, without which no connection may block. None until it is asked."""
+        self.unblocking = Unblocking.NOT_ASKED
 
         shared.on_connected(self.note_connected)
 
@@ -187,7 +195,8 @@ class RedisClaims:
             if self.has_pending_work:
                 self.step((), NO_DEMAND)
             owner = self.owner
-            if owner.is_registered and not owner.held and self._unconfirmed is None:
+            may_unregister = owner.is_registered and not owner.held and self._unconfirmed is None
+            if may_unregister:
                 self._shared.run(
                     (("ZREM", self._keys.leases, owner.name), ("UNLINK", self._keys.owner(owner.name))),
                     self.step_timeout_s,
@@ -541,7 +550,8 @@ class RedisClaims:
         self, batch: StepBatch, position: int, messages: Sequence[Message], ordered: Message | None
     ) -> None:
         """Add follow-ups. `ordered` is the acknowledged message, if it frees a lane or leaves its place to a retry."""
-        if len(messages) > 1 or (messages and messages[0].exchange):
+        may_have_exchange = len(messages) > 1 or (messages and messages[0].exchange)
+        if may_have_exchange:
             messages, broadcasts = self._publisher.exchanges.fan_out(messages)
             batch.broadcasts += broadcasts
 
@@ -594,7 +604,10 @@ class RedisClaims:
                     continue
 
                 owner.held[key] = claim
-                deliveries.append(with_revocations(delivery, revoked_at) if revoked_at else delivery)
+                if revoked_at:
+                    deliveries.append(with_revocations(delivery, revoked_at))
+                else:
+                    deliveries.append(delivery)
 
         owner.last_key = max(owner.last_key, key)
         return deliveries

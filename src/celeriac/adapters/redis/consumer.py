@@ -22,7 +22,7 @@ from celeriac._core.model.message import Delivery
 from celeriac._core.system.sockets import READABLE, Wakeup, new_poller
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
 from celeriac.adapters.base.priorities import QueueOrder
-from celeriac.adapters.redis.claims import RedisClaims, UnconfirmedClaim
+from celeriac.adapters.redis.claims import RedisClaims, Unblocking, UnconfirmedClaim
 from celeriac.adapters.redis.client.connection import RedisConnection
 from celeriac.adapters.redis.client.errors import ServerError, translate_error
 from celeriac.adapters.redis.client.replicas import ReplicaWait
@@ -60,6 +60,7 @@ _POLL_ALL_S = 0.25
 _LANE_BACKOFF_S = 0.1
 """After a wakeup for a lane that another consumer has served, further ones wait this long for the caller's regular
 `needs_poll`. Otherwise every idle consumer would make a request for each message."""
+_MAY_UNBLOCK = Unblocking.ALLOWED  # a global is found faster than a member of an enum
 _REPLIES = 2
 
 
@@ -115,7 +116,7 @@ class RedisQueueListener:
             blocking_max = 0
 
         lists = [(step, queue) for step in keys.steps for queue in self._queues]
-        if claims.can_unblock is False:
+        if claims.unblocking is Unblocking.REFUSED:
             blocking_max = 0
         self._waiters = {
             at: _ListWaiter(shared.address, claims.new_slot(), step, queue)
@@ -231,7 +232,7 @@ class RedisQueueListener:
 
         try:
             self._shared.check_enabled()
-            if self._waiters and not claims.can_unblock:
+            if self._waiters and claims.unblocking is not _MAY_UNBLOCK:
                 self._check_unblock()
             for waiter in self._waiters.values():
                 if waiter.is_armed and waiter.owner is not claims.owner:
@@ -250,10 +251,10 @@ class RedisQueueListener:
 
     def _check_unblock(self) -> None:
         """Ask the server once whether waits can be ended, and use wakeups for all lists if they cannot."""
-        if self._claims.can_unblock is None:
+        if self._claims.unblocking is Unblocking.NOT_ASKED:
             # No connection has the id 0.
             self._note_unblock(self._shared.run((("CLIENT", "UNBLOCK", 0),), self._claims.step_timeout_s)[0])
-        if not self._claims.can_unblock:
+        if self._claims.unblocking is Unblocking.REFUSED:
             self._reset_connections()
             self._waiters = {}
             lists = {name: queue for queue in self._queues for name in self._keys.lists_of(queue)}
@@ -267,7 +268,7 @@ class RedisQueueListener:
             if isinstance(error, StoreUnavailable):
                 raise error
             log.info(_NO_UNBLOCK, self._shared.conn.where, _POLL_ALL_S, extra={"action": "no_unblock"})
-        self._claims.can_unblock = not is_refused
+        self._claims.unblocking = Unblocking.REFUSED if is_refused else _MAY_UNBLOCK
 
     def _arm(self, waiter: _ListWaiter) -> None:
         claims = self._claims
@@ -334,7 +335,8 @@ class RedisQueueListener:
             else:
                 waiter = self._by_fd[fd]
                 got += self._read(waiter, 0.0)
-                if not waiter.is_armed and waiter.conn.is_open and not waiter.is_paused and not got:
+                can_wait_again = not waiter.is_armed and waiter.conn.is_open and not waiter.is_paused
+                if can_wait_again and not got:
                     # The BLMOVE timed out, or the message that it fetched is not due yet.
                     try:
                         self._arm(waiter)
@@ -427,7 +429,8 @@ class RedisQueueListener:
                 if waiter.owner is not self._claims.owner:
                     return True
 
-        if self._has_polled_lists() and now - self._polled_at > (_POLL_S if self._waiters else _POLL_ALL_S):
+        poll_each_s = _POLL_S if self._waiters else _POLL_ALL_S
+        if self._has_polled_lists() and now - self._polled_at > poll_each_s:
             self._polled_at = now
             self._is_polling = True
             self.woken.update(self._queues)
@@ -471,7 +474,7 @@ class RedisQueueListener:
 
         deadline = time.monotonic() + _STOP_S
         try:
-            while armed and self._claims.can_unblock and time.monotonic() < deadline:
+            while armed and self._claims.unblocking is _MAY_UNBLOCK and time.monotonic() < deadline:
                 # CLIENT UNBLOCK has no effect on a BLMOVE that has not started yet, so it is repeated.
                 unblocks = [("CLIENT", "UNBLOCK", waiter.conn.client_id) for waiter in armed]
                 self._note_unblock(self._shared.run(unblocks, _STOP_S)[0])

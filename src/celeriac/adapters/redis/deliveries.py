@@ -65,7 +65,8 @@ def decode_by_shape(raw: bytes, queue: str, key: int) -> Delivery | None:
     if len(raw) > _CUT_BYTES_MAX:
         return None
     start, _, rest = raw.partition(_BODY)
-    if start not in _NEW_STARTS or not rest or raw[_PROPERTIES_END] != _BRACE:
+    is_new = start in _NEW_STARTS and rest and raw[_PROPERTIES_END] == _BRACE
+    if not is_new:
         return None
 
     body_text, _, rest = rest.partition(b'"')
@@ -81,7 +82,9 @@ def decode_by_shape(raw: bytes, queue: str, key: int) -> Delivery | None:
         return None
 
     fields, has_special_headers = decode_head_fields(headers)
-    if fields is None or not fields.task or not fields.id or _encode(fields.id) != correlation_id:
+    if fields is None or not fields.task:
+        return None
+    if not fields.id or _encode(fields.id) != correlation_id:
         return None
 
     try:
@@ -117,7 +120,8 @@ def _judge_shape(start: bytes, content: bytes, properties: bytes, end: bytes) ->
     front = (start, _BODY, _PROBE, b'"', content, _HEADERS, _PROBE_HEADERS)
     back = (_PROPERTIES, b'"', _PROBE, b'",', properties, _TAG, _PROBE, end)
     message, attempts, crashes, history, _, _ = decode_envelope(b"".join(front + back), "")
-    if attempts or crashes or history or (message.id, message.task, message.headers, message.body) != _PROBE_PARTS:
+    was_delivered = attempts or crashes or history
+    if was_delivered or (message.id, message.task, message.headers, message.body) != _PROBE_PARTS:
         return None
     if message.properties and (_PROBE in message.properties or b'"correlation_id"' in message.properties):
         return None

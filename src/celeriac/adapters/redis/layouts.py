@@ -80,7 +80,8 @@ class Layout(msgspec.Struct, gc=False):
         text = "".join(values)
         # JSON adds only the two quotes to a text that needs no escapes.
         needs_escapes = len(_encode(text)) != len(text) + 2
-        if needs_escapes or task_id != correlation_id or (index and (index[0] == "0" or not index.isdigit())):
+        is_unusual_index = index and (index[0] == "0" or not index.isdigit())
+        if needs_escapes or is_unusual_index or task_id != correlation_id:
             return None
 
         known_head = self.head
@@ -122,7 +123,10 @@ class Layout(msgspec.Struct, gc=False):
 def learn_layout(raw: bytes, delivery: Delivery, key: int) -> Layout | None:
     """Return the layout of an envelope that `decode_by_shape` has decoded, or None if it has none that is certain."""
     head = delivery.head
-    if head is None or head.linked or not raw.isascii() or b"\\" in raw:
+    if head is None or head.linked:
+        return None
+    is_plain_text = raw.isascii() and b"\\" not in raw
+    if not is_plain_text:
         return None
 
     headers_at = raw.index(delivery.message.headers)

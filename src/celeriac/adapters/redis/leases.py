@@ -56,7 +56,8 @@ class RedisLeases:
         must_check = self._must_check(now)
         # A check for unknown claims must not request the idle lease, because the script may then return early.
         is_idle = claims.is_idle and not must_check
-        if is_idle and now < self._idle_until and owner.last_key == self._idle_key:
+        keeps_idle_lease = is_idle and now < self._idle_until and owner.last_key == self._idle_key
+        if keeps_idle_lease:
             self._ping_if_silent(now)
             return lost
 

@@ -22,7 +22,7 @@ from celeriac._core.runtime.backoff import Backoff
 from celeriac._core.runtime.batches import batched
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.base.records import record_of
-from celeriac.adapters.redis.client.connection import RedisConnection
+from celeriac.adapters.redis.client.connection import MasterCheck, RedisConnection
 from celeriac.adapters.redis.client.resp import PushNotification
 from celeriac.adapters.redis.client.transport import NOTHING
 from celeriac.adapters.redis.results import RecordLayout
@@ -143,7 +143,7 @@ class RedisResultListener:
         return min(self._recheck_at, self._lookups[0].due_at) if self._lookups else self._recheck_at
 
     def _recheck(self, conn: RedisConnection, now: float) -> None:
-        if conn.master_changed():
+        if conn.check_master() is MasterCheck.CHANGED:
             self.disconnect()  # the reader then connects to the new master and resubscribes
             return
         if not self._queue:
@@ -156,7 +156,9 @@ class RedisResultListener:
 
     def _enqueue(self, ids: Sequence[str], number: int) -> None:
         for start in range(0, len(ids), _CHUNK):
-            self._queue.append((list(ids[start : start + _CHUNK]), number if start + _CHUNK >= len(ids) else 0))
+            end = start + _CHUNK
+            answers = number if end >= len(ids) else 0  # only the last lookup completes the request
+            self._queue.append((list(ids[start:end]), answers))
 
     def _send_lookups(self) -> None:
         """Send queued lookups until the window is full."""
@@ -263,10 +265,11 @@ class RedisResultListener:
 
         Nothing is read between two waits, and the task may have been retried since. The current wait has its own lookup.
         """
-        if record.state not in PROPAGATE_STATES or (
-            record.id in self._subscribed and not any(record.id in lookup.new for lookup in self._lookups)
-        ):
-            self._on_record(record)
+        if record.state in PROPAGATE_STATES:
+            is_looked_up = record.id in self._subscribed and not any(record.id in each.new for each in self._lookups)
+            if not is_looked_up:
+                return
+        self._on_record(record)
 
     # ---------------------------------------------------------------- the connection
 

@@ -65,8 +65,11 @@ class RedisPublisher:
         size_bytes = 0
         has_lanes = False
         for at, message in enumerate(messages):
-            list_key, envelope = self._encode(message, f"{tag}-{at:x}" if at else tag)
-            rows.append((message.queue, "" if message.lane else list_key, envelope))
+            delivery_tag = f"{tag}-{at:x}" if at else tag
+            list_key, envelope = self._encode(message, delivery_tag)
+            if message.lane:
+                list_key = ""  # tells the script to add it to its lane
+            rows.append((message.queue, list_key, envelope))
             size_bytes += len(envelope)
             has_lanes = has_lanes or has_entry(message)
 

@@ -125,11 +125,13 @@ class MessageWriter:
         except STORE_ERRORS as exc:
             assert request is not None
             is_shared = len(sends) > 1
-            if is_shared and not request.is_in_doubt and not isinstance(exc, StoreUnavailable):
+            is_refused_as_whole = is_shared and not request.is_in_doubt and not isinstance(exc, StoreUnavailable)
+            if is_refused_as_whole:
                 request.is_refused = True
                 return
             for send in sends:
-                send.error = send.error or (copy(exc) if is_shared else exc)
+                if not send.error:
+                    send.error = copy(exc) if is_shared else exc
 
         for send in sends:
             send.is_done = True
@@ -244,7 +246,9 @@ class MessageWriter:
         mark = ("SET", self._marker, number, "EX", self._marker_s)
         commands: list[Command] = [("MULTI",), *pushes, mark, ("EXEC",)] if is_transaction else [first, mark]
         push_at = len(commands) - 1 if is_transaction else 0
-        if is_single and self._shared.generation == self._generation and list_key in self._declared:
+
+        is_one_declared_push = is_single and self._shared.generation == self._generation and list_key in self._declared
+        if is_one_declared_push:
             return commands, push_at, self._pack_single(list_key, envelope, number, is_transaction)
         declarations = self._undeclared(pushes)
         return [*declarations, *commands], len(declarations) + push_at, b""
@@ -296,9 +300,8 @@ class MessageWriter:
     def _check(self, replies: Sequence[Any], at: int) -> None:
         """Raise the first error among the replies up to `at`, which is that of the push or of the transaction."""
         response = replies[at]
-        check_replies(
-            [*replies[:at], *(response if isinstance(response, list) else [response])], self._shared.conn.where
-        )
+        of_pushes = response if isinstance(response, list) else [response]
+        check_replies([*replies[:at], *of_pushes], self._shared.conn.where)
 
     def _roll_back(self, pushes: Sequence[Command], response: Any) -> None:
         """Remove the stored part of a failed batch. Redis continues after a failed command, even in a transaction."""

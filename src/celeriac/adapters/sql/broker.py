@@ -352,7 +352,8 @@ class SqlBroker(Broker):
             settled, is_claim_left = self._commit(settlements, follow_ups, claim)
         except StoreRejected as exc:
             # With more in the transaction, the caller first has to find out which settlement is refused.
-            if self._results is not None and len(settlements) == 1 and claim is None:
+            is_alone = len(settlements) == 1 and claim is None
+            if self._results is not None and is_alone:
                 self._results.record_rejection(settlements[0].records, exc)
             raise
         self._forget([each.receipt for each in settlements])
@@ -510,7 +511,8 @@ class SqlBroker(Broker):
     def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
         """Renew the lease on all of this broker's claims and return the receipts that it no longer holds."""
         self.database.pool.limit_to_worker()
-        if not receipts and not self._held and self.wakeups.is_quiet:
+        holds_nothing = not receipts and not self._held
+        if holds_nothing and self.wakeups.is_quiet:
             return ()  # a new claim is valid for one lease period by itself
         is_claimed = self._bounds.is_claimed(each.key for each in receipts)
         with self._outages.request():

@@ -6,6 +6,7 @@ Every change locks the chord's row first, so exactly one header task sees the co
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from enum import Enum, auto
 from typing import Any, NamedTuple
 
 import sqlalchemy as sa
@@ -138,6 +139,15 @@ def _counting_statement() -> sa.Select[Any]:
 _COUNT = _counting_statement()
 
 
+class _Ordinary(Enum):
+    """The outcome of the attempt to count results in one request."""
+
+    NOT_POSSIBLE = auto()
+    """Nothing has changed, and the general way has to count them."""
+    COUNTED = auto()
+    COMPLETED = auto()
+
+
 class SqlChords(ChordStore):
     """The chords of a database."""
 
@@ -167,20 +177,24 @@ class SqlChords(ChordStore):
 
     def add_result(self, part: HeaderResult) -> CompletedHeader | None:
         """Count a header result. Return all header results if this task completed the chord, else None."""
-        completed: bool | CompletedHeader | None = None if part.is_failure else self._try_ordinary([part], part.task_id)
-        if completed is None:
+        ordinary = _Ordinary.NOT_POSSIBLE if part.is_failure else self._try_ordinary([part], part.task_id)
+        if ordinary is _Ordinary.NOT_POSSIBLE:
             completed = self._tables.write(add_result, part)
+        else:
+            completed = ordinary is _Ordinary.COMPLETED
         if isinstance(completed, CompletedHeader):
             return completed
         return self._db.read(read_results, part.group_id) if completed else None
 
     def add_results(self, parts: Sequence[HeaderResult]) -> Sequence[str]:
         """Count header results of one chord. Return the ids of those that would complete it, without counting them."""
-        is_counted = self._try_ordinary(parts, last_id=None) is not None
+        is_counted = self._try_ordinary(parts, last_id=None) is not _Ordinary.NOT_POSSIBLE
         return [] if is_counted else self._tables.write(add_results, parts)
 
-    def _try_ordinary(self, parts: Sequence[HeaderResult], last_id: str | None) -> bool | None:
-        return self._tables.write(_count_ordinary, parts, last_id) if self._db.family == POSTGRESQL else None
+    def _try_ordinary(self, parts: Sequence[HeaderResult], last_id: str | None) -> _Ordinary:
+        if self._db.family != POSTGRESQL:
+            return _Ordinary.NOT_POSSIBLE
+        return self._tables.write(_count_ordinary, parts, last_id)
 
     def progress(self, group_id: str) -> Progress | None:
         """Return how many header tasks of an open or failed chord are counted."""
@@ -216,14 +230,11 @@ def add_header_task(conn: sa.Connection, group_id: str, task_id: str, expires_s:
     _update(conn, group_id, state, expires_s, added=state.added + is_new)
 
 
-def _count_ordinary(conn: sa.Connection, parts: Sequence[HeaderResult], last_id: str | None) -> bool | None:
+def _count_ordinary(conn: sa.Connection, parts: Sequence[HeaderResult], last_id: str | None) -> _Ordinary:
     """Count successes in one request, so that the chord is not locked for a round trip.
 
     The chord must be registered and open, with no added task and no failure of these tasks. Only the task `last_id` may
     complete it, and only if it then need not be kept. The server applies that part of `chord_outcome` itself.
-
-    Returns:
-        Whether the chord is now complete, or None if nothing has changed because these conditions do not hold.
     """
     chord_id = {"group_id": parts[0].group_id}
     first_by_id = {part.task_id: part for part in reversed(parts)}
@@ -238,7 +249,9 @@ def _count_ordinary(conn: sa.Connection, parts: Sequence[HeaderResult], last_id:
 
     submit(conn, _LOCK, chord_id)  # by itself, so that the next statement sees the rows of the previous holder
     rows = fetch_and_commit(conn, _COUNT, chord_id | values)
-    return rows[0].completed_by is not None if rows else None
+    if not rows:
+        return _Ordinary.NOT_POSSIBLE
+    return _Ordinary.COUNTED if rows[0].completed_by is None else _Ordinary.COMPLETED
 
 
 def add_result(conn: sa.Connection, part: HeaderResult) -> bool | CompletedHeader:
@@ -255,7 +268,8 @@ def add_result(conn: sa.Connection, part: HeaderResult) -> bool | CompletedHeade
     row = {"chord_id": group_id, "task_id": task_id}
     result = {**row, "kind": _RESULT, "header_index": part.index, "entry": part.entry}
     is_added = is_new = _add_part(conn, **result)
-    if not is_new and not part.is_failure and conn.scalar(_HAS_PART, {**row, "kind": _FAILED}):
+    is_later_success = not is_new and not part.is_failure
+    if is_later_success and conn.scalar(_HAS_PART, {**row, "kind": _FAILED}):
         state = _withdraw(conn, group_id, state, [task_id])
         is_added = _add_part(conn, **result)
 
@@ -460,7 +474,8 @@ def _lock(conn: sa.Connection, group_id: str) -> _Chord:
 def _update(conn: sa.Connection, group_id: str, state: _Chord, expires_s: float | None, **values: Any) -> None:
     """Write `values`, and extend the lifetime of a chord that is not complete."""
     if expires_s is not None and state.completed_by is None:
-        values["expires_at"] = max(state.now + expires_s, state.expires_at if state.expires_at < NEVER else 0.0)
+        earlier_end = state.expires_at if state.expires_at < NEVER else 0.0
+        values["expires_at"] = max(state.now + expires_s, earlier_end)
     conn.execute(_UPDATE, {"group_id": group_id, **values})
 
 

@@ -253,7 +253,8 @@ class Database:
     @shielded
     def _run(self, body: Callable[..., T], args: Sequence[Any], mode: _Mode, timeout: Timeout) -> T:
         join = self._options.get("join_caller")
-        if join is not None and (run_joined := join(self, mode == "read")) is not None:
+        run_joined = None if join is None else join(self, mode == "read")
+        if run_joined is not None:
             try:
                 return cast("T", run_joined(body, args))
             except (sa_exc.SQLAlchemyError, ValueError) as exc:
@@ -272,7 +273,8 @@ class Database:
                     result = self._attempt(pool, call, body, args, mode)
                 except (sa_exc.SQLAlchemyError, ValueError, OSError) as exc:
                     # On Windows, the wait for a socket that the watchdog has shut down raises OSError.
-                    if isinstance(exc, OSError) and not (call.is_expired or isinstance(exc, TimeoutError)):
+                    is_unrelated = isinstance(exc, OSError) and not (call.is_expired or isinstance(exc, TimeoutError))
+                    if is_unrelated:
                         raise
                     if call.has_timed_out(exc):
                         self._grown_s[code] = min(2 * running_s, max(timeout))
@@ -289,7 +291,8 @@ class Database:
         maybe_done = is_lost and call.is_committing
         if is_lost or dialects.needs_new_connection(exc):
             pool.discard()
-            if call.attempts == 1 and not maybe_done and not call.has_timed_out(exc):
+            may_repeat_at_once = call.attempts == 1 and not maybe_done and not call.has_timed_out(exc)
+            if may_repeat_at_once:
                 return 0.0
 
         if isinstance(exc, CommitsStalled):
@@ -325,9 +328,11 @@ class Database:
                 if mode != "read":
                     await_stalled_commits(conn, self.family, call.limit_s)
                 if self.family == MYSQL:
-                    limit_mysql_lock_waits(conn, call.limit_s if pool.has_timed_out() else None)
+                    lock_wait_s = call.limit_s if pool.has_timed_out() else None
+                    limit_mysql_lock_waits(conn, lock_wait_s)
 
-                return attempt.run(body, args, lock_timeout_s=call.limit_s if in_transaction else None)
+                lock_timeout_s = call.limit_s if in_transaction else None
+                return attempt.run(body, args, lock_timeout_s=lock_timeout_s)
             except BaseException as exc:
                 if isinstance(exc, CommitsStalled):  # as after any timeout, another host may have become the primary
                     call.is_expired = True
@@ -340,7 +345,8 @@ class Database:
                 raise
             finally:
                 pool.watchdog.release(call)
-                if call.is_expired or call.is_lost or generation != pool.generation:
+                is_broken = call.is_expired or call.is_lost
+                if is_broken or generation != pool.generation:
                     conn.invalidate()
 
     def error(self, exc: Exception, maybe_done: bool = False) -> Exception:
@@ -462,7 +468,8 @@ def _ping_if_idle(conn: sa.Connection, call: WatchedCall) -> None:
     info = conn.info
     was_idle = now - info.get("used_at", now) > _PING_AFTER_S
     info["used_at"] = now
-    if was_idle or (call.socket and wait_readable([call.socket.descriptor], 0)):
+    may_be_dead = was_idle or (call.socket and wait_readable([call.socket.descriptor], 0))
+    if may_be_dead:
         call.limit_s /= 2  # the other half is for a new connection
         conn.execute(_PING)
 

@@ -92,9 +92,13 @@ class SqlKv(AtomicKvStore):
     def compare_and_set(self, key: str, old: bytes | None, new: bytes | None, ttl_s: float | None) -> bool:
         """Set `key` to `new` if its value is `old`, and return whether it was. None means a missing key."""
         check_swap(key, new, ttl_s)
-        if old is not None and new is not None and self._family != ORACLE:  # Oracle cannot compare large values
+
+        replaces = old is not None and new is not None
+        if replaces and self._family != ORACLE:  # Oracle cannot compare large values
             return self._tables.write(replace_value, key, old, new, ttl_s, is_one_statement=True)
-        if old is None and new is not None and ttl_s is not None and self._family == POSTGRESQL:
+
+        adds_expiring_key = old is None and new is not None and ttl_s is not None
+        if adds_expiring_key and self._family == POSTGRESQL:
             return self._tables.write(add_on_postgresql, key, new, ttl_s, is_one_statement=True)
         return self._tables.write(compare_and_set, key, old, new, ttl_s)
 

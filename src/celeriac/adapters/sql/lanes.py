@@ -213,7 +213,8 @@ class _NamelessTurn:
         if chosen:
             del self.waiting[:share]
         first_ids = [head.first_id for head in chosen if head.name]
-        return {"first_ids": first_ids, "plain_share": 0 if self._read_plain_ids is None else share - len(first_ids)}
+        plain_share = 0 if self._read_plain_ids is None else share - len(first_ids)
+        return {"first_ids": first_ids, "plain_share": plain_share}
 
 
 def _turn_of(precedence: int, lane: str | None) -> str:
@@ -356,7 +357,8 @@ class LaneClaims:
                 self._submit_first_pages(conn, values)
             (found,) = reply.all()
 
-            if level == 0 and found.first_in_lanes is None and found.ordered is None:
+            has_lanes = found.first_in_lanes is not None or found.ordered is not None
+            if level == 0 and not has_lanes:
                 self.queues.discard(values["source"])
                 return None
 
@@ -380,8 +382,13 @@ class LaneClaims:
         queue = values["source"]
         levels = self._paged.pop(queue, ())
         self._read_ahead = {}
-        for level in levels if is_pipelined(conn) else ():
-            limit = values["limit"] + (HEADS_COMPARED if level == ORDERED_PRECEDENCE else 0)
+        if not is_pipelined(conn):
+            return
+
+        for level in levels:
+            limit = values["limit"]
+            if level == ORDERED_PRECEDENCE:
+                limit += HEADS_COMPARED
             start = _first_page(level, self._last.get((queue, level), ""), limit)
             self._read_ahead[start] = submit(conn, self._page, values | start.values())
 
@@ -393,9 +400,12 @@ class LaneClaims:
 
     def give_back(self, queue: str, precedence: int, lane: str) -> None:
         """Let the side and lane of a message that was not started go next, unless those of an earlier one do."""
-        if shortlist := self._shortlists.get((queue, precedence)):
-            shortlist.names.update([lane] if lane else ())
-        key = queue, self._ordered_level if precedence == ORDERED_PRECEDENCE else precedence
+        shortlist = self._shortlists.get((queue, precedence))
+        if shortlist and lane:
+            shortlist.names.add(lane)
+
+        level = self._ordered_level if precedence == ORDERED_PRECEDENCE else precedence
+        key = queue, level
         is_keyed = bool(_turn_of(precedence, lane))
         self._sides[key].give_back(is_keyed=is_keyed)
         if is_keyed and key not in self._given_back:

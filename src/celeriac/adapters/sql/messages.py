@@ -156,7 +156,8 @@ def as_retries(rows: Sequence[Row]) -> list[Row]:
     retries = []
     for row in rows:
         lane = (row["queue"], row["lane"])
-        retries.append(row | {"lane_rank": RETRY, "held_lane": None if lane in held else row["lane"]})
+        held_lane = None if lane in held else row["lane"]
+        retries.append(row | {"lane_rank": RETRY, "held_lane": held_lane})
         held.add(lane)
     return retries
 
@@ -330,7 +331,8 @@ class Messages:
     def ready_queues(self, conn: sa.Connection, queues: tuple[str, ...]) -> tuple[str, ...]:
         """Return those of `queues` from which a message can be claimed, with one statement for a thousand queues."""
         spans = self.bounds.spans_of(queues)
-        if self.claims_in_one_statement and not spans and len(queues) > _FEW_QUEUES:
+        can_list_filled = self.claims_in_one_statement and not spans
+        if can_list_filled and len(queues) > _FEW_QUEUES:
             # Usually far fewer queues have messages than a consumer has queues.
             filled = [name for (name,) in fetch(conn, _FILLED_QUEUES, {"limit": len(queues)})]
             if len(filled) < len(queues):

@@ -150,8 +150,10 @@ class ResultTable:
             found = [key for key in states if key in new]
             if found:
                 # Changes nothing, but lets the audit log of a chaos test see the writes that a SUCCESS refuses.
-                if self._touch is not None and (kept := [key for key in found if states[key] == SUCCESS]):
-                    conn.execute(self._touch, {"ids": kept, "now": now})
+                if self._touch is not None:
+                    kept = [key for key in found if states[key] == SUCCESS]
+                    if kept:
+                        conn.execute(self._touch, {"ids": kept, "now": now})
                 conn.execute(self._update, [new.pop(key) | {"record_id": key, "now": now} for key in found])
 
         if new:
@@ -183,8 +185,9 @@ class ResultTable:
 
     def delete(self, conn: sa.Connection, ids: Sequence[str], keep_success: bool = False) -> None:
         """Delete the rows with these ids."""
+        statement = self._delete_replaceable if keep_success else self._delete
         for some in batched([_key_of(each) for each in ids], BATCH_ROWS):
-            conn.execute(self._delete_replaceable if keep_success else self._delete, {"ids": some, "now": time.time()})
+            conn.execute(statement, {"ids": some, "now": time.time()})
 
     def delete_expired(self, conn: sa.Connection, expires_s: float) -> int:
         """Delete one batch of the rows that are older than `expires_s` and have no later expiry of their own."""
@@ -298,10 +301,12 @@ class Results:
 
     def unexpired_record(self, row: Row) -> Record | None:
         """Return the record of a row of either table with the time that it has left, or None."""
-        row = (self.groups if "taskset_id" in row else self.tasks).with_whole_id(row)
+        table = self.groups if "taskset_id" in row else self.tasks
+        row = table.with_whole_id(row)
 
         expires_at = row.get("expires_at")
-        if expires_at is None and self._expires_s and (done := row["date_done"]):
+        if expires_at is None and self._expires_s and row["date_done"]:
+            done = row["date_done"]
             expires_at = done.replace(tzinfo=done.tzinfo or timezone.utc).timestamp() + self._expires_s
         left_s = None if expires_at is None or expires_at >= NEVER else expires_at - time.time()
         if left_s is not None and left_s <= 0:

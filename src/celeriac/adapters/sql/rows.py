@@ -71,7 +71,8 @@ def _split(record: Record) -> dict[str, Any]:
     for name in _PLAIN:
         if isinstance(text := columns.get(name), str):
             # PostgreSQL cannot store a zero byte in text. A long name is not worth losing the result.
-            columns[name] = text.replace("\0", "\\x00")[: None if name == "traceback" else _NAME_CHARS_MAX]
+            chars_max = None if name == "traceback" else _NAME_CHARS_MAX
+            columns[name] = text.replace("\0", "\\x00")[:chars_max]
 
     if method:
         columns["result"] = b"%b%b\0%b" % (COMPRESSED_MARK, method.encode(), compress(columns["result"], method)[0])
@@ -103,10 +104,15 @@ def _split_json(payload: bytes) -> dict[str, Any] | None:
 
     columns: dict[str, Any] = {"result": bytes(fields.pop("result"))}
     for name, raw in fields.items():
-        if name in _ENCODED and (data := bytes(raw)) != b"null" and (name, data) != ("children", b"[]"):
-            columns[name] = data
-        elif name in _PLAIN and (data := bytes(raw)) != b"null":
-            columns[name] = json.loads(data)
+        if name in _ENCODED:
+            data = bytes(raw)
+            is_empty = data == b"null" or (name, data) == ("children", b"[]")
+            if not is_empty:
+                columns[name] = data
+        elif name in _PLAIN:
+            data = bytes(raw)
+            if data != b"null":
+                columns[name] = json.loads(data)
     return columns
 
 

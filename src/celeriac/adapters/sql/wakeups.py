@@ -281,7 +281,8 @@ class SqlWakeups(Wakeups):
         was_notified = self._was_notified
         self._was_notified = False
         was_full = not self._wants_wakeups
-        if self._has_left_in_lanes(claim.queues) and (count or was_notified or was_full):
+        is_busy = count or was_notified or was_full
+        if self._has_left_in_lanes(claim.queues) and is_busy:
             self._poll_for(self._probe_each_s)
         if count and now < self._doubts_until:
             self._doubts_until = now + _DOUBT_S
@@ -289,12 +290,11 @@ class SqlWakeups(Wakeups):
         self._empty_claims = 0 if count else self._empty_claims + was_notified
         if count >= claim.limit or self._lanes.skipped:
             self._leave()
-        elif (
-            self._empty_claims >= _EMPTY_CLAIMS_MAX
-            and self._wants_wakeups
-            and not self._rotation.is_listed
-            and now >= self._join_at
-        ):
+            return
+
+        is_woken_in_vain = self._empty_claims >= _EMPTY_CLAIMS_MAX and self._wants_wakeups
+        should_join = is_woken_in_vain and not self._rotation.is_listed and now >= self._join_at
+        if should_join:
             self._has_joined = True
             self._join_at = now + _JOIN_EACH_S
             self._renew_at = now + KEEP_S / 2
@@ -365,7 +365,8 @@ class SqlWakeups(Wakeups):
 
         is_ready = found.has_ready or found.has_in_lanes
         # If the last claim has left messages in lanes, the consumer polls by now, and they are no sign of a fault.
-        if is_ready and now - self._notified_at > _ANSWER_S and self.is_claiming():
+        is_unanswered = is_ready and now - self._notified_at > _ANSWER_S
+        if is_unanswered and self.is_claiming():
             if now - self._notified_at > self._probe_each_s + _PROBE_LATE_S:
                 # The listener's connection is silent, or a sender has stopped after its commit.
                 self._doubts_until = now + _DOUBT_S

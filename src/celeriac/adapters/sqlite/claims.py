@@ -160,7 +160,9 @@ def claim(
     has_cancellations = False
     for name in order.arrange(request.queues, request.limit):
         status = statuses.get(name)
-        if status is None or not (status.has_ready or status.has_due):
+        if status is None:
+            continue
+        if not (status.has_ready or status.has_due):
             continue
 
         has_cancellations = status.has_cancellations
@@ -288,7 +290,8 @@ def _read_keyed(
         unfinished = ranks[limit:]  # they get no turn in this round, and go first in the next
         for rank in ranks[:limit]:
             share = shares[rank]
-            rows = _read_lane(conn, queue, rank, after_key=share[-1].key if share else 0, limit=size)
+            last_key = share[-1].key if share else 0
+            rows = _read_lane(conn, queue, rank, after_key=last_key, limit=size)
             share += rows
             limit -= len(rows)
             if len(rows) == size:

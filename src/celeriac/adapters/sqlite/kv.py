@@ -158,7 +158,9 @@ def _above(prefix: str) -> str | bytes:
     if not stem:
         return b""
     code = ord(stem[-1]) + 1
-    return stem[:-1] + chr(0xE000 if code == 0xD800 else code)  # skip the surrogate range
+    if code == 0xD800:  # skip the surrogate range
+        code = 0xE000
+    return stem[:-1] + chr(code)
 
 
 def _incr(conn: ClockedConnection, key: str, by: int, ttl_s: float | None) -> int:

@@ -63,7 +63,8 @@ def _successes_only(datagram: ResultDatagram) -> ResultDatagram:
 
 
 def _datagrams(records: Sequence[Record], all_stored: bool, bytes_max: int = _DATAGRAM_BYTES_MAX) -> list[bytes]:
-    data = _encode(ResultDatagram(list(records), []) if all_stored else _ids_only(records))
+    datagram = ResultDatagram(list(records), []) if all_stored else _ids_only(records)
+    data = _encode(datagram)
     if len(data) <= bytes_max:
         return [data]
     if len(records) > 1:
@@ -160,7 +161,8 @@ class SqliteResultListener:
     def deliver(self, records: Sequence[Record], all_stored: bool) -> None:
         """Pass records stored by this process to its own waiters, without a datagram."""
         if self._wanted or self._watches:
-            self._dispatch(ResultDatagram(list(records), []) if all_stored else _ids_only(records))
+            datagram = ResultDatagram(list(records), []) if all_stored else _ids_only(records)
+            self._dispatch(datagram)
             self._wake_reader()
 
     def _dispatch(self, datagram: ResultDatagram) -> None:
@@ -168,7 +170,8 @@ class SqliteResultListener:
             for record in datagram.records:
                 # Datagrams from two processes may arrive out of order, but a SUCCESS is final.
                 old = self._arrived.get(record.id)
-                if record.id in self._wanted and (old is None or old.state != SUCCESS):
+                is_news = record.id in self._wanted and (old is None or old.state != SUCCESS)
+                if is_news:
                     self._arrived[record.id] = record
                 for wanted in self._watches:
                     wanted.offer(record)
@@ -236,7 +239,9 @@ class SqliteResultListener:
         available = [task_id for task_id in ids if task_id in arrived]
         records = [arrived[task_id] or arrived.pop(task_id) for task_id in available]
         found = [record for record in records if record is not None and (not final or record.state in READY_STATES)]
-        return found if found or None in records else None
+        if found or None in records:  # for None, the caller has to read the database
+            return found
+        return None
 
     def wait_until(self, available: Callable[[], list[Record] | None], wait_s: float) -> list[Record]:
         """Return the first result of `available` that is not None, or an empty list after `wait_s`.
@@ -280,7 +285,8 @@ class SqliteResultListener:
             return  # timed out or closed meanwhile; the caller polls the database
         with suppress(msgspec.MsgspecError, UnicodeDecodeError):
             datagram = _decode(data)
-            self._dispatch(_successes_only(datagram) if DATAGRAMS_ARE_PRIVATE else ResultDatagram([], datagram.ids))
+            trusted = _successes_only(datagram) if DATAGRAMS_ARE_PRIVATE else ResultDatagram([], datagram.ids)
+            self._dispatch(trusted)
 
     # ---------------------------------------------------------------- watches
 
@@ -428,7 +434,8 @@ class SqliteWatch:
         """Return new records, an empty list if the caller must poll or was woken, or None to keep waiting."""
         wanted = self._wanted
         found = wanted.pop_updates()
-        return found if found or wanted.woken or wanted.has_unseen() else None
+        ends_wait = found or wanted.woken or wanted.has_unseen()
+        return found if ends_wait else None
 
     def wake(self) -> None:
         """Make a blocked `wait` return."""

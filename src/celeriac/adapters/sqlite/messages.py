@@ -68,7 +68,8 @@ def pack(messages: Iterable[Message]) -> list[PackedMessage]:
         try:
             if one.lane:
                 ordered = one.ordered
-                rank = (lanes.ORDERED if ordered else rank) + lanes.fraction_of(one.lane)
+                whole_rank = lanes.ORDERED if ordered else rank
+                rank = whole_rank + lanes.fraction_of(one.lane)
             packed_messages.append(PackedMessage(one.queue, rank, one.eta_at, _encode(one), ordered))
         except (AttributeError, TypeError, ValueError, OverflowError) as exc:
             raise StoreRejected(
@@ -209,7 +210,8 @@ def retry_in_lane(conn: ClockedConnection, node: int, receipt: Receipt, follow_u
     conn.execute("update message set data=?, history=0 where key=?", (_encode(follow_up), key))
     conn.execute("update ordered set retried_attempt=? where key=?", (state.attempt, key))
     is_delayed = follow_up.eta_at is not None and follow_up.eta_at > conn.clock.wall()
-    enqueue(conn, key, state._replace(crashes=0), follow_up.eta_at if is_delayed else None)
+    due_at = follow_up.eta_at if is_delayed else None
+    enqueue(conn, key, state._replace(crashes=0), due_at)
     return True
 
 
@@ -326,7 +328,8 @@ def count_start(conn: ClockedConnection, key: int | str, cause: Cause) -> None:
 
 def release(conn: ClockedConnection, key: int | str, row: StateRow, after_s: float) -> None:
     """Requeue a message whose state row was deleted. Its key preserves its original position."""
-    enqueue(conn, key, row, conn.clock.wall() + after_s if after_s > 0 else None)
+    due_at = conn.clock.wall() + after_s if after_s > 0 else None
+    enqueue(conn, key, row, due_at)
 
 
 def enqueue(conn: ClockedConnection, key: int | str, row: StateRow, due_at: float | None) -> None:

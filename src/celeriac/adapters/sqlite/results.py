@@ -63,7 +63,9 @@ def expire_results(connection: SqliteConnection, until: float) -> None:
     while True:
         scan, removed = connection.write(_step, connection.clock.wall())
         now = time.monotonic()
-        if scan.after is None or now >= until or (now >= ends_at and removed < _WORTHWHILE):
+        is_complete = scan.after is None
+        is_worth_continuing = now < ends_at or removed >= _WORTHWHILE
+        if is_complete or now >= until or not is_worth_continuing:
             return
 
 

@@ -109,7 +109,8 @@ class SettleTransaction:
         if request is not None:
             # Follow-ups and freed lanes may have made messages ready since the statuses were read.
             are_outdated = self._packed or freed
-            self.claimed_rows = claim(conn, self._owner, request, self._order, None if are_outdated else statuses)
+            current = None if are_outdated else statuses
+            self.claimed_rows = claim(conn, self._owner, request, self._order, current)
         if freed:
             self._touch_freed(conn, freed)
 

@@ -116,7 +116,8 @@ class SqliteSweeper:
             was_stalled = time.monotonic() - stalled_at < self._lease_s
 
             for node, region, units, is_dead in find_lost_owners(conn, fd, self._store.main.path):
-                if not is_dead and (was_stalled or node not in reclaimable):
+                gets_more_time = not is_dead and (was_stalled or node not in reclaimable)
+                if gets_more_time:
                     continue
                 running = running_keys(fd, region, units) if region is not None else _pop_running(conn, node)
                 queues.update(claimed_queues(conn, node))
@@ -208,7 +209,8 @@ def remove_owner(conn: ClockedConnection, node: int, running: Collection[int]) -
     keys = conn.execute("select key from claimed where node=?", (node,)).fetchall()
     for (key,) in keys:
         # A message that is not marked as running may have finished without being committed.
-        messages_sql.count_start(conn, key, Cause.WORKER_LOST if key in running else Cause.HELD_BY_LOST_WORKER)
+        cause = Cause.WORKER_LOST if key in running else Cause.HELD_BY_LOST_WORKER
+        messages_sql.count_start(conn, key, cause)
 
     for key in running:
         row = conn.execute(

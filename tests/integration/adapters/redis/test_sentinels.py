@@ -11,7 +11,7 @@ import pytest
 import redis
 
 from celeriac import Celeriac
-from celeriac.adapters.redis.client.connection import RedisConnection
+from celeriac.adapters.redis.client.connection import MasterCheck, RedisConnection
 from celeriac.adapters.redis.client.url import RedisAddress
 from celeriac.exceptions import OperationalError
 from celeriac_conformance.proxy import FaultyProxy
@@ -60,8 +60,8 @@ def test_all_connections_of_a_process_ask_a_sentinel_over_one_connection(make_re
 
         with connect(sentinel) as one, connect(sentinel, db=1) as other:
             for _ in range(10):
-                assert not one.master_changed()
-                assert not other.master_changed(thoroughly=True)
+                assert one.check_master() is MasterCheck.SAME
+                assert other.check_master(thoroughly=True) is MasterCheck.SAME
                 other.connect()
 
         assert connections_received(outside) == before + 1
@@ -75,7 +75,7 @@ def test_a_slow_sentinel_gets_no_new_connection_and_its_late_answers_are_ignored
 
         sentinel.freeze()
         for _ in range(3):
-            assert conn.master_changed(timeout_s=0.1) is None
+            assert conn.check_master(timeout_s=0.1) is MasterCheck.UNKNOWN
         sentinel.thaw()
         outside.ping()
         outside.execute_command("SENTINEL", "REMOVE", "tasks")
@@ -105,7 +105,7 @@ def test_a_connection_to_a_sentinel_that_stays_silent_is_replaced(make_redis, wa
             (link,) = proxy.pairs
             link.stall()
 
-            eventually(lambda: conn.master_changed() is False)
+            eventually(lambda: conn.check_master() is MasterCheck.SAME)
 
 
 @pytest.mark.posix("it forks")

@@ -5,12 +5,19 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from enum import Enum, auto
 from typing import Any, Literal
 
 from celeriac._core.system.fork import after_fork_each
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable, TlsError
 from celeriac.adapters.redis.client.cluster import parse_slots, prefix_slot
-from celeriac.adapters.redis.client.errors import ServerError, check_replies, connection_error, translate_error
+from celeriac.adapters.redis.client.errors import (
+    InvalidReply,
+    ServerError,
+    check_replies,
+    connection_error,
+    translate_error,
+)
 from celeriac.adapters.redis.client.nodes import Endpoint, NodeSearch, RedisNode, known_nodes, server_in_use
 from celeriac.adapters.redis.client.sentinel import find_master, is_master_confirmed, sentinel_connections
 from celeriac.adapters.redis.client.transport import (
@@ -21,6 +28,7 @@ from celeriac.adapters.redis.client.transport import (
     Target,
     hello_command,
     pack,
+    was_closed_by_peer,
 )
 from celeriac.adapters.redis.client.url import RedisAddress
 
@@ -42,6 +50,15 @@ _CHECK_TIMEOUT_S = 1.0
 NOT_SERVING = ("READONLY", "MASTERDOWN", "CLUSTERDOWN", "NOREPLICAS", "MISCONF", "LOADING")
 """The errors for which a server of a failover list is left. A full server (OOM) is not, because it must be drained."""
 _NO_PROXIES = "note that twemproxy and Envoy's Redis filter cannot be used: they lack subscriptions and blocking reads"
+
+
+class MasterCheck(Enum):
+    """Whether another server has taken the place of a connection's server."""
+
+    SAME = auto()
+    CHANGED = auto()
+    UNKNOWN = auto()
+    """No sentinel has answered."""
 
 
 class RedisConnection(RedisTransport):
@@ -142,8 +159,8 @@ class RedisConnection(RedisTransport):
 
     # ---------------------------------------------------------------- finding the server
 
-    def master_changed(self, *, thoroughly: bool = False, timeout_s: float = _CHECK_TIMEOUT_S) -> bool | None:
-        """Return whether another server has taken the place of this one, or None if no sentinel answers.
+    def check_master(self, *, thoroughly: bool = False, timeout_s: float = _CHECK_TIMEOUT_S) -> MasterCheck:
+        """Find out whether another server has taken the place of this one.
 
         Sends nothing on this connection, which may be subscribed or blocked.
 
@@ -153,24 +170,25 @@ class RedisConnection(RedisTransport):
         """
         known = self._master
         if known is None:
-            return False
+            return MasterCheck.SAME
 
         timeout_s = min(timeout_s, _CHECK_TIMEOUT_S)
         if self.address.master_name:
             deadline = time.monotonic() + timeout_s
             if not thoroughly and is_master_confirmed(self.address, known.endpoint, timeout_s / 2):
-                return False
+                return MasterCheck.SAME
             try:
-                return find_master(self.address, deadline) != known.endpoint
+                master = find_master(self.address, deadline)
             except (StoreUnavailable, StoreMisconfigured):
-                return None
+                return MasterCheck.UNKNOWN
+            return MasterCheck.SAME if master == known.endpoint else MasterCheck.CHANGED
 
         in_use = self._in_use
         assert in_use.node is not None
         if time.monotonic() - in_use.checked_at >= _CHECK_EACH_S:
             in_use.checked_at = time.monotonic()
             RedisConnection(self.address, self.name)._check_server(in_use.node, timeout_s)  # noqa: SLF001 - our own class
-        return known.id != in_use.node.id
+        return MasterCheck.SAME if known.id == in_use.node.id else MasterCheck.CHANGED
 
     def _check_server(self, node: RedisNode, timeout_s: float) -> None:
         """Move the process to another server if `node` no longer serves and another one does. Closes this connection."""
@@ -200,8 +218,10 @@ class RedisConnection(RedisTransport):
             try:
                 role = self._handshake(target, deadline, max((deadline - began) / 3, _HANDSHAKE_MIN_S)).role
                 was_quick = time.monotonic() - began < _SLOW_HANDSHAKE_S
-                if role == "master" and (was_quick or not self.master_changed(thoroughly=True)):
-                    return
+                if role == "master":
+                    is_replaced = not was_quick and self.check_master(thoroughly=True) is MasterCheck.CHANGED
+                    if not is_replaced:
+                        return
                 last: Exception = StoreUnavailable(f"{self.where} is a {role} now, and no new master is known yet")
             except TlsError:
                 raise
@@ -338,10 +358,10 @@ class RedisConnection(RedisTransport):
         self.open_socket(target, min(share_s, _remaining(deadline, str(target))), self.address.tls)
         try:
             replies = self._exchange_setup(self._setup_commands(target), deadline, share_s)
+        except InvalidReply as exc:
+            raise StoreMisconfigured(f"{self.where} is not a Redis server: {exc}") from exc
         except StoreUnavailable as exc:
-            if "invalid RESP reply" in str(exc):
-                raise StoreMisconfigured(f"{self.where} is not a Redis server: {exc}") from exc
-            if str(exc).endswith("closed the connection"):
+            if was_closed_by_peer(exc):
                 exc.args = (f"{exc} during the handshake; if it is a proxy, {_NO_PROXIES}",)
             raise
 

@@ -25,6 +25,10 @@ class ServerError(Exception):
         self.code = text.partition(" ")[0]
 
 
+class InvalidReply(StoreUnavailable):
+    """The peer has sent something that is not RESP."""
+
+
 # Error code -> explanation, phrased as a clause about the server.
 _UNAVAILABLE = {
     "READONLY": "it is a replica now, or was made read-only; the next attempt reconnects to the master",

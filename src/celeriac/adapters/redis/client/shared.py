@@ -14,7 +14,7 @@ from celeriac._core.system.fork import after_fork_each
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.base.locks import ConnectionLock
 from celeriac.adapters.redis.client.cluster import parse_redirect
-from celeriac.adapters.redis.client.connection import NOT_SERVING, SLOW_S, RedisConnection
+from celeriac.adapters.redis.client.connection import NOT_SERVING, SLOW_S, MasterCheck, RedisConnection
 from celeriac.adapters.redis.client.errors import ServerError, check_replies, connection_error
 from celeriac.adapters.redis.client.replicas import ReplicaWait
 from celeriac.adapters.redis.client.scripts import Script, script_by_sha
@@ -197,7 +197,8 @@ class SharedRedisConnection:
         deadline = now + bound_s
         conn = self.conn
         was_open = conn.is_open
-        if not was_open or now - self._used_at > self._trust_s or now >= self._check_at:
+        is_trusted = was_open and now - self._used_at <= self._trust_s
+        if not is_trusted or now >= self._check_at:
             was_open = self._ensure_connected(deadline)
 
         errors = conn.errors_seen
@@ -301,14 +302,14 @@ class SharedRedisConnection:
         if now < self._check_at and self.address.master_name:  # the other checks limit their requests themselves
             return False
         is_suspect = now < self._suspect_until
-        changed = self.conn.master_changed(thoroughly=is_suspect, timeout_s=(deadline - now) / 2)
+        check = self.conn.check_master(thoroughly=is_suspect, timeout_s=(deadline - now) / 2)
         if is_suspect:
             self._check_at = now + _SUSPECT_CHECK_S
-        elif changed is None:
+        elif check is MasterCheck.UNKNOWN:
             self._check_at = now + _SENTINEL_BACKOFF_S
         else:
             self._check_at = now + _MASTER_CHECK_S
-        return bool(changed)
+        return check is MasterCheck.CHANGED
 
     def _retry_recoverable(self, commands: Sequence[Command], replies: list[Any], deadline: float) -> list[Any]:
         """Retry the commands that failed because of a missing script or a redirection, and return the updated replies."""

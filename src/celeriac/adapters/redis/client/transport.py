@@ -16,7 +16,7 @@ from celeriac._core.system.sockets import NATIVE_DONT_WAIT, connect_unix, pack_t
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.tls import TlsOptions, handshake_error, tls_error
 from celeriac.adapters.redis.client import resp
-from celeriac.adapters.redis.client.errors import ServerError, connection_error, translate_error
+from celeriac.adapters.redis.client.errors import InvalidReply, ServerError, connection_error, translate_error
 
 Argument = bytes | str | int | float
 Command = Sequence[Argument]
@@ -47,6 +47,11 @@ _SPIN_MISSES_MAX = 6
 _SLOWEST_BYTES_PER_S = 1_000_000
 """The timeout grows by the transfer time at this speed. Otherwise a large reply would time out on every attempt."""
 _CORES = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+
+
+def was_closed_by_peer(error: StoreUnavailable) -> bool:
+    """Return whether a transport has raised this error because the peer closed or reset the connection."""
+    return isinstance(error.__cause__, _ENDED)
 
 
 def pack(commands: Sequence[Command]) -> bytes:
@@ -374,7 +379,9 @@ class RedisTransport:
         elif isinstance(exc, OSError):
             text = f"the connection to {self.where} failed: {exc}"
         elif isinstance(exc, resp.HiredisError):
-            text = f"{self.where} sent an invalid RESP reply: {exc}"
+            invalid = InvalidReply(f"{self.where} sent an invalid RESP reply: {exc}")
+            invalid.maybe_done = sent
+            raise invalid from exc
         else:
             return
         raise connection_error(text, maybe_done=sent) from exc
