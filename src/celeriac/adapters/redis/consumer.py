@@ -22,7 +22,7 @@ from celeriac._core.model.message import Delivery
 from celeriac._core.system.sockets import READABLE, Wakeup, new_poller
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
 from celeriac.adapters.base.priorities import QueueOrder
-from celeriac.adapters.redis.claims import RedisClaims, UnconfirmedClaim
+from celeriac.adapters.redis.claims import RedisClaims, Unblocking, UnconfirmedClaim
 from celeriac.adapters.redis.client.connection import RedisConnection
 from celeriac.adapters.redis.client.errors import ServerError, translate_error
 from celeriac.adapters.redis.client.replicas import ReplicaWait
@@ -60,6 +60,7 @@ _POLL_ALL_S = 0.25
 _LANE_BACKOFF_S = 0.1
 """After a wakeup for a lane that another consumer has served, further ones wait this long for the caller's regular
 `needs_poll`. Otherwise every idle consumer would make a request for each message."""
+_MAY_UNBLOCK = Unblocking.ALLOWED  # a global is found faster than a member of an enum
 _REPLIES = 2
 
 
@@ -70,6 +71,7 @@ class _ListWaiter:
         self.conn = RedisConnection(address, "celeriac-blocking")
         self.slot = slot
         self.inbox = Inbox(step, queue)
+
         self.is_armed = False
         self.owner: RedisLeaseOwner | None = None
         self.queues: Sequence[str] = ()
@@ -105,27 +107,32 @@ class RedisQueueListener:
         self._claims = claims
         self._shared = shared
         self._keys = keys
+
         self.queues = tuple(queues)
         self._queues = tuple(dict.fromkeys(queues))
         if order.is_fixed and len(self._queues) > 1:
             # A blocked connection claims by itself, so its messages and the others would arrive in any order.
             self._queues = order.arrange(self._queues, limit=1)
             blocking_max = 0
+
         lists = [(step, queue) for step in keys.steps for queue in self._queues]
-        if claims.can_unblock is False:
+        if claims.unblocking is Unblocking.REFUSED:
             blocking_max = 0
         self._waiters = {
             at: _ListWaiter(shared.address, claims.new_slot(), step, queue)
             for at, (step, queue) in enumerate(lists[:blocking_max])
         }
+
         self._blocked_queues = self._queues[:blocking_max]
         polled = {keys.list_of(queue, step): queue for step, queue in lists[blocking_max:]}
         self._wakeup = RedisWakeupSubscriber(shared, keys, polled, self._queues)
+
         self._poll = new_poller()
         self._pipe = Wakeup()
         self._wake_fd = self._pipe.fileno()
         self._poll.register(self._wake_fd, READABLE)
         self._by_fd: dict[int, _ListWaiter] = {}
+
         self._seen_error_epoch = claims.error_epoch
         self._limit = 1
         self._order = order
@@ -222,15 +229,17 @@ class RedisQueueListener:
         claims = self._claims
         if self._seen_error_epoch != claims.error_epoch:
             self._reset_connections()
+
         try:
             self._shared.check_enabled()
-            if self._waiters and not claims.can_unblock:
+            if self._waiters and claims.unblocking is not _MAY_UNBLOCK:
                 self._check_unblock()
             for waiter in self._waiters.values():
                 if waiter.is_armed and waiter.owner is not claims.owner:
                     self._drop(waiter)
                 if not waiter.is_armed and not waiter.is_paused:
                     self._arm(waiter)
+
             if self._wakeup.subscribe():
                 self._poll.register(self._wakeup.conn.fileno(), READABLE)
                 if self._wakeup.confirm(claims.step_timeout_s):
@@ -242,10 +251,10 @@ class RedisQueueListener:
 
     def _check_unblock(self) -> None:
         """Ask the server once whether waits can be ended, and use wakeups for all lists if they cannot."""
-        if self._claims.can_unblock is None:
+        if self._claims.unblocking is Unblocking.NOT_ASKED:
             # No connection has the id 0.
             self._note_unblock(self._shared.run((("CLIENT", "UNBLOCK", 0),), self._claims.step_timeout_s)[0])
-        if not self._claims.can_unblock:
+        if self._claims.unblocking is Unblocking.REFUSED:
             self._reset_connections()
             self._waiters = {}
             lists = {name: queue for queue in self._queues for name in self._keys.lists_of(queue)}
@@ -259,24 +268,28 @@ class RedisQueueListener:
             if isinstance(error, StoreUnavailable):
                 raise error
             log.info(_NO_UNBLOCK, self._shared.conn.where, _POLL_ALL_S, extra={"action": "no_unblock"})
-        self._claims.can_unblock = not is_refused
+        self._claims.unblocking = Unblocking.REFUSED if is_refused else _MAY_UNBLOCK
 
     def _arm(self, waiter: _ListWaiter) -> None:
         claims = self._claims
         conn = waiter.conn
         if not conn.is_open or waiter.owner is not claims.owner:
             self._prepare(waiter)
+
         owner = claims.owner
         queues = self._order.arrange(self._blocked_queues, self._limit)
         waiter.owner = owner
         waiter.queues = queues
         waiter.number = claims.new_number()
+
         step, queue = waiter.inbox
         keys = self._keys
         demand = ClaimDemand(queues, self._limit, waiter.inbox)
         wait = ("BLMOVE", keys.list_of(queue, step), keys.inbox(owner.name, step, queue), "RIGHT", "LEFT", _BLOCK_S)
+
         waiter.replies = []
         waiter.is_unconfirmed = True
+        # Both commands are sent together, so the server claims the message as soon as the wait ends.
         conn.send((wait, claims.scripts.step_command(owner, EMPTY, demand, waiter.slot, waiter.number)))
         waiter.is_armed = True
         waiter.waits += 1
@@ -287,11 +300,13 @@ class RedisQueueListener:
         claims = self._claims
         if not claims.owner.is_registered or claims.has_pending_work:
             claims.step((), NO_DEMAND)
+
         conn = waiter.conn
         if not conn.is_open:
             conn.connect(claims.step_timeout_s)
             self._by_fd[conn.fileno()] = waiter
             self._poll.register(conn.fileno(), READABLE)
+
         owner = claims.owner
         step, queue = waiter.inbox
         replies = conn.run(
@@ -311,6 +326,7 @@ class RedisQueueListener:
         """Return the claimed messages that have arrived, without blocking."""
         got: list[Delivery] = []
         self._wakeup.rotate()
+
         for fd, _ in self._poll.poll(0, len(self._by_fd) + 2):
             if fd == self._wake_fd:
                 self._pipe.drain()
@@ -319,7 +335,8 @@ class RedisQueueListener:
             else:
                 waiter = self._by_fd[fd]
                 got += self._read(waiter, 0.0)
-                if not waiter.is_armed and waiter.conn.is_open and not waiter.is_paused and not got:
+                can_wait_again = not waiter.is_armed and waiter.conn.is_open and not waiter.is_paused
+                if can_wait_again and not got:
                     # The BLMOVE timed out, or the message that it fetched is not due yet.
                     try:
                         self._arm(waiter)
@@ -344,6 +361,7 @@ class RedisQueueListener:
             self._claims.error_epoch += 1
             self._drop(waiter)
             return []
+
         try:
             while len(waiter.replies) < _REPLIES:
                 reply = conn.receive(timeout_s)
@@ -354,12 +372,14 @@ class RedisQueueListener:
             self._claims.error_epoch += 1
             self._drop(waiter)
             return []
+
         moved, response = waiter.replies
         waiter.replies = []
         waiter.is_armed = False
         owner = waiter.owner
         assert owner is not None
         cannot_wait = type(moved) is ServerError and moved.code != "UNBLOCKED"
+
         if type(response) is ServerError:
             self._claims.error_epoch += 1
             self._drop(waiter)
@@ -368,6 +388,7 @@ class RedisQueueListener:
             waiter.is_unconfirmed = False
             self._claims.replace_owner(owner)
             return []
+
         answer = parse_step_reply(response)
         if conn.address.replicas and answer.envelopes:
             try:
@@ -376,12 +397,14 @@ class RedisQueueListener:
                 self._claims.error_epoch += 1
                 self._drop(waiter)
                 return []
+
         waiter.is_unconfirmed = False
         # If the key is not a list or ACL rules forbid BLMOVE, poll the list like a paused one.
         waiter.is_paused = cannot_wait or (bool(answer.due) and answer.due[0] == POLL_LATER)
         if list(answer.due) == [POLL_LATER, AWAIT_WAKEUPS]:
             step, queue = waiter.inbox
             self._wakeup.watch(self._keys.list_of(queue, step), queue)
+
         got = self._claims.register_claims(owner, waiter.queues, answer)
         self._order.end_turns(got)
         if answer.due:
@@ -392,10 +415,12 @@ class RedisQueueListener:
         """Return whether to poll without a wakeup: after connection failures, for paused queues or for excess lists."""
         if not self.is_listening:
             return False
+
         now = time.monotonic()
         self._checked_at = now
         if self._seen_error_epoch != self._claims.error_epoch or self._wakeup.is_lane_ready:
             return True
+
         for waiter in self._waiters.values():
             if waiter.is_armed:
                 if now - waiter.armed_at > _BLOCK_S + _OVERRUN_S:
@@ -403,7 +428,9 @@ class RedisQueueListener:
                     return True
                 if waiter.owner is not self._claims.owner:
                     return True
-        if self._has_polled_lists() and now - self._polled_at > (_POLL_S if self._waiters else _POLL_ALL_S):
+
+        poll_each_s = _POLL_S if self._waiters else _POLL_ALL_S
+        if self._has_polled_lists() and now - self._polled_at > poll_each_s:
             self._polled_at = now
             self._is_polling = True
             self.woken.update(self._queues)
@@ -439,13 +466,15 @@ class RedisQueueListener:
         """End all waits and return the messages that arrived. Never raises; unread claims are requeued later."""
         self.is_listening = False
         self._wakeup.unsubscribe()
+
         armed = [waiter for waiter in self._waiters.values() if waiter.is_armed]
         got: list[Delivery] = []
         if not armed:
             return got
+
         deadline = time.monotonic() + _STOP_S
         try:
-            while armed and self._claims.can_unblock and time.monotonic() < deadline:
+            while armed and self._claims.unblocking is _MAY_UNBLOCK and time.monotonic() < deadline:
                 # CLIENT UNBLOCK has no effect on a BLMOVE that has not started yet, so it is repeated.
                 unblocks = [("CLIENT", "UNBLOCK", waiter.conn.client_id) for waiter in armed]
                 self._note_unblock(self._shared.run(unblocks, _STOP_S)[0])
@@ -457,6 +486,7 @@ class RedisQueueListener:
                 armed = [waiter for waiter in armed if waiter.is_armed]
         except STORE_ERRORS:
             self._claims.error_epoch += 1
+
         for waiter in armed:
             self._drop(waiter)
         return got
@@ -482,6 +512,7 @@ class RedisQueueListener:
         if waiter.is_unconfirmed and waiter.owner is not None:
             self._claims.abandon_claim(UnconfirmedClaim(waiter.owner, waiter.slot, waiter.number, waiter.inbox))
         waiter.is_unconfirmed = False
+
         conn = waiter.conn
         if conn.is_open:
             fd = conn.fileno()

@@ -65,29 +65,38 @@ def decode_by_shape(raw: bytes, queue: str, key: int) -> Delivery | None:
     if len(raw) > _CUT_BYTES_MAX:
         return None
     start, _, rest = raw.partition(_BODY)
-    if start not in _NEW_STARTS or not rest or raw[_PROPERTIES_END] != _BRACE:
+    is_new = start in _NEW_STARTS and rest and raw[_PROPERTIES_END] == _BRACE
+    if not is_new:
         return None
+
     body_text, _, rest = rest.partition(b'"')
     content, _, rest = rest.partition(_HEADERS)
     rest, _, tag = rest.rpartition(_TAG)
     headers, _, rest = rest.rpartition(_PROPERTIES)
     if len(headers) <= _EMPTY_BYTES:  # protocol 1, or another layout
         return None
+
     correlation_id, _, properties = rest.partition(b",")
     shape = _judge_shape(start, content, properties, tag.lstrip(_TAG_CHARS))
     if shape is None:
         return None
+
     fields, has_special_headers = decode_head_fields(headers)
-    if fields is None or not fields.task or not fields.id or _encode(fields.id) != correlation_id:
+    if fields is None or not fields.task:
         return None
+    if not fields.id or _encode(fields.id) != correlation_id:
+        return None
+
     try:
         body = from_base64(body_text, None, True)
         head = head_of(fields.id, fields.task, fields, body, has_special_headers)
         stored_at = int(tag[TAG_TIME], 16) / 1e6 if tag[TAG_SENDER_CHARS] == _HYPHEN else None
     except (DecodeError, ValueError, IndexError):
         return None
+
     if fields.eta is not None:
         return msgspec.structs.replace(decode_delivery(raw, queue, key), head=head)
+
     message = Message(
         head.id,
         head.task,
@@ -111,7 +120,8 @@ def _judge_shape(start: bytes, content: bytes, properties: bytes, end: bytes) ->
     front = (start, _BODY, _PROBE, b'"', content, _HEADERS, _PROBE_HEADERS)
     back = (_PROPERTIES, b'"', _PROBE, b'",', properties, _TAG, _PROBE, end)
     message, attempts, crashes, history, _, _ = decode_envelope(b"".join(front + back), "")
-    if attempts or crashes or history or (message.id, message.task, message.headers, message.body) != _PROBE_PARTS:
+    was_delivered = attempts or crashes or history
+    if was_delivered or (message.id, message.task, message.headers, message.body) != _PROBE_PARTS:
         return None
     if message.properties and (_PROBE in message.properties or b'"correlation_id"' in message.properties):
         return None

@@ -57,16 +57,22 @@ class RedisPublisher:
         """
         if not messages:
             return
+
         number = self._next_number()
+        # The delivery tags of batch 0x2a end in "-2a", "-2a-1", "-2a-2" and so on.
         tag = f"{self._client}-{number:x}"
         rows: list[tuple[str, str, bytes]] = []
         size_bytes = 0
         has_lanes = False
         for at, message in enumerate(messages):
-            list_key, envelope = self._encode(message, f"{tag}-{at:x}" if at else tag)
-            rows.append((message.queue, "" if message.lane else list_key, envelope))
+            delivery_tag = f"{tag}-{at:x}" if at else tag
+            list_key, envelope = self._encode(message, delivery_tag)
+            if message.lane:
+                list_key = ""  # tells the script to add it to its lane
+            rows.append((message.queue, list_key, envelope))
             size_bytes += len(envelope)
             has_lanes = has_lanes or has_entry(message)
+
         queue = self._writer.queue
         thread = threading.get_ident()
         if size_bytes >= REQUEST_BYTES_MAX or queue.is_led_by(thread):

@@ -125,11 +125,14 @@ class MessageWriter:
         except STORE_ERRORS as exc:
             assert request is not None
             is_shared = len(sends) > 1
-            if is_shared and not request.is_in_doubt and not isinstance(exc, StoreUnavailable):
+            is_refused_as_whole = is_shared and not request.is_in_doubt and not isinstance(exc, StoreUnavailable)
+            if is_refused_as_whole:
                 request.is_refused = True
                 return
             for send in sends:
-                send.error = send.error or (copy(exc) if is_shared else exc)
+                if not send.error:
+                    send.error = copy(exc) if is_shared else exc
+
         for send in sends:
             send.is_done = True
 
@@ -177,10 +180,12 @@ class MessageWriter:
         pushes: list[Command] = []
         for send in request.sends:
             pushes += send.pushes()
+
         if is_shared:
             self._declare_apart(partial(self._undeclared, pushes), timeout_s)
         commands, push_at, data = self._storing_commands(pushes, request.number)
         storing_count = len(commands)
+
         polled = self._polled_lists
         if polled:
             commands += self._wakeups(pushes, polled)  # best effort: a consumer that misses one polls soon
@@ -188,8 +193,10 @@ class MessageWriter:
         if time.monotonic() - self._polled_lists_at > _POLLED_REFRESH_S:
             refresh_at = len(commands)
             commands.append(("SMEMBERS", self._keys.polled_lists))
+
         if data and len(commands) > storing_count:
             data += pack(commands[storing_count:])
+
         errors = shared.conn.errors_seen
         replies = shared.write(commands, timeout_s, data)
         try:
@@ -201,6 +208,7 @@ class MessageWriter:
                 self._roll_back(pushes, replies[push_at])
                 raise
             self._fail_refused(request.sends, replies[push_at])
+
         if refresh_at is not None:
             self._refresh_polled_lists(replies[refresh_at], pushes)
 
@@ -238,7 +246,9 @@ class MessageWriter:
         mark = ("SET", self._marker, number, "EX", self._marker_s)
         commands: list[Command] = [("MULTI",), *pushes, mark, ("EXEC",)] if is_transaction else [first, mark]
         push_at = len(commands) - 1 if is_transaction else 0
-        if is_single and self._shared.generation == self._generation and list_key in self._declared:
+
+        is_one_declared_push = is_single and self._shared.generation == self._generation and list_key in self._declared
+        if is_one_declared_push:
             return commands, push_at, self._pack_single(list_key, envelope, number, is_transaction)
         declarations = self._undeclared(pushes)
         return [*declarations, *commands], len(declarations) + push_at, b""
@@ -290,9 +300,8 @@ class MessageWriter:
     def _check(self, replies: Sequence[Any], at: int) -> None:
         """Raise the first error among the replies up to `at`, which is that of the push or of the transaction."""
         response = replies[at]
-        check_replies(
-            [*replies[:at], *(response if isinstance(response, list) else [response])], self._shared.conn.where
-        )
+        of_pushes = response if isinstance(response, list) else [response]
+        check_replies([*replies[:at], *of_pushes], self._shared.conn.where)
 
     def _roll_back(self, pushes: Sequence[Command], response: Any) -> None:
         """Remove the stored part of a failed batch. Redis continues after a failed command, even in a transaction."""
@@ -317,6 +326,7 @@ class MessageWriter:
                 marker = self._shared.call_write("GET", self._marker, timeout_s=left_s)  # the replicas may lack it
                 if marker is not None and int(marker) == number:
                     return
+
                 request.is_in_doubt = False
                 self._send(request, max(deadline - time.monotonic(), 0.001))
                 return
@@ -325,6 +335,7 @@ class MessageWriter:
                 if exc.maybe_done:
                     old_id = self._shared.conn.client_id  # this attempt may be in transit too
                 time.sleep(min(_PAUSE_S, max(0.0, deadline - time.monotonic())))
+
         cause.maybe_sent = True
         raise cause
 

@@ -63,7 +63,8 @@ def _successes_only(datagram: ResultDatagram) -> ResultDatagram:
 
 
 def _datagrams(records: Sequence[Record], all_stored: bool, bytes_max: int = _DATAGRAM_BYTES_MAX) -> list[bytes]:
-    data = _encode(ResultDatagram(list(records), []) if all_stored else _ids_only(records))
+    datagram = ResultDatagram(list(records), []) if all_stored else _ids_only(records)
+    data = _encode(datagram)
     if len(data) <= bytes_max:
         return [data]
     if len(records) > 1:
@@ -96,12 +97,14 @@ class DatagramSender:
         """Send records to every waiting process except `own`, this one. Never blocks and never raises."""
         if self._folder is None:
             return
+
         by_address: dict[str, list[Record]] = {}
         for record in records:
             if record.reply_to and record.reply_to != own:
                 by_address.setdefault(record.reply_to, []).append(record)
         if not by_address:
             return
+
         with self._lock:
             if self._socket is None:
                 self._socket = datagram_sender()
@@ -139,14 +142,17 @@ class SqliteResultListener:
     def __init__(self, folder: str | None, read: Callable[[Sequence[str]], list[Record | None]]) -> None:
         self._folder = folder
         self.read = read
+
         # Acquire this lock directly: an asynchronous exception inside the condition's Python code could leave it held.
         self.lock = threading.RLock()
         self.changed = threading.Condition(self.lock)
+
         self._socket: socket.socket | None = None
         self._wakeup_socket: socket.socket | None = None
         """Wakes the thread that reads the socket."""
         self._path = ""
         self._reading = False
+
         self._wanted: dict[str, int] = {}
         self._arrived: dict[str, Record | None] = {}
         """Received records by id. None means that the record must be read from the database."""
@@ -155,7 +161,8 @@ class SqliteResultListener:
     def deliver(self, records: Sequence[Record], all_stored: bool) -> None:
         """Pass records stored by this process to its own waiters, without a datagram."""
         if self._wanted or self._watches:
-            self._dispatch(ResultDatagram(list(records), []) if all_stored else _ids_only(records))
+            datagram = ResultDatagram(list(records), []) if all_stored else _ids_only(records)
+            self._dispatch(datagram)
             self._wake_reader()
 
     def _dispatch(self, datagram: ResultDatagram) -> None:
@@ -163,15 +170,18 @@ class SqliteResultListener:
             for record in datagram.records:
                 # Datagrams from two processes may arrive out of order, but a SUCCESS is final.
                 old = self._arrived.get(record.id)
-                if record.id in self._wanted and (old is None or old.state != SUCCESS):
+                is_news = record.id in self._wanted and (old is None or old.state != SUCCESS)
+                if is_news:
                     self._arrived[record.id] = record
                 for wanted in self._watches:
                     wanted.offer(record)
+
             for task_id in datagram.ids:
                 if task_id in self._wanted:
                     self._arrived[task_id] = None
                 for wanted in self._watches:
                     wanted.schedule_fetch(task_id)
+
             self.changed.notify_all()
 
     def wait(self, address: str, ids: Sequence[str], wait_s: float, final: bool) -> list[Record]:
@@ -180,6 +190,7 @@ class SqliteResultListener:
         With `final`, only records in a ready state count.
         """
         deadline = time.monotonic() + wait_s
+
         # A time limit may interrupt the wait itself, but not the bookkeeping of waiters.
         guard = shield.mine
         guard.enter()
@@ -190,6 +201,7 @@ class SqliteResultListener:
                 for task_id in ids:
                     self._wanted[task_id] = self._wanted.get(task_id, 0) + 1
                 is_wanted = True
+
             # Read only after registering, so that no result stored in between is missed.
             backoff = Backoff(POLL_FIRST_S, POLL_MAX_S)
             while True:
@@ -199,6 +211,7 @@ class SqliteResultListener:
                 left_s = deadline - time.monotonic()
                 if found or left_s <= 0:
                     return found
+
                 found = self.wait_until(lambda: self._collect(ids, final), min(left_s, backoff.next_delay()))
                 if found:
                     return found
@@ -226,7 +239,9 @@ class SqliteResultListener:
         available = [task_id for task_id in ids if task_id in arrived]
         records = [arrived[task_id] or arrived.pop(task_id) for task_id in available]
         found = [record for record in records if record is not None and (not final or record.state in READY_STATES)]
-        return found if found or None in records else None
+        if found or None in records:  # for None, the caller has to read the database
+            return found
+        return None
 
     def wait_until(self, available: Callable[[], list[Record] | None], wait_s: float) -> list[Record]:
         """Return the first result of `available` that is not None, or an empty list after `wait_s`.
@@ -239,6 +254,7 @@ class SqliteResultListener:
         while True:
             if guard.pending_interrupt is not None:
                 guard.opened(bool)
+
             with self.lock:
                 found = available()
                 if found is not None:
@@ -250,6 +266,7 @@ class SqliteResultListener:
                     self.changed.wait(left_s)
                     continue
                 self._reading = True
+
             try:
                 self._receive(left_s)
             finally:
@@ -268,7 +285,8 @@ class SqliteResultListener:
             return  # timed out or closed meanwhile; the caller polls the database
         with suppress(msgspec.MsgspecError, UnicodeDecodeError):
             datagram = _decode(data)
-            self._dispatch(_successes_only(datagram) if DATAGRAMS_ARE_PRIVATE else ResultDatagram([], datagram.ids))
+            trusted = _successes_only(datagram) if DATAGRAMS_ARE_PRIVATE else ResultDatagram([], datagram.ids)
+            self._dispatch(trusted)
 
     # ---------------------------------------------------------------- watches
 
@@ -378,9 +396,11 @@ class SqliteWatch:
                 unseen = wanted.unseen()
             if unseen:
                 self._poll(unseen)
+
             now = time.monotonic()
             found = result_listener.wait_until(self._collect, min(deadline, self._next_poll_at) - now)
             now = time.monotonic()
+
             with result_listener.lock:
                 if found or wanted.woken or now >= deadline:
                     wanted.woken = False
@@ -401,10 +421,12 @@ class SqliteWatch:
                 for task_id in unseen:
                     self._wanted.schedule_fetch(task_id)
             raise
+
         with self._result_listener.lock:
             for record in records:
                 if record is not None:
                     self._wanted.offer(record)
+
         now = time.monotonic()
         self._next_poll_at = max(self._next_poll_at, now + self._pacer.pause_after(now - began_at))
 
@@ -412,7 +434,8 @@ class SqliteWatch:
         """Return new records, an empty list if the caller must poll or was woken, or None to keep waiting."""
         wanted = self._wanted
         found = wanted.pop_updates()
-        return found if found or wanted.woken or wanted.has_unseen() else None
+        ends_wait = found or wanted.woken or wanted.has_unseen()
+        return found if ends_wait else None
 
     def wake(self) -> None:
         """Make a blocked `wait` return."""

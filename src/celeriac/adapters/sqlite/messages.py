@@ -68,7 +68,8 @@ def pack(messages: Iterable[Message]) -> list[PackedMessage]:
         try:
             if one.lane:
                 ordered = one.ordered
-                rank = (lanes.ORDERED if ordered else rank) + lanes.fraction_of(one.lane)
+                whole_rank = lanes.ORDERED if ordered else rank
+                rank = whole_rank + lanes.fraction_of(one.lane)
             packed_messages.append(PackedMessage(one.queue, rank, one.eta_at, _encode(one), ordered))
         except (AttributeError, TypeError, ValueError, OverflowError) as exc:
             raise StoreRejected(
@@ -110,9 +111,11 @@ def insert(conn: ClockedConnection, queues: QueueIds, packed_messages: Sequence[
     if len(packed_messages) == 1 and not packed_messages[0].ordered:
         _insert_one(conn, queues, packed_messages[0])
         return
+
     now = conn.clock.wall()
     known = queues.known()
     (first_key,) = conn.execute(f"select {_NEW_KEY}", (conn.lowest_new_key(len(packed_messages)),)).fetchone()
+
     bodies: list[tuple[int, bytes]] = []
     ready: list[tuple[int, float, int]] = []
     due: list[tuple[int, float, int, float]] = []
@@ -126,6 +129,7 @@ def insert(conn: ClockedConnection, queues: QueueIds, packed_messages: Sequence[
             ready.append((queue, rank, key))
         else:
             due.append((queue, due_at, key, rank))
+
     conn.executemany("insert into message(key, data) values(?,?)", bodies)
     if ready:
         conn.executemany(_INSERT_READY, ready)
@@ -206,7 +210,8 @@ def retry_in_lane(conn: ClockedConnection, node: int, receipt: Receipt, follow_u
     conn.execute("update message set data=?, history=0 where key=?", (_encode(follow_up), key))
     conn.execute("update ordered set retried_attempt=? where key=?", (state.attempt, key))
     is_delayed = follow_up.eta_at is not None and follow_up.eta_at > conn.clock.wall()
-    enqueue(conn, key, state._replace(crashes=0), follow_up.eta_at if is_delayed else None)
+    due_at = follow_up.eta_at if is_delayed else None
+    enqueue(conn, key, state._replace(crashes=0), due_at)
     return True
 
 
@@ -234,11 +239,13 @@ def _apply_verdict(conn: ClockedConnection, key: int | str, state: StateRow, ver
         start_cancellation_expiry(conn, [key])
         conn.execute("delete from message where key=?", (key,))
         return
+
     if verdict.crashed:
         state = state._replace(crashes=state.crashes + 1)
     if isinstance(verdict, Bury):
         _bury(conn, key, state, verdict, conn.clock.wall())
         return
+
     if verdict.interruption:
         count_start(conn, key, verdict.interruption)
     release(conn, key, state, verdict.after_s)
@@ -268,6 +275,7 @@ def _bury(conn: ClockedConnection, key: int | str, state: StateRow, verdict: Bur
     """Add the state row of a dead letter. Unless it is parked, it gets a position and a group in the index of failures."""
     data = _data_of(conn, key)
     message = decode_message(data)
+
     position = None
     group = None
     error = None
@@ -276,6 +284,7 @@ def _bury(conn: ClockedConnection, key: int | str, state: StateRow, verdict: Bur
         position, group = _next_position_and_group(conn, buried_at, message.task, verdict)
         buried_at = position / 1e6
         error = failures.encode_error(verdict)
+
     conn.execute(
         "insert into dead(key, queue, rank, attempt, crashes, parked, reason, buried_at, task_id, task, "
         "failed, position, group_id, size, error) values(?,?,?,?,?,?,?,?,?,?,?,?,?,?,?)",
@@ -319,7 +328,8 @@ def count_start(conn: ClockedConnection, key: int | str, cause: Cause) -> None:
 
 def release(conn: ClockedConnection, key: int | str, row: StateRow, after_s: float) -> None:
     """Requeue a message whose state row was deleted. Its key preserves its original position."""
-    enqueue(conn, key, row, conn.clock.wall() + after_s if after_s > 0 else None)
+    due_at = conn.clock.wall() + after_s if after_s > 0 else None
+    enqueue(conn, key, row, due_at)
 
 
 def enqueue(conn: ClockedConnection, key: int | str, row: StateRow, due_at: float | None) -> None:
@@ -339,6 +349,7 @@ def enqueue_as_new(conn: ClockedConnection, key: int, row: StateRow, due_at: flo
     if is_in_lane:
         with suppress(*UNREADABLE):
             message = decode_message(_data_of(conn, key))
+
     if message is not None and message.ordered:
         copy = f"insert into message(key, data, history) select {_NEW_KEY}, data, history from message where key=?"  # noqa: S608
         new_key = conn.execute(copy, (conn.lowest_new_key(1), key)).lastrowid
@@ -347,6 +358,7 @@ def enqueue_as_new(conn: ClockedConnection, key: int, row: StateRow, due_at: flo
         key = new_key
         if not lanes.join(conn, key, row, due_at):
             return
+
     enqueue(conn, key, row, due_at)
 
 

@@ -5,12 +5,19 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from enum import Enum, auto
 from typing import Any, Literal
 
 from celeriac._core.system.fork import after_fork_each
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable, TlsError
 from celeriac.adapters.redis.client.cluster import parse_slots, prefix_slot
-from celeriac.adapters.redis.client.errors import ServerError, check_replies, connection_error, translate_error
+from celeriac.adapters.redis.client.errors import (
+    InvalidReply,
+    ServerError,
+    check_replies,
+    connection_error,
+    translate_error,
+)
 from celeriac.adapters.redis.client.nodes import Endpoint, NodeSearch, RedisNode, known_nodes, server_in_use
 from celeriac.adapters.redis.client.sentinel import find_master, is_master_confirmed, sentinel_connections
 from celeriac.adapters.redis.client.transport import (
@@ -21,6 +28,7 @@ from celeriac.adapters.redis.client.transport import (
     Target,
     hello_command,
     pack,
+    was_closed_by_peer,
 )
 from celeriac.adapters.redis.client.url import RedisAddress
 
@@ -44,6 +52,15 @@ NOT_SERVING = ("READONLY", "MASTERDOWN", "CLUSTERDOWN", "NOREPLICAS", "MISCONF",
 _NO_PROXIES = "note that twemproxy and Envoy's Redis filter cannot be used: they lack subscriptions and blocking reads"
 
 
+class MasterCheck(Enum):
+    """Whether another server has taken the place of a connection's server."""
+
+    SAME = auto()
+    CHANGED = auto()
+    UNKNOWN = auto()
+    """No sentinel has answered."""
+
+
 class RedisConnection(RedisTransport):
     """A connection that can be opened and closed repeatedly. Not thread-safe. Any socket failure closes it.
 
@@ -61,6 +78,7 @@ class RedisConnection(RedisTransport):
         """The server's id for this connection, as needed by CLIENT UNBLOCK."""
         self.redirect: Endpoint | None = None
         """The target of the next connect, set after a cluster redirection."""
+
         self._version: tuple[int, int] | None = None
         self._nodes = known_nodes(address)
         self._in_use = server_in_use(address)
@@ -84,6 +102,7 @@ class RedisConnection(RedisTransport):
         """
         self.close()
         deadline = time.monotonic() + min(timeout_s or self.address.connect_timeout_s, self.address.connect_timeout_s)
+
         try:
             if self.address.master_name:
                 self._connect_master(deadline)
@@ -140,8 +159,8 @@ class RedisConnection(RedisTransport):
 
     # ---------------------------------------------------------------- finding the server
 
-    def master_changed(self, *, thoroughly: bool = False, timeout_s: float = _CHECK_TIMEOUT_S) -> bool | None:
-        """Return whether another server has taken the place of this one, or None if no sentinel answers.
+    def check_master(self, *, thoroughly: bool = False, timeout_s: float = _CHECK_TIMEOUT_S) -> MasterCheck:
+        """Find out whether another server has taken the place of this one.
 
         Sends nothing on this connection, which may be subscribed or blocked.
 
@@ -151,22 +170,25 @@ class RedisConnection(RedisTransport):
         """
         known = self._master
         if known is None:
-            return False
+            return MasterCheck.SAME
+
         timeout_s = min(timeout_s, _CHECK_TIMEOUT_S)
         if self.address.master_name:
             deadline = time.monotonic() + timeout_s
             if not thoroughly and is_master_confirmed(self.address, known.endpoint, timeout_s / 2):
-                return False
+                return MasterCheck.SAME
             try:
-                return find_master(self.address, deadline) != known.endpoint
+                master = find_master(self.address, deadline)
             except (StoreUnavailable, StoreMisconfigured):
-                return None
+                return MasterCheck.UNKNOWN
+            return MasterCheck.SAME if master == known.endpoint else MasterCheck.CHANGED
+
         in_use = self._in_use
         assert in_use.node is not None
         if time.monotonic() - in_use.checked_at >= _CHECK_EACH_S:
             in_use.checked_at = time.monotonic()
             RedisConnection(self.address, self.name)._check_server(in_use.node, timeout_s)  # noqa: SLF001 - our own class
-        return known.id != in_use.node.id
+        return MasterCheck.SAME if known.id == in_use.node.id else MasterCheck.CHANGED
 
     def _check_server(self, node: RedisNode, timeout_s: float) -> None:
         """Move the process to another server if `node` no longer serves and another one does. Closes this connection."""
@@ -196,13 +218,16 @@ class RedisConnection(RedisTransport):
             try:
                 role = self._handshake(target, deadline, max((deadline - began) / 3, _HANDSHAKE_MIN_S)).role
                 was_quick = time.monotonic() - began < _SLOW_HANDSHAKE_S
-                if role == "master" and (was_quick or not self.master_changed(thoroughly=True)):
-                    return
+                if role == "master":
+                    is_replaced = not was_quick and self.check_master(thoroughly=True) is MasterCheck.CHANGED
+                    if not is_replaced:
+                        return
                 last: Exception = StoreUnavailable(f"{self.where} is a {role} now, and no new master is known yet")
             except TlsError:
                 raise
             except StoreUnavailable as exc:
                 last = exc
+
             if time.monotonic() + _MASTER_RETRY_S >= deadline:
                 try:
                     raise last
@@ -218,6 +243,7 @@ class RedisConnection(RedisTransport):
         search = NodeSearch(self._nodes, deadline)
         if self._in_use.node is not None:
             search.prefer(self._in_use.node.endpoint)
+
         read_only: list[Endpoint] = []
         for target in search:
             share_s = search.share_s()
@@ -228,11 +254,13 @@ class RedisConnection(RedisTransport):
             except StoreUnavailable as exc:
                 search.note_failure(target, exc)
                 continue
+
             if refusal is None:
                 self._use(RedisNode(target, id=self.where))
                 return
             search.note_failure(target, translate_error(refusal, self.where))
             read_only.append(target)
+
         if not read_only or time.monotonic() >= deadline:
             raise search.error("no server of the failover list is available")
         self._handshake(read_only[0], deadline, search.share_s())
@@ -247,6 +275,7 @@ class RedisConnection(RedisTransport):
         if self.redirect is not None:
             search.refer(self.redirect)
             self.redirect = None
+
         for target in search:
             try:
                 if self._try_node(target, search, deadline):
@@ -269,12 +298,14 @@ class RedisConnection(RedisTransport):
             self.mode = "standalone"
             self._master = None
             return True
+
         slot = prefix_slot(self.address.prefix, self.where)
         commands = (("CLUSTER", "SLOTS"), ("CLUSTER", "MYID"), self._empty_write())
         slots, own_id, written = self._exchange_setup(commands, deadline, share_s)
         check_replies([slots, own_id], self.where)
         node = RedisNode(target, own_id.decode())
         self._nodes.check_identity(node)
+
         view = parse_slots(slots, slot, target[0])
         self._nodes.add(view.ids)
         if view.owner is None:
@@ -284,9 +315,11 @@ class RedisConnection(RedisTransport):
         if view.owner.id != node.id:
             search.refer(view.owner.endpoint)
             return False
+
         # A master that is cut off from the majority still claims its slots.
         if isinstance(written, ServerError) and written.code == "CLUSTERDOWN":
             raise translate_error(written, self.where)
+
         self._nodes.replace(view.ids)
         self.mode = "cluster"
         self._use(node)
@@ -325,12 +358,13 @@ class RedisConnection(RedisTransport):
         self.open_socket(target, min(share_s, _remaining(deadline, str(target))), self.address.tls)
         try:
             replies = self._exchange_setup(self._setup_commands(target), deadline, share_s)
+        except InvalidReply as exc:
+            raise StoreMisconfigured(f"{self.where} is not a Redis server: {exc}") from exc
         except StoreUnavailable as exc:
-            if "invalid RESP reply" in str(exc):
-                raise StoreMisconfigured(f"{self.where} is not a Redis server: {exc}") from exc
-            if str(exc).endswith("closed the connection"):
+            if was_closed_by_peer(exc):
                 exc.args = (f"{exc} during the handshake; if it is a proxy, {_NO_PROXIES}",)
             raise
+
         hello = HelloReply(check_replies(replies, self.where)[0])
         version = _parse_version(hello.version)
         if version is not None and _HELLO_VERSION <= version < MIN_VERSION:
@@ -338,6 +372,7 @@ class RedisConnection(RedisTransport):
                 f"{self.where} is Redis {hello.version}; celeriac needs 6.2 or newer, or Valkey. If it is a proxy, "
                 f"{_NO_PROXIES}"
             )
+
         self._version = version
         self.client_id = hello.client_id
         self.is_replica = hello.role == "replica"

@@ -25,6 +25,10 @@ class ServerError(Exception):
         self.code = text.partition(" ")[0]
 
 
+class InvalidReply(StoreUnavailable):
+    """The peer has sent something that is not RESP."""
+
+
 # Error code -> explanation, phrased as a clause about the server.
 _UNAVAILABLE = {
     "READONLY": "it is a replica now, or was made read-only; the next attempt reconnects to the master",
@@ -103,16 +107,19 @@ def _classify(error: ServerError, where: str) -> StoreUnavailable | StoreRejecte
         return refusal(_format_error(where, _MISCONFIGURED[error.code], error))
     if error.code in _REJECTED:
         return StoreRejected(_format_error(where, _REJECTED[error.code], error))
+
     text = error.text.lower()
     # A script wraps the errors of its commands in its own text.
     for code in (*_UNAVAILABLE, *_MISCONFIGURED, *_REJECTED):
         if f"-{code} ".lower() in text or f": {code} ".lower() in text:
             return translate_error(ServerError(f"{code} {error.text}"), where)
+
     for fragment, kind, meaning in _BY_TEXT:
         if fragment in text:
             store_error = kind(_format_error(where, meaning, error))
             assert isinstance(store_error, (StoreUnavailable, StoreRejected, StoreMisconfigured))
             return store_error
+
     return StoreRejected(f"{where} rejected the request: {error.text}")
 
 
