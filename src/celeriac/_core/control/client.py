@@ -100,14 +100,17 @@ def request_replies(
     ticket = str(uuid.uuid4())
     topic = control_topic(channel.name)
     reply_to = reply_topic(str(uuid.uuid4()), channel.name)
+
     deadline = time.monotonic() + timeout_s
     stamped = _stamped(channel, replace(request, ticket=ticket, reply_to=reply_to), max(timeout_s, life_s))
     encoded = encode_request(stamped, topic, channel.accept)
+
     subscription = bus.subscribe([reply_to])
     try:
         listeners = bus.publish_topic(topic, encoded)
         if listeners and is_listening:
             listeners -= 1
+
         enough = [count for count in (limit, listeners) if count is not None]
         if request.destination is not None:
             enough.append(len(set(request.destination)))
@@ -120,6 +123,7 @@ def request_replies(
             have_all_replied = bool(expected_nodes) and expected_nodes <= Counter(reply.node for reply in replies)
             if left_s <= 0 or have_all_replied:
                 break
+
             for _, data in subscription.receive(min(left_s, _RECEIVE_S)):
                 # A malformed reply did not come from a node.
                 with suppress(MalformedMessage):

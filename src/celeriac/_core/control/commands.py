@@ -278,6 +278,7 @@ def checked_arguments(command: Command, given: Mapping[str, Any]) -> dict[str, A
             near = nearest(name, declared)
             known = f"; did you mean {near!r}?" if near else f"; it takes {', '.join(declared) or 'no arguments'}"
             raise BadArguments(f"{command.name} has no argument {name!r}{known}")
+
     settled: dict[str, Any] = {}
     for argument in command.arguments:
         value = given.get(argument.name)
@@ -300,11 +301,13 @@ def check_argument(command: Command, argument: Argument, value: Any) -> Any:
     wrong = f"{command.name}: {argument.name}={str(value)[:_SHOWN_MAX]!r} is"
     if argument.kind == "data":
         return value
+
     if argument.kind == "flag":
         text = str(value).lower()
         if text in _TRUE | _FALSE:
             return text in _TRUE
         raise BadArguments(f"{wrong} neither true nor false")
+
     if argument.kind == "number":
         try:
             number = float(value) if isinstance(value, (str, int, float)) else nan
@@ -313,12 +316,15 @@ def check_argument(command: Command, argument: Argument, value: Any) -> Any:
         if isinstance(value, bool) or not 0 <= number < inf:
             raise BadArguments(f"{wrong} not a number of 0 or more")
         return int(number) if number.is_integer() else number
+
     if argument.kind == "text":
         if isinstance(value, (str, int, float)) and not isinstance(value, bool):
             return str(value)
         raise BadArguments(f"{wrong} not text")
+
     if argument.kind == "pairs":
         return _pairs(value, wrong)
+
     values = [value] if isinstance(value, str) else value
     if not isinstance(values, (list, tuple)) or not all(isinstance(one, str) for one in values):
         raise BadArguments(f"{wrong} not a list of strings")

@@ -36,12 +36,16 @@ _REPLY_TOPIC = re.compile(r"reply\.[^/\x00-\x1f]+\.pidbox/[^/\x00-\x1f]+")
 
 
 def control_topic(name: str = CONTROL_NAME) -> str:
-    """Return the topic that every node subscribes to."""
+    """Return the topic that every node subscribes to, by default ``celery.pidbox``."""
     return f"{name}.pidbox"
 
 
 def reply_topic(key: str, name: str = CONTROL_NAME) -> str:
-    """Return the reply topic for a requester's key. Nodes reply only to topics of this form."""
+    """Return the reply topic for a requester's key. Nodes reply only to topics of this form.
+
+    In ``reply.celery.pidbox/0b5d7c1e-3f62-4a89-9c41-7e2a6d8f1b30``, the slash separates Celery's exchange from its
+    routing key.
+    """
     return f"reply.{name}.pidbox/{key}"
 
 
@@ -139,6 +143,7 @@ def encode_request(request: Request, topic: str = CONTROL_TOPIC, accept: Collect
         exchange, _, key = request.reply_to.partition("/")
         body["ticket"] = request.ticket
         body["reply_to"] = {"exchange": exchange, "routing_key": key}
+
     headers = {"clock": request.clock, "expires": request.expires_at or 0}
     if request.expires_at_on_bus is not None:
         headers[_EXPIRES_ON_BUS] = request.expires_at_on_bus
@@ -158,17 +163,21 @@ def decode_request(data: bytes, accept: Collection[str] = ACCEPT_DEFAULT) -> Req
         body = msgspec.convert(message.body, _Body)
     except (msgspec.MsgspecError, RecursionError) as exc:
         raise MalformedMessage(str(exc)) from exc
+
     expires_at = _time_in(message.headers, "expires")
     expires_at_on_bus = _time_in(message.headers, _EXPIRES_ON_BUS)
     clock = message.headers.get("clock")
+
     matcher = None if body.pattern is None else body.matcher or "glob"
     if body.pattern is not None:
         _check_pattern(body.pattern, matcher)
+
     reply_to = ""
     if body.reply_to is not None:
         reply_to = f"{body.reply_to.exchange}/{body.reply_to.routing_key}"
         if len(reply_to) > _TOPIC_CHARS_MAX or _REPLY_TOPIC.fullmatch(reply_to) is None:
             raise MalformedMessage(f"reply_to {reply_to[:80]!r} is not a reply topic")
+
     return Request(
         command=body.method,
         arguments=body.arguments or {},

@@ -68,17 +68,20 @@ def admit(state: EngineState, jobs: Sequence[InFlightJob], now: Now, out: StepOu
     if now_s >= limits.sweep_at:
         _sweep(state, now_s)
     limits.is_active = True
+
     counts = Counter(job.limiter for job in state.limited)
     for job in jobs:
         limiter = _limiter_of(state, job, now_s)
         job.limiter = limiter
         if limiter.buckets and limiter.limits.cost_arguments:
             _read_costs(state, job, limiter)
+
         limits.paused_arrivals += limiter.limits.is_paused
         if limits.has_lanes:
             is_held = _admit_with_lanes(state, job, limiter, counts, now_s, out)
         else:
             is_held = _admit_or_defer(state, job, limiter, counts[limiter], now_s, out)
+
         if is_held:
             job.held_at = now_s
             job.release_at = now_s + HOLD_MAX_S
@@ -90,13 +93,16 @@ def _limiter_of(state: EngineState, job: InFlightJob, now_s: float) -> Limiter:
     task = job.task.name
     limits = job.task.limits
     assert limits is not None, "only the job of a limited task has a limiter"
+
     # Deferred calls of a paused task form one line, because its length is what spaces out their returns.
     has_keys = limits.key_groups and (state.limits.has_lanes or not limits.is_paused)
     keys = state.limits.keys_of(job.arrival.delivery.message, limits) if has_keys else {}
+
     limiter = state.limits.limiters.get(limiter_name(task, keys))
     if limiter is None:
         limiter = Limiter(task, keys, now_s)
         state.limits.limiters[limiter.name] = limiter
+
     if limiter.limits is not limits:
         state.limits.set_limits(limiter, limits)
     return limiter
@@ -112,19 +118,24 @@ def _read_costs(state: EngineState, job: InFlightJob, limiter: Limiter) -> None:
 def _sweep(state: EngineState, now_s: float) -> None:
     """Forget the messages that went to other nodes, and the limiters that have no effect any more."""
     state.limits.sweep_at = now_s + _SWEEP_S
+
+    # Reversed, so that the first job of each limiter is written last.
     first_tickets = {job.limiter: job.ticket for job in reversed(state.limited)}
     running_limiters = {job.limiter for child in state.children.values() for job in child.in_flight.values()}
     running_limiters.update(state.first_calls)
+
     for name, limiter in list(state.limits.limiters.items()):
         limiter.deferred = {key: entry for key, entry in limiter.deferred.items() if entry.due_at > now_s - _SWEEP_S}
         first_deferred = min((entry.ticket for entry in limiter.deferred.values()), default=limiter.tickets)
         limiter.front = min(first_deferred, first_tickets.get(limiter, first_deferred))
+
         has_jobs = limiter in first_tickets or limiter in running_limiters
         is_used = has_jobs or limiter.deferred or limiter.asked or limiter.is_skipped
         # One whose lanes have just reopened is about to receive their messages.
         if not is_used and limiter.closed_until <= now_s - (_SWEEP_S if limiter.lanes else 0.0):
             del state.limits.limiters[name]
             state.limits.refilling.discard(limiter)
+
     state.limits.buckets = {
         bucket.id: bucket for limiter in state.limits.limiters.values() for bucket in limiter.buckets
     }
@@ -151,17 +162,20 @@ def _admit_with_lanes(
     is_in_lane = message.ordered or message.lane.startswith(limiter.lane)
     if not _may_wait_in_lane(state, delivery, limiter, is_in_lane=is_in_lane):
         return _admit_or_defer(state, job, limiter, held_count, now_s, out)
+
     own_lane = pause_lane(limiter.task) if limiter.limits == _ONLY_PAUSED else limiter.lane
     lane = message.lane if is_in_lane else lane_within(own_lane, message.lane)
     if is_in_lane and lane in limiter.lanes:
         limits.passed -= 1
     limits.changed.add(limiter)
+
     is_next_in_line = is_in_lane or lane not in limiter.lanes
     if job.acked or (is_next_in_line and held_count < _held_max(state, limiter, held_count, now_s)):
         job.ticket = limiter.take_ticket()
         if message.ordered and not limiter.is_skipped:  # its next message may be of another task
             limiter.lanes.discard(lane)
         return True
+
     if is_in_lane:
         hand_back(out, job)
     else:
@@ -267,6 +281,7 @@ def update_lanes(state: EngineState, now: Now, out: StepOutput) -> None:
     now_s = now.monotonic
     limits = state.limits
     counts = Counter(job.limiter for job in state.limited if job.limiter is not None)
+
     # Only these can have changed, of perhaps many thousands.
     changed = limits.changed.union(counts)
     limits.changed = set(counts)
@@ -275,6 +290,7 @@ def update_lanes(state: EngineState, now: Now, out: StepOutput) -> None:
         if limiter is not None:
             limiter.reopen_at = inf
             changed.add(limiter)
+
     for limiter in changed:
         if not (limiter.lanes or limiter.is_skipped):
             limits.refilling.discard(limiter)
@@ -282,11 +298,13 @@ def update_lanes(state: EngineState, now: Now, out: StepOutput) -> None:
             _skip_or_reopen(state, limiter, counts[limiter], now_s)
     if limits.suspended:
         _resume_next(state, counts, now_s)
+
     if limits.has_new_skips:
         limits.has_new_skips = False
         out.effects.append(SkipLanes(frozenset(limits.skipped).difference(*limits.holder_lanes.values())))
     if limits.reopenings:
         limits.wake_at = min(limits.wake_at, limits.reopenings[0].at)
+
     # Each lane may get an equal share of a claim, or all of it. Other messages enlarge the claim as they come, so
     # that a lane that has turned out to be empty does not slow them down.
     limits.claim_max = state.policy.batch_max
@@ -308,6 +326,7 @@ def _resume_next(state: EngineState, counts: Counter[Limiter], now_s: float) -> 
     """Resume the oldest suspended limiters of each bucket that is about to allow starts, and has room in its crowd."""
     limits = state.limits
     is_due = now_s + EPSILON_S >= limits.resume_at
+
     for bucket, waiting in list(limits.suspended.items()):
         room = _crowd_wanted(bucket) - limits.crowds[bucket]
         if room <= 0:
@@ -315,6 +334,7 @@ def _resume_next(state: EngineState, counts: Counter[Limiter], now_s: float) -> 
         if bucket.ask_at - _HOLD_S > now_s + EPSILON_S:
             limits.wake_at = min(limits.wake_at, bucket.ask_at - _HOLD_S)
             continue
+
         if is_due:
             limits.resume_at = now_s + _RESUME_S
             resumed = list(islice(waiting, room))
@@ -346,6 +366,7 @@ def _skip_or_reopen(state: EngineState, limiter: Limiter, held_count: int, now_s
             limits.passed = 0
         limits.refilling.add(limiter)
         return
+
     _skip(state, limiter)
     closed_until = limiter.closed_until
     reopen_at = closed_until
@@ -370,16 +391,20 @@ def _admit_or_defer(
     else:
         job.ticket = deferral.ticket
         position = min(position, max(0, job.ticket - limiter.front))
+
+    # `turn_s` is the time until this job's turn, and `line_s` the time until the held jobs have started.
     closed_s = max(0.0, limiter.closed_until - now_s)
     if not held_count and any(state.limits.crowds[bucket] >= _CROWD_MAX_WITHOUT_LANES for bucket in limiter.buckets):
         closed_s = max(closed_s, 2 * _HOLD_S, len(state.limits.limiters) / _RECHECKS_PER_S)
     pace_s = limiter.pace_s(now_s)
     turn_s = closed_s + position * pace_s
     line_s = closed_s + held_count * pace_s
+
     is_near = line_s <= _REFILL_S or (turn_s <= _HOLD_S and line_s <= 2 * _HOLD_S)
     has_capacity = held_count < _HELD_PER_LIMIT_MAX and (len(state.limited) < _HELD_MAX or not line_s + held_count)
     if job.acked or (is_near and has_capacity):
         return True
+
     # It returns early, in case another worker is free.
     wait_s = max(turn_s, line_s)
     is_rare = wait_s > _LONG_WAIT_S or not state.limits.defers_cheaply
@@ -389,6 +414,7 @@ def _admit_or_defer(
     is_known = limiter.limits.is_paused or all(bucket.is_known for bucket in limiter.buckets)
     recheck_s = _RECHECK_S if is_known else _RECHECK_UNKNOWN_S
     delay_s = max(_DEFER_MIN_S, min(early_s, max(recheck_s, position / _RECHECKS_PER_S)))
+
     keep_ticket(limiter, job, now_s + delay_s)
     out.items.append(SettleItem(job.receipt, Release(delay_s)))
     return False

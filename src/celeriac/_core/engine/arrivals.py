@@ -76,18 +76,22 @@ def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput
         note_claim(state, event)
     state.asked = 0
     state.refill_s = event.refill_s
+
     if state.stopping:
         out.items.extend(SettleItem(arrival.delivery.receipt, BACK) for arrival in event.arrivals)
         return
+
     release_at = _release_time(state, now)
     state.limits.paused_arrivals = 0
     first_seq = state.next_seq
     once_count = 0
     limited: list[InFlightJob] = []
+
     for part in split_claim(state, event.arrivals, release_at):
         if isinstance(part, DeliveryBatch):
             _queue_batch(state, part)
             continue
+
         job = _accept(state, part, release_at, now, out)
         if job is None or (part.delivery.message.properties and not should_try(state, job, now, out)):
             continue
@@ -101,8 +105,10 @@ def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput
             state.pool_of(job.task).backlog.append(job)
             if job.needs_idle_slot:
                 once_count += 1
+
     if limited:
         admit(state, limited, now, out)
+
     if state.mixed:
         note_use(state, _pools_with_work(state, limited), now)
         _learn_for_several_pools(state, event, first_seq)
@@ -177,9 +183,11 @@ def _accept(state: EngineState, arrival: Arrival, release_at: float, now: Now, o
     if head is None or arrival.decode_error is not None:
         _bury_undecodable(arrival, out)
         return None
+
     task = state.tasks.get(head.task)
     if task is not None and task.lane is not None and _moves_into_order(state, delivery, task.lane, out):
         return None
+
     if delivery.cancelled or head.expires_at is not None:
         _warn_if_id_is_reused(delivery, head, out)
         final = revocation_of(delivery, head, now)
@@ -187,9 +195,11 @@ def _accept(state: EngineState, arrival: Arrival, release_at: float, now: Now, o
         if final is not None and not (task is not None and task.is_durable):
             _end(state, arrival, head, task, final, now, out)
             return None
+
     if task is None:
         _unknown(state, arrival, head, now, out)
         return None
+
     if state.mixed and head.task in INTERNAL_TASKS:
         task = _in_served_pool(state, task, delivery)
     job = InFlightJob(state.take_seq(), arrival, head, task, release_at)
@@ -314,6 +324,7 @@ def _unknown(state: EngineState, arrival: Arrival, head: Head, now: Now, out: St
     else:
         reason = f"no task {shown_name!r} is registered in this worker"
         out.items.append(SettleItem(arrival.delivery.receipt, Bury(reason, parked=True), head=head))
+
     logged_at = state.unknown_noted
     if now.monotonic - logged_at.get(shown_name, -inf) >= UNKNOWN_NOTE_S:
         if len(logged_at) >= UNKNOWN_NAMES_MAX:

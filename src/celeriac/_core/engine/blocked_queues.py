@@ -74,6 +74,7 @@ def update_blocks(state: EngineState, now: Now) -> frozenset[str]:
             continue
         if queue in state.blocked_queues:
             state.streak_length = 0  # the streak says nothing about this queue
+
     for pool in state.pools.values():
         if pool.capacity < 0:
             queues.update(map(_queue_of, pool.backlog))

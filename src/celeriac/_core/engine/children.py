@@ -76,10 +76,12 @@ def mark_for_kill(state: EngineState, child: ChildState, seq: int, now: Now, out
     if all(job.interrupted or job.started_at is None for job in child.in_flight.values()):
         kill(child, out)
         return
+
     child.stuck_seqs.add(seq)
     child.leaving = True
     if not child.pool_state.policy.in_main:  # the successor of the main process cannot start beside it
         _replace_early(state, child, out)
+
     unstarted = unstarted_jobs(child)
     if unstarted:
         recall(child, unstarted, out)
@@ -160,13 +162,16 @@ def on_child_up(state: EngineState, event: ChildReady, now: Now, out: StepOutput
     child = state.children.get(event.child)
     if child is None or child.up:
         return
+
     child.up = True
     child.pool_state.is_failing = False
+
     child.base = max(1, event.slots)
     child.slots = child.base
     child.depth = first_depth(state, child)
     if child.pool_state.slots is not None and not child.alone:
         resize_child(state, child, child.pool_state.slots, now, out)
+
     child.progress_at = now.monotonic
     if child.alone:
         start_idle_timer(state, child, now)

@@ -41,6 +41,7 @@ def on_died(state: EngineState, event: ChildDied, now: Now, out: StepOutput) -> 
     child = state.children.pop(event.child, None)
     if child is None:
         return
+
     pool = child.pool_state
     was_host = child in pool.hosts
     if not child.up and not child.killed:
@@ -48,13 +49,17 @@ def on_died(state: EngineState, event: ChildDied, now: Now, out: StepOutput) -> 
     for children in (pool.hosts, pool.spares, pool.alone):
         if child in children:
             children.remove(child)
+
+    # The starts that have waited for a child to exit are due now.
     state.spawns = [start._replace(at=now.monotonic) if start.at == inf else start for start in state.spawns]
+
     crashed, unstarted = _sort_out(child, event, out)
     is_blameless = child.killed or _died_of_interrupt(child, now)
     dispositions = [_crash(state, job, event.reason, now, out, is_blameless=is_blameless) for job in crashed]
     keep_if_repeated(state, crashed, now, out)
     requeue_jobs(state, out, now, unstarted)
     _note_death(state, child, event, crashed, dispositions, now, out)
+
     if not state.stopping:
         has_run_job = child.has_finished_job or bool(crashed)
         failures = 0 if has_run_job else child.failures + 1
@@ -82,11 +87,13 @@ def _sort_out(child: ChildState, event: ChildDied, out: StepOutput) -> tuple[lis
     running = set(event.running)
     unstarted: list[InFlightJob] = []
     crashed: list[InFlightJob] = []
+
     for job in child.in_flight.values():
         if job.message_state == "lost" and (job.interrupted or job.seq in running):
             out.effects.append(OutcomeDropped(job.head, was_stopped=job.interrupted))
         if job.phase == "confirming" or job.message_state == "lost":
             continue  # a confirming job only awaits its confirmation; a lost job belongs to another node
+
         # A job that started but is no longer in its body was about to report, which is not a crash. It still cannot be
         # run again if it is at-most-once or was being stopped.
         has_started = job.started_at is not None and (job.acked or job.final is not None)
@@ -119,6 +126,7 @@ def _crash(state: EngineState, job: InFlightJob, reason: str, now: Now, out: Ste
     if job.final is not None:
         finish_interrupted(state, out, now, job, job.final)
         return f"it was being stopped ({'shutdown' if job.final is SHUTDOWN_FINAL else job.final.error})"
+
     worker_lost = FinalState(FAILURE, "WorkerLostError", (f"the process that ran the task ended: {reason}",))
     if job.acked:
         schedule_failure_path(state, out, now, job, ACK, worker_lost)
@@ -127,6 +135,7 @@ def _crash(state: EngineState, job: InFlightJob, reason: str, now: Now, out: Ste
         cause = Cause.SHUTDOWN if state.is_grace_over else Cause.NEIGHBOUR
         out.items.append(SettleItem(job.receipt, Release(cause=cause), head=job.head))
         return "requeued without counting an attempt"
+
     if task.acks_late is True and task.reject_on_worker_lost is False:
         schedule_failure_path(state, out, now, job, ACK, worker_lost)
         return "it fails, because reject_on_worker_lost is off"
@@ -135,6 +144,7 @@ def _crash(state: EngineState, job: InFlightJob, reason: str, now: Now, out: Ste
         # It was not isolated, so a neighbour may be to blame. With this cause, it is isolated next time.
         out.items.append(SettleItem(job.receipt, Release(cause=Cause.PROCESS_DIED), head=job.head))
         return "requeued without counting an attempt"
+
     return count_crash(state, out, now, job, Bury(str(worker_lost.args[0]), crashed=True), worker_lost)
 
 
@@ -168,6 +178,7 @@ def _note_death(
     out: StepOutput,
 ) -> None:
     lost_jobs = [job for job in child.in_flight.values() if job.message_state == "lost" and job.seq in event.running]
+
     # The signal that stops a job ends a process of its own, even if the job has just finished.
     was_stopped = not child.pool_state.shared and (
         _died_of_interrupt(child, now) or any(job.interrupted for job in lost_jobs)
@@ -176,12 +187,14 @@ def _note_death(
     if not is_expected:
         crashed = [*crashed, *lost_jobs]
         dispositions = [*dispositions, *("its lease was already lost" for _ in lost_jobs)]
+
     fields = {
         "child": child.id,
         "reason": event.reason,
         "running": [job.head.id for job in crashed],
         "tasks": sorted({job.head.task for job in crashed}),
     }
+
     if is_expected and not crashed:
         out.effects.append(LogMessage("debug", "child_ended", "A child process exited.", fields))
     elif child.up and _was_intended(child, crashed):

@@ -79,9 +79,11 @@ def limit_request(
     now_s = now.monotonic
     if not total_capacity or not can_take_messages(state):
         return 0
+
     budget = refill_budget(state, now) - surplus - sum(len(pool.suspects) for pool in state.pools.values())
     if least_capacity:
         return _within_lane_search(state, min(total_capacity, least_capacity + max(0, int(budget))))
+
     search_at = state.rest_at
     if surplus <= 0:
         # Start a new search with the full budget, so that it reaches as far as possible.
@@ -91,6 +93,7 @@ def limit_request(
         if has_demand:
             state.refill_at = search_at
         return 0
+
     # Most messages may be for the full pool, so the capacity of the other pools is not the limit here.
     return _within_lane_search(state, max(0, int(budget)))
 
@@ -116,6 +119,7 @@ def learn_lanes(state: EngineState, arrivals: Sequence[Arrival]) -> None:
     seen_lanes: set[str] = set()
     pools: set[PoolState | None] = set()
     with_backlog: set[PoolState | None] = set()
+
     for arrival in arrivals:
         pool = _only_pool_of_lane(state, arrival)
         lane = "" if pool is None else arrival.delivery.message.lane
@@ -123,6 +127,7 @@ def learn_lanes(state: EngineState, arrivals: Sequence[Arrival]) -> None:
             with_backlog.add(pool)
         seen_lanes.add(lane)
         pools.add(pool)
+
     search = state.lane_search
     size = 2 * len(seen_lanes) + _NEW_LANES
     if with_backlog:
@@ -193,8 +198,10 @@ def _release_due(
     """Release the jobs of a queue whose time is up at `due_by`. `alone` is True for a queue of suspects."""
     if not any(job.release_at <= due_by for job in queue):
         return
+
     if state.may_search and not alone:
         _note_skipped(state, queue, now.monotonic)
+
     remaining_jobs: list[InFlightJob] = []
     first_released: InFlightJob | None = None
     for job in queue:
@@ -206,6 +213,7 @@ def _release_due(
                 first_released = job
         else:
             remaining_jobs.append(job)
+
     queue.clear()
     queue.extend(remaining_jobs)
     if first_released is not None:
@@ -216,6 +224,7 @@ def _release_limited_behind(state: EngineState, released_job: InFlightJob, now: 
     """Hand back the limited jobs that came after a released job. Otherwise they would take the next idle slots."""
     released_limiters: set[Limiter] = set()
     released_seqs: set[int] = set()
+
     for job in state.pool_of(released_job.task).limited_behind:
         assert job.limiter is not None, "a limited job must have a limiter"
         if job.seq > released_job.seq or job.limiter in released_limiters:
@@ -224,6 +233,7 @@ def _release_limited_behind(state: EngineState, released_job: InFlightJob, now: 
             if not state.limits.has_lanes:
                 keep_ticket(job.limiter, job, now.monotonic)
             _release(state, job, now, out, alone=False)
+
     remaining_jobs = [job for job in state.limited if job.seq not in released_seqs]
     state.limited.clear()
     state.limited.extend(remaining_jobs)
@@ -261,6 +271,7 @@ def _release(state: EngineState, job: InFlightJob, now: Now, out: StepOutput, *,
         state.deferral_budget = max(0.0, refill_budget(state, now) - cost)
         rest_s = _REST_S if state.lane_search is None else _LANE_REST_S
         state.rest_at = max(state.rest_at, now.monotonic + rest_s)
+
     if job.is_failure_path:
         settle_without_child(out, job, pause_s)
     elif pause_s and not job.acked:

@@ -55,6 +55,7 @@ def request_messages(state: EngineState, now: Now, out: StepOutput) -> None:
     if state.mixed and not state.policy.searches and state.phase == "serving":
         _request_without_search(state, now, out)
         return
+
     total_capacity = 0
     idle_slots = 0
     has_demand = False
@@ -62,6 +63,7 @@ def request_messages(state: EngineState, now: Now, out: StepOutput) -> None:
     surplus_jobs = 0
     least_capacity = state.policy.batch_max
     least_refill = inf  # among the pools that are full now, the least capacity at the previous step
+
     pools = state.pools_in_use if state.phase == "serving" else ()
     for pool in pools:
         room = _room_in(state, pool, now)
@@ -76,6 +78,7 @@ def request_messages(state: EngineState, now: Now, out: StepOutput) -> None:
         pool.capacity = room.capacity
         if room.idle_slots > 0:
             idle_slots += room.idle_slots
+
     wanted_count = total_capacity
     state.refill_at = inf
     if len(pools) > 1:
@@ -84,6 +87,7 @@ def request_messages(state: EngineState, now: Now, out: StepOutput) -> None:
         wanted_count = limit_request(state, now, total_capacity, least_capacity, surplus_jobs, has_demand=has_demand)
         # The budget refills continuously, so the request would otherwise be enlarged at every step.
         idle_slots //= 2
+
     if wanted_count:
         wanted_count += state.limits.paused_arrivals
     limit = min(wanted_count, state.limits.claim_max)
@@ -103,17 +107,20 @@ def _request_without_search(state: EngineState, now: Now, out: StepOutput) -> No
         room = _room_in(state, pool, now)
         pool.capacity = room.capacity
         rooms.append(room)
+
     if all(room.capacity <= 0 for room in rooms):
         has_demand = has_unused_pool
         if has_unused_pool:
             block_last_queue(state, now)
     else:
         has_demand = any(room.capacity > 0 and room.needs_refill for room in rooms)
+
     blocked_queues = update_blocks(state, now)
     limit = 0
     if has_demand and can_take_messages(state):
         wanted_count = request_size(state, min(room.capacity for room in rooms)) + state.limits.paused_arrivals
         limit = min(wanted_count, state.limits.claim_max)
+
     if limit != state.asked or (limit and blocked_queues != state.blocked_queues):
         state.asked = limit
         state.blocked_queues = blocked_queues
@@ -135,10 +142,12 @@ def _room_in(state: EngineState, pool: PoolState, now: Now) -> _Room:
     idle_slots = -waiting_count
     needs_refill = pool.dormant
     has_ready_child = False
+
     for child in pool.hosts:
         if not child.up or child.leaving:
             continue
         has_ready_child = True
+
         job_count = len(child.in_flight)
         slots = child.slots
         depth = child.depth
@@ -146,6 +155,7 @@ def _room_in(state: EngineState, pool: PoolState, now: Now) -> _Room:
             depth = slots
         if pool.limited_ready:
             depth = min(depth, slots * _LIMITED_PER_SLOT + pool.limited_reserve // len(pool.hosts))
+
         if slots > job_count:
             idle_slots += slots - job_count
             needs_refill = True
@@ -153,6 +163,7 @@ def _room_in(state: EngineState, pool: PoolState, now: Now) -> _Room:
             capacity += depth - job_count
             if job_count * 2 < depth or job_count < slots + child.lead:
                 needs_refill = True
+
     if not has_ready_child:
         capacity += expected_capacity(pool, now)
     elif pool.prefetch_extra is not None:

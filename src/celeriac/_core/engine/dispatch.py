@@ -52,12 +52,14 @@ def _fill_slots(
     idle_children = [child for child in children if len(child.in_flight) < child.slots]
     if len(idle_children) > 1:
         idle_children.sort(key=_load)
+
     turns = deque(idle_children)
     while turns and backlog:
         child = turns.popleft()
         job = backlog.popleft()
         child.progress_at = now.monotonic
         child.blocked = False
+
         if _assign(state, child, job, now, out):
             runs.setdefault(child.id, []).append(job)
         if len(child.in_flight) < child.slots:
@@ -163,11 +165,13 @@ def _start_confirmed(state: EngineState, job: InFlightJob, now: Now, out: StepOu
     if job.message_state == "needs_early_ack":
         job.message_state = "acked"
     elif may_run and job.is_at_most_once:
+        # Its start is recorded. The early acknowledgement needs a second confirmation.
         job.message_state = "needs_early_ack"
         _ask_broker(state, job, out)
         return
     else:
         job.message_state = "leased"
+
     child = _stop_awaiting(state, job, keep=may_run)
     if child is not None:
         job.sent_at = now.monotonic

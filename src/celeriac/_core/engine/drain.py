@@ -38,8 +38,10 @@ def on_stop(state: EngineState, event: StopRequested, now: Now, out: StepOutput)
     state.code = event.code
     if state.stopping:
         return
+
     state.phase = "draining"
     state.spawns.clear()
+
     for child in state.children.values():
         if not child.up:
             kill(child, out)
@@ -48,6 +50,7 @@ def on_stop(state: EngineState, event: StopRequested, now: Now, out: StepOutput)
         jobs = [job for job in unstarted_jobs(child) if not job.acked and not job.is_failure_path]
         if jobs:
             recall(child, jobs, out)
+
     _empty_backlogs(state, out)
 
 
@@ -58,12 +61,15 @@ def drain(state: EngineState, now: Now, out: StepOutput) -> None:
         _end_grace(state, now, out)
     _empty_backlogs(state, out)
     _warn_of_waits(state, now_s, out)
+
     deadlines = (state.waits_note_at, state.ends_at, state.ends_at + CONFIRM_WAIT_S, state.ends_at + EXIT_WAIT_S)
     state.drain_at = min((deadline for deadline in deadlines if deadline > now_s), default=inf)
+
     if state.confirming and now_s < state.ends_at + CONFIRM_WAIT_S:
         return
     if any(state.backlogs) or any(_has_sent_jobs(child) for child in state.children.values()):
         return
+
     for child in state.children.values():
         if child.in_flight:
             child.in_flight.clear()
@@ -72,6 +78,7 @@ def drain(state: EngineState, now: Now, out: StepOutput) -> None:
             kill(child, out)
         leave_if_empty(state, child, now, out)
     state.confirming.clear()
+
     if not state.children:
         state.phase = "exited"
         out.exit = ExitNode(state.code)
@@ -136,6 +143,7 @@ def _empty_backlogs(state: EngineState, out: StepOutput) -> None:
         for queue, children in ((pool.backlog, pool.hosts), (pool.suspects, pool.alone)):
             can_run = not state.is_grace_over and any(child.up and not child.killed for child in children)
             can_run_failure_path = any(not child.leaving for child in children)
+
             for _ in range(len(queue)):
                 job = queue.popleft()
                 runs_in_grace = can_run and (job.is_failure_path or job.acked)
@@ -157,13 +165,16 @@ def _warn_of_waits(state: EngineState, now_s: float, out: StepOutput) -> None:
     if state.waits_noted or state.is_grace_over:
         state.waits_note_at = inf
         return
+
     busy_children = [child for child in state.children.values() if child.in_flight]
     if not busy_children or any(child.waits < len(child.in_flight) for child in busy_children):
         state.waits_note_at = inf
         return
+
     state.waits_note_at = min(state.waits_note_at, now_s + _WAITS_NOTE_S)
     if now_s < state.waits_note_at:
         return
+
     state.waits_noted = True
     state.waits_note_at = inf
     text = (

@@ -21,11 +21,13 @@ def mark_started(
     job.phase = "running"
     job.started_at = started_at
     child.seen += 1
+
     if job.message_state == "lost":
         interrupt_job(state, child, job, now, out)
         return
     if job.cancel is not None and not job.is_failure_path:
         stop_revoked(state, child, job, job.cancel, now, out)
+
     soft_s, hard_s = limits_of(state, job)
     if soft_s is not None:
         state.alarm(started_at + soft_s, SOFT, child.id, job.seq)

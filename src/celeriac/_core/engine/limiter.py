@@ -73,20 +73,24 @@ class Bucket:
         self.key = key
         self.limit = limit
         """With the overrides, if `is_known`."""
+
         self.is_known = False
         self.used_up_at = -inf
         """When it last allowed no further start."""
         self.is_scarce = False
         """Whether that was at, or shortly before, its last answer. Its limiters then ask one at a time."""
+
         self.ask_at = -inf
         """The earliest time for the next request."""
         self.due_at = -inf
         """The same if this node releases a place."""
         self.refused_since = inf
+
         self.asked = 0
         """The number of outstanding requests."""
         self.has_released = False
         """Whether this node has released a place since its last request."""
+
         self.mean_cost: float | None = None
         """The moving average of the costs of the jobs that have arrived, if the limit has a cost."""
 
@@ -154,10 +158,12 @@ class Limiter:
         self.limits = TaskLimits()
         self.buckets: tuple[Bucket, ...] = ()
         """One for each of `limits.shared`. `LimitState.set_limits` sets both."""
+
         self.served_at = now_s - _HEAD_START_S
         """When it last got a permit. Of the limiters that share a bucket, the one that has waited longest asks first."""
         self.started_at = -inf
         """When the last job started."""
+
         self.tickets = 0
         """The number of tickets issued. Jobs start in ticket order."""
         self.front = 0
@@ -166,6 +172,7 @@ class Limiter:
         """The messages that this node has returned to the broker, by task id."""
         self.observed_s = 0.0
         """The moving average of how long the first job in line has waited for a permit and a slot."""
+
         self.asked = 0
         """The number of permits in the outstanding request, or 0."""
         self.asked_reserve = 0
@@ -177,12 +184,14 @@ class Limiter:
         self.asked_at = now_s
         self.answer_s = 0.0
         """How long the state store took to answer the last request."""
+
         self.is_blocked = False
         """Whether it has not asked because a bucket is known to allow no start."""
         self.is_contended = False
         """Whether the last request was refused. The node then asks without keeping a slot free for the answer."""
         self.keeps_slots_until = -inf
         """Until when slots are kept free for the outstanding request."""
+
         self.lane = limit_lane(task, joint_digest(keys))
         self.lanes: set[str] = set()
         """The lanes in which this node has left messages that it could not hold, until they prove to be empty."""
@@ -229,7 +238,10 @@ class Limiter:
 
 
 def limiter_name(task: str, keys: LimitKeys) -> str:
-    """Return the name of a limiter, which is the same on every node."""
+    """Return the name of a limiter, which is the same on every node.
+
+    An example is ``shop.pay:eb737e40d6ac063f0352520f443534d3``, or ``shop.pay:`` if its limits have no key.
+    """
     return f"{task}:{joint_digest(keys)}"
 
 
@@ -271,12 +283,14 @@ class LimitState:
         self.buckets: dict[str, Bucket] = {}
         self.crowds: Counter[Bucket] = Counter()
         """For each scarce bucket, the number of limiters that hold jobs which wait for it."""
+
         self.keys_of: Callable[[Message, TaskLimits], LimitKeys] = lambda _message, _limits: {}
         """Returns the keys of a message under its limits. The node sets it, because the engine decodes nothing."""
         self.costs_of: Callable[[Message, TaskLimits], LimitCosts] = lambda _message, _limits: {}
         """The same for its costs."""
         self.lane_of: Callable[[Message, LaneRule], str] = lambda message, _rule: message.lane
         """Returns the lane of a message under `ordered_by`. The node sets it, too."""
+
         self.late_answer_s = 0.0
         """How long the store took to grant the last permit that found no slot, or a later one if that was faster."""
         self.rare_turns: dict[int, tuple[Turn, ...]] = {}
@@ -285,10 +299,12 @@ class LimitState:
         """The buckets in which a job holds a place, by its sequence number."""
         self.holders: dict[int, Holder] = {}
         """The jobs that have places of their own instead, by their sequence number."""
+
         self.paused = frozenset[str]()
         """The names of the paused tasks."""
         self.paused_arrivals = 0
         """Their messages in the last claim. The next one is larger by as many, to get past their backlog."""
+
         self.defers_cheaply = True
         """False if the broker must publish a copy to delay a message. Deferred messages then return less often."""
         self.is_active = False
@@ -296,6 +312,7 @@ class LimitState:
         self.wake_at = inf
         """When the next limited job is due."""
         self.sweep_at = -inf
+
         self.has_lanes = False
         """Whether the broker has `lanes`. The following attributes are used only if it has."""
         self.skipped: set[str] = set()
@@ -303,12 +320,14 @@ class LimitState:
         """By bucket, its last `BucketAnswer.holder_lanes`. They stay open even if they are in `skipped`."""
         self.has_new_skips = False
         """Whether `skipped` has changed in this step."""
+
         self.refilling: set[Limiter] = set()
         """The limiters that have `Limiter.lanes` and room for more jobs."""
         self.passed = 0
         """The number of messages from other lanes since a limiter last began to refill."""
         self.claim_max = claim_max
         """The largest claim that is unlikely to bring more limited jobs than can be held."""
+
         self.changed: set[Limiter] = set()
         """The limiters whose held jobs may have changed since their lanes were last skipped or reopened."""
         self.reopenings: list[Reopening] = []

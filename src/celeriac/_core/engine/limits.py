@@ -73,34 +73,42 @@ def apply_limits(state: EngineState, now: Now, out: StepOutput) -> None:
         pool.limited_ready = 0
         pool.limited_reserve = 0
         pool.is_reserved = False
+
     if state.first_calls:
         _follow_first_calls(state, now.monotonic)
     without_permit, unused_permits = _advance_line(state, now, out)
+
     if state.limits.permits:
         _release_permits(state, _not_held(state, set(state.limits.permits)), out)
     if state.limits.rare_turns:
         _return_unused_turns(state, out)
+
     kept_slots: Counter[PoolState] = Counter()
     kept_prefetch: Counter[PoolState] = Counter()
     state.limits.crowds.clear()
+    # The limiter that was served longest ago asks first, in case several share a bucket.
     for limiter in sorted(without_permit, key=attrgetter("served_at")):
         jobs = without_permit[limiter]
         pool = state.pool_of(jobs[0].task)
         wanted_count = _permits_wanted(limiter, len(jobs), unused_permits[limiter])
         if wanted_count > 0 and not limiter.asked and _is_open(state, limiter, now.monotonic):
             _request_permits(state, jobs[:wanted_count], limiter, kept_slots[pool], now, out)
+
         if now.monotonic + EPSILON_S < limiter.keeps_slots_until:
             state.limits.wake_at = min(state.limits.wake_at, limiter.keeps_slots_until)
             kept_slots[pool] += min(limiter.asked, max(0, _idle_slots(pool) - kept_slots[pool]))
             kept_prefetch[pool] += limiter.asked_reserve
+
         pool.limited_reserve = max(pool.limited_reserve, expected_reserve(limiter))
         if bucket := limiter.awaited_bucket(now.monotonic):
             state.limits.crowds[bucket] += 1
+
     for pool in state.pools.values():
         pool.awaits_slot = pool.limited_ready > 0
     for pool, count in kept_slots.items():
         pool.limited_ready += count + kept_prefetch[pool]
         pool.is_reserved = count > 0 and len(pool.backlog) > _idle_slots(pool) - count
+
     _finish_step(state, now, out)
 
 
@@ -149,16 +157,19 @@ def _advance_line(
     overdue: set[Limiter] = set()
     behind_seqs = _behind_backlog(state)
     runs: Runs = {}
+
     for job in state.limited:
         limiter = job.limiter
         assert limiter is not None, "a limited job must have a limiter"
         if _hand_back_if_due(state, job, limiter, overdue, now, out):
             continue
+
         if job.permit_at is not None and now.monotonic + EPSILON_S >= job.permit_at + _PERMIT_VALID_S:
             job.permit_at = None
             limiter.is_contended = False
             state.limits.late_answer_s = limiter.answer_s
             _release_permits(state, [job.seq], out)
+
         if job.seq in behind_seqs:
             state.pool_of(job.task).limited_behind.append(job)
         elif job.permit_at is None and limiter.buckets:
@@ -169,9 +180,11 @@ def _advance_line(
             unused_permits[limiter] += 1
             state.limits.wake_at = min(state.limits.wake_at, job.permit_at + _PERMIT_VALID_S)
         remaining_jobs.append(job)
+
     if len(remaining_jobs) < len(state.limited):
         state.limited.clear()
         state.limited.extend(remaining_jobs)
+
     for child_id, jobs in runs.items():
         out.effects.append(RunJobs(child_id, tuple(jobs)))
     return without_permit, unused_permits
@@ -211,6 +224,7 @@ def _hand_back_if_due(
         is_overdue = not _holds_longer(state, job, limiter, now_s)
     if not (state.stopping or is_expired or is_overdue):
         return False
+
     if not state.limits.has_lanes:
         keep_ticket(limiter, job, now_s)
     elif is_overdue and not limiter.buckets:
@@ -235,6 +249,7 @@ def _try_start(state: EngineState, job: InFlightJob, limiter: Limiter, runs: Run
     if start_at > now_s + EPSILON_S:
         state.limits.wake_at = min(state.limits.wake_at, start_at)
         return False
+
     pool = state.pool_of(job.task)
     idle_children = [host for host in pool.hosts if host.takes_jobs and len(host.in_flight) < host.slots]
     if state.is_suspect(job, pool):
@@ -250,8 +265,10 @@ def _try_start(state: EngineState, job: InFlightJob, limiter: Limiter, runs: Run
     else:
         _await_slot(state, pool, count=1, now=now, out=out)
         return False
+
     state.limits.rare_turns.pop(job.seq, None)
     _observe_pace(limiter, waited_s=now_s - max(limiter.started_at, job.held_at))
+
     due_at = max(start_at, job.held_at)
     if 0 <= now_s - due_at <= _CATCH_UP_S:
         limiter.started_at = due_at
@@ -323,12 +340,14 @@ def _request_permits(
     wanted_count = len(jobs)
     pool = state.pool_of(first_job.task)
     idle_slots = _idle_slots(pool) - kept_slots
+
     if not limiter.is_contended or limiter.shared_interval_s >= RARE_S:
         if idle_slots <= 0:
             limiter.is_contended = False
             _await_slot(state, pool, wanted_count, now, out)
             return
         limiter.keeps_slots_until = now_s + _ANSWER_WAIT_S + _LATE_ANSWER_FACTOR * state.limits.late_answer_s
+
     # A place that waits for a slot is lost to other nodes. The turns of a rate come one by one, and may share a slot.
     if limiter.concurrency_max == inf:
         limiter.asked = wanted_count
@@ -337,6 +356,7 @@ def _request_permits(
     limiter.asked_reserve = 0
     if wanted_count > limiter.asked and not limiter.is_contended:
         limiter.asked_reserve = min(wanted_count - limiter.asked, reserve_max(state, pool))
+
     limiter.asked_at = now_s
     limiter.charged_seqs = [job.seq for job in jobs if job.costs]
     requests: list[BucketRequest] = []
@@ -345,6 +365,7 @@ def _request_permits(
         bucket.has_released = False
         costs = () if limit.cost is None else tuple(job.costs[limit.name] for job in jobs if job.costs)
         requests.append(BucketRequest(limit, bucket.key, waited_s=max(0.0, now_s - bucket.refused_since), costs=costs))
+
     request = RequestPermits(
         limiter.name,
         limiter.asked,
@@ -360,11 +381,13 @@ def on_permits(state: EngineState, event: PermitsAnswered, now: Now, out: StepOu
     """Give the granted permits to the first jobs in line, and note when each bucket may be asked again."""
     now_s = now.monotonic
     limiter = state.limits.limiters[event.limiter]
+
     limiter.has_reserve = len(event.starts) > limiter.asked
     limiter.asked = 0
     limiter.answer_s = now_s - limiter.asked_at
     limiter.keeps_slots_until = -inf
     limiter.is_contended = not event.starts
+
     counting_buckets: list[Bucket] = []
     for answer in event.buckets:
         bucket = state.limits.buckets.get(answer.id) or Bucket(answer.limit, NO_KEY)  # the task may have lost it since
@@ -374,20 +397,26 @@ def on_permits(state: EngineState, event: PermitsAnswered, now: Now, out: StepOu
             counting_buckets.append(bucket)
     if not event.starts:
         return
+
     limiter.served_at = now_s
     state.limits.resume_at = -inf
     state.limits.late_answer_s = min(state.limits.late_answer_s, limiter.answer_s)
+
     jobs = {job.seq: job for job in state.limited if job.limiter is limiter and job.permit_at is None}
     seqs = limiter.charged_seqs or list(jobs)
     starts = zip(seqs, event.starts, strict=False)
     permits = [(jobs[seq], start_at) for seq, start_at in starts if seq in jobs]
+
     for job, start_at in permits:
+        # The store answers in wall-clock time, and the engine's deadlines are monotonic.
         job.permit_at = max(now_s, now_s + start_at - now.wall)
         job.release_at = max(job.release_at, job.permit_at + _PERMIT_VALID_S)
         if counting_buckets:
             state.limits.permits[job.seq] = tuple(counting_buckets)
+
     if len(event.starts) > len(permits):
         _release_places(counting_buckets, len(event.starts) - len(permits), out)
+
     if event.rare_turns:
         last = len(event.starts) - 1
         if last < len(seqs) and seqs[last] in jobs:
@@ -401,10 +430,12 @@ def _note_answer(bucket: Bucket, answer: BucketAnswer, now: Now) -> None:
     bucket.asked = max(0, bucket.asked - 1)
     bucket.limit = answer.limit
     bucket.is_known = True
+
     if answer.has_refused:
         bucket.refused_since = min(bucket.refused_since, now_s)
     else:
         bucket.refused_since = inf
+
     bucket.due_at = now_s + answer.due_at - now.wall
     bucket.ask_at = -inf
     if answer.retry_at is not None:
@@ -467,8 +498,10 @@ def on_rate_limit(state: EngineState, event: RateLimitChanged, now: Now, out: St
     old_policy = state.tasks.get(event.task)
     if old_policy is None:
         return
+
     limits = with_task_rate(old_policy.limits or TaskLimits(), event.task, event.rate)
     policy = _change_limits(state, old_policy, limits)
+
     backlog = state.pool_of(policy).backlog
     waiting_jobs = [job for job in backlog if job.task.name == event.task and not (job.is_failure_path or job.limiter)]
     waiting_jobs = [job for job in waiting_jobs if job.seq not in state.limits.holders]
@@ -487,6 +520,7 @@ def on_pauses(state: EngineState, event: PausesChanged, _now: Now, out: StepOutp
             _change_limits(state, old_policy, replace(old_policy.limits or TaskLimits(), is_paused=is_paused))
             word = "paused" if is_paused else "resumed"
             out.effects.append(LogMessage("warning", f"task_{word}", f"Task {name} is {word}.", {"task": name}))
+
     state.limits.paused = event.tasks
     state.limits.paused_arrivals = 0
 

@@ -73,6 +73,7 @@ def split_claim(
     """Yield the plain messages of a claim as batches, and each other message by itself, in the order of the claim."""
     names = _names_if_plain(arrivals)
     tasks = {name: task for name in set(names) if (task := state.tasks.get(name)) and is_plain_task(task)}
+
     start = 0
     for is_plain, group in groupby(names, key=tasks.__contains__):
         part_names = list(group)
@@ -81,6 +82,7 @@ def split_claim(
         if not is_plain:
             yield from part
             continue
+
         seqs = count(state.next_seq)
         state.next_seq += len(part)
         policies = map(tasks.__getitem__, part_names)
@@ -96,6 +98,7 @@ def _names_if_plain(arrivals: Sequence[Arrival]) -> list[str]:
         head = arrival.head
         message = delivery.message
         properties = message.properties
+
         if (
             head is None
             or head.linked

@@ -30,14 +30,17 @@ def adjust_children(state: EngineState, pool: PoolState, now: Now, out: StepOutp
     """Add children in place of those whose jobs wait, or turn surplus children into spares."""
     if state.stopping:
         return
+
     # A spare does not help if its own job is waiting too, so count again after each one.
     while pool.spares and count_missing(state, pool) > 0:
         pool.hosts.append(pool.spares.pop())
+
     missing_count = count_missing(state, pool)
     for _ in range(missing_count):
         spawn(state, out, pool)
     if missing_count >= 0:
         return
+
     missing_count += _cancel_spawns(state, pool, -missing_count)
     # The least busy children go first. A child with a waiting job stays.
     idle_first = sorted(
@@ -47,6 +50,7 @@ def adjust_children(state: EngineState, pool: PoolState, now: Now, out: StepOutp
         pool.hosts.remove(child)
         pool.spares.append(child)
         start_idle_timer(state, child, now)
+
         unstarted = unstarted_jobs(child)
         if unstarted:
             recall(child, unstarted, out)
@@ -79,6 +83,7 @@ def retire_spare(state: EngineState, child: ChildState, now: Now, out: StepOutpu
     child.has_idle_alarm = False
     if child not in child.pool_state.spares and not child.alone:
         return
+
     retire_at = max(child.progress_at, child.idle_since) + LINGER_S
     if child.in_flight or not child.up or retire_at > now.monotonic:
         child.has_idle_alarm = True
@@ -96,16 +101,19 @@ def on_resize(state: EngineState, event: ResizeRequested, now: Now, out: StepOut
     pool = state.default_pool if event.pool is None else state.pools.get(event.pool)
     if pool is None:
         return
+
     pool.target = max(0, event.children)
     if event.slots is not None and pool.shared:
         pool.slots = event.slots
         for child in pool.hosts:
             if child.up:
                 resize_child(state, child, event.slots, now, out)
+
     if pool.policy.size_min is None:
         if not pool.dormant:
             _resize(state, pool, now, out)
         return
+
     # An autoscaled pool without children must still ask for a message, so it becomes an on-demand pool of one child.
     is_busy = pool.backlog or pool.suspects or any(child.in_flight for child in (*pool.hosts, *pool.spares))
     pool.dormant = not pool.target and not is_busy
@@ -117,13 +125,16 @@ def on_resize(state: EngineState, event: ResizeRequested, now: Now, out: StepOut
 def _resize(state: EngineState, pool: PoolState, now: Now, out: StepOutput) -> None:
     if state.stopping:
         return
+
     missing_count = count_missing(state, pool)
     if missing_count >= 0:
         adjust_children(state, pool, now, out)
         return
+
     missing_count += _cancel_spawns(state, pool, -missing_count)
     staying_children = [child for child in pool.hosts if child.replace and not child.waits]
     staying_children.sort(key=lambda child: (child.up, len(child.in_flight)))
+
     for child in staying_children[: max(0, -missing_count)]:
         child.replace = False
         child.leaving = True

@@ -102,6 +102,7 @@ def update_prefetch(state: EngineState, now: Now) -> None:
         if now.busy_s > policy.overrun_s:
             # If a slow commit counted as the jobs' time, the slowest brokers would get the smallest batches.
             elapsed_s = min(elapsed_s, max(elapsed_s - now.busy_s, child.done_s / min(child.slots, child.done)))
+
         sample_s = elapsed_s / child.done
         average_s = child.avg_s
         if average_s is None:
@@ -109,16 +110,19 @@ def update_prefetch(state: EngineState, now: Now) -> None:
         else:
             average_s += (sample_s - average_s) * (_SLOWER if sample_s > average_s else _FASTER)
         child.avg_s = average_s
+
         child.done = 0
         child.done_s = 0.0
         child.blocked = False
         child.progress_at = now_s
+
         if policy.prefetch_multiplier is None:
             _set_depth(state, child, average_s)
         if child.in_flight:
             child.check_at = min(child.check_at, now_s + policy.overrun_s)
         else:
             child.check_at = inf  # no job can overrun, so the node need not wake up
+
     state.progressed.clear()
 
 
@@ -150,6 +154,7 @@ def check_overruns(state: EngineState, now: Now, out: StepOutput) -> None:
     for child in state.children.values():
         if child.check_at > now_s + EPSILON_S:
             continue
+
         job_count = len(child.in_flight)
         allowance_s = _allowance_s(state, child)
         if not job_count:

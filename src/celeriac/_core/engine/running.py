@@ -119,10 +119,12 @@ def on_succeeded(state: EngineState, event: JobsSucceeded, now: Now, out: StepOu
     child = state.children.get(event.child)
     if child is None:
         return
+
     in_flight = child.in_flight
     items = out.items
     is_timed = now.busy_s > state.policy.overrun_s
     count = len(event.successes)
+
     for success in event.successes:
         job = in_flight.get(success.seq)
         if job is None or not job.is_plain or job.started_at is not None or job.message_state == "lost":
@@ -130,10 +132,12 @@ def on_succeeded(state: EngineState, event: JobsSucceeded, now: Now, out: StepOu
             on_finished(state, finished, now, out)
             count -= 1
             continue
+
         del in_flight[job.seq]
         items.append(SettleItem(job.arrival.delivery.receipt, ACK, success.records, (), job.head))
         if is_timed:
             child.done_s += least_time_s(job, success)
+
     if count:
         _count_finished(state, child, count)
         _after_finished(state, child, now, out, is_retiring=False)
@@ -281,6 +285,7 @@ def on_returned(state: EngineState, event: JobsReturned, now: Now, out: StepOutp
     child = state.children.get(event.child)
     if child is None:
         return
+
     recalled_seqs = child.recalls.popleft() if child.recalls else ()
     returned_jobs: list[InFlightJob] = []
     for seq in event.seqs:
@@ -294,12 +299,15 @@ def on_returned(state: EngineState, event: JobsReturned, now: Now, out: StepOutp
                 stop_waiting(state, child, job, now, out)
         returned_jobs.append(job)
     requeue_jobs(state, out, now, returned_jobs)
+
     if child.retired:
         return
+
     for seq in recalled_seqs:
         job = child.in_flight.get(seq)
         if job is not None and job.started_at is None:
             mark_started(state, child, job, now.monotonic, now, out)
+
     if child.leaving:
         leave_if_empty(state, child, now, out)
 
@@ -308,12 +316,14 @@ def fire_alarms(state: EngineState, now: Now, out: StepOutput) -> None:
     """Handle the alarms that are due."""
     if len(state.alarms) > ALARMS_MANY:
         _drop_stale_alarms(state)
+
     alarms = state.alarms
     while alarms and alarms[0].at <= now.monotonic:
         alarm = heapq.heappop(alarms)
         child = state.children.get(alarm.child)
         if child is None:
             continue
+
         if alarm.kind == END:
             _end(state, child, now, out)
         elif alarm.kind == SPARE:
@@ -332,11 +342,13 @@ def _enforce_time_limit(state: EngineState, child: ChildState, alarm: Alarm, now
     job = child.in_flight[alarm.seq]
     if job.started_at is None or (job.interrupted and alarm.kind == SOFT):
         return
+
     soft_s, hard_s = limits_of(state, job)
     limit_s = soft_s if alarm.kind == SOFT else hard_s
     # A job that was returned and restarted has a new deadline with its own alarm.
     if limit_s is None or job.started_at + limit_s > now.monotonic + EPSILON_S:
         return
+
     if alarm.kind == SOFT:
         out.effects.append(InterruptJob(child.id, job.seq, "soft"))
     elif job.interrupted:  # it keeps the outcome of its termination, but its time to unwind ends with the limit
@@ -441,6 +453,7 @@ def on_lease_lost(state: EngineState, event: LeaseLost, now: Now, out: StepOutpu
     for queue in state.backlogs:
         for job in [job for job in queue if job.receipt in receipts]:
             queue.remove(job)
+
     for child in state.children.values():
         jobs_to_recall: list[InFlightJob] = []
         for job in child.in_flight.values():

@@ -299,6 +299,7 @@ def requeue_jobs(state: EngineState, out: StepOutput, now: Now, jobs: Sequence[I
         job.phase = "pending"
         job.sent_at = 0.0
         job.started_at = None  # a dead child's job may have been seen to start
+
         if job.message_state == "lost":
             continue
         if job.is_failure_path:  # it keeps the deadline with which it was queued

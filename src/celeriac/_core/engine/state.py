@@ -265,12 +265,14 @@ class ChildState:
         self.pool_state = pool_state
         self.alone = alone
         """Whether the child runs only suspect jobs, one at a time."""
+
         self.base = 0
         """The number of slots while no job is waiting."""
         self.slots = 0
         """The number of jobs that can run at once. Jobs that wait for results do not occupy a slot."""
         self.waits = 0
         """The number of jobs that are waiting for results."""
+
         self.up = False
         """Whether the child has reported that it is ready."""
         self.leaving = False
@@ -286,28 +288,33 @@ class ChildState:
         self.killed = False
         self.stuck_seqs: set[int] = set()
         """The jobs that ignore an interrupt. Unless they end, the child is killed once its other jobs finish."""
+
         self.has_finished_job = False
         """Whether the child has finished at least one job."""
         self.failures = failures
         """The number of consecutive predecessors that died without finishing a job."""
+
         self.in_flight: dict[int, InFlightJob] = {}
         """The jobs by sequence number, in dispatch order. The first `slots` of them run and the rest are queued."""
         self.awaiting = 0
         """The number of jobs that reserve a slot until the broker confirms them."""
         self.seen = 0
         """The number of jobs that were seen to start."""
+
         self.done = 0
         """The number of jobs that finished in this step."""
         self.done_s = 0.0
         """The least time that those jobs took. It is kept only after a slow commit, which hides their real time."""
         self.avg_s: float | None = None
         """The moving average of seconds per job while the child had work."""
+
         self.depth = 1
         """How many jobs the child may hold, running and queued together (`celeriac._core.engine.prefetch`)."""
         self.lead = 0
         """The part of `depth` that is queued behind the slots to keep them busy while a distant broker answers."""
         self.blocked = False
         """Whether all slots are occupied by jobs that take longer than expected, so that no job is queued here."""
+
         self.progress_at = 0.0
         """When the child last finished a job, or received one while a slot was idle."""
         self.check_at = inf
@@ -371,6 +378,7 @@ class PoolState:
         self.name = policy.name
         self.shared = policy.is_shared
         """Whether one child of the pool may run several jobs at once."""
+
         self.target = policy.children
         self.dormant = on_demand
         """True until the first task needs this on-demand pool."""
@@ -383,24 +391,29 @@ class PoolState:
         elif policy.size_min is not None:
             self.target = max(1, policy.size_min)
             self.dormant = not policy.size_min
+
         self.started_at = -inf
         """When the on-demand pool was started."""
+
         self.hosts: list[ChildState] = []
         """The children that receive ordinary jobs."""
         self.spares: list[ChildState] = []
         """Surplus children left over from replacing those whose jobs waited. They finish their jobs and get no more."""
         self.alone: list[ChildState] = []
         """The children that run suspect jobs, one at a time each."""
+
         self.backlog: deque[InFlightJob] = deque()
         """Claimed jobs that are not in any child. Usually empty."""
         self.suspects: deque[InFlightJob] = deque()
         """The backlog of jobs that must run in a process of their own."""
+
         self.capacity = 0
         """How many more jobs fitted at the last request for messages."""
         self.delayed_until = -inf
         """When the last job that found this pool stalled is delivered again."""
         self.prefetch_extra: int | None = None
         """The latest `PrefetchChanged.extra`. It is relative, so that the prefetch follows the size of the pool."""
+
         self.limited_reserve = 0
         """How many limited jobs are worth claiming for the next reserve (`celeriac._core.engine.reserve`)."""
         self.limited_behind: list[InFlightJob] = []
@@ -411,6 +424,7 @@ class PoolState:
         """Whether one of those jobs has found no idle slot. The others have one, and wait for their permits."""
         self.is_reserved = False
         """Whether the idle slots are kept for limited jobs whose permits are about to arrive."""
+
         self.once_share = 0.0
         """The moving average of the share of arrivals that need an idle slot (at-most-once or unrecorded)."""
         self.noted_at = -inf
@@ -534,6 +548,7 @@ class EngineState:
         self.tasks = tasks
         self.pinned = policy.prefetch_multiplier is not None
         """Whether the user has fixed the prefetch, with the setting or from code, instead of letting it adapt."""
+
         # The default pool is never started on demand, because its demand is what brings in the first messages.
         self.pools = {
             pool.name: PoolState(pool, on_demand=pool.on_demand and index > 0)
@@ -548,6 +563,7 @@ class EngineState:
         """Whether the worker has several pools, so that one queue may hold messages for different pools."""
         self.pools_in_use = dict.fromkeys(self._first_pools_in_use(), -inf)
         """The pools that the node claims for, and when it last met a task for each (`celeriac._core.engine.pool_use`)."""
+
         self.limited: deque[InFlightJob] = deque()
         """The jobs that wait for their rate limit or concurrency limit."""
         self.resuming: deque[InFlightJob] = deque()
@@ -558,20 +574,24 @@ class EngineState:
         self.backlogs = (*queues, self.limited, self.resuming)
         """The backlog and the suspect queue of every pool, the limited jobs, and the resuming ones."""
         self.limits = LimitState(policy.batch_max)
+
         self.children: dict[int, ChildState] = {}
         self.spawns: list[PendingSpawn] = []
         """Children to start."""
         self.confirming: dict[Receipt, InFlightJob] = {}
         self.alarms: list[Alarm] = []
         """A heap, with the earliest alarm first."""
+
         self.progressed: list[ChildState] = []
         """The children that finished a job in this step."""
         self.check_at = inf
         """The earliest `check_at` of all children."""
+
         self.asked = 0
         """The limit of the outstanding `RequestMessages`, or 0."""
         self.refill_s = 0.0
         """The latest `Delivered.refill_s`."""
+
         self.deferral_budget = policy.deferrals_per_s_max / 2
         """How many messages may be set aside now, as of `deferral_budget_at`."""
         self.deferral_budget_at = -inf
@@ -582,6 +602,7 @@ class EngineState:
         self.lane_search: LaneSearch | None = None
         self.shared_lanes = self._lanes_of_several_pools() if self.mixed else frozenset()
         """The parameters of `fair_by` whose lanes can have messages for more than one pool."""
+
         self.blocks: dict[str, QueueBlock] = {}
         self.blocked_queues: frozenset[str] = frozenset()
         """Those of the last `RequestMessages`."""
@@ -592,8 +613,10 @@ class EngineState:
         """How many of the latest messages were all for `streak_pool`."""
         self.refill_at = inf
         """When the set-aside budget or a block allows another request, if the node is waiting for that."""
+
         self.next_seq = 1
         self.next_child = 1
+
         self.phase: NodePhase = "serving"
         self.ends_at = inf
         """When the grace period ends."""
@@ -603,6 +626,7 @@ class EngineState:
         """When to warn that all running jobs are waiting for results, if that is still true then."""
         self.waits_noted = False
         self.code = 0
+
         self.unfit_calls: dict[tuple[str, float], str] = {}
         """Why calls do not fit this worker's tasks, by task id and `UnfitMark.since_at`."""
         self.unknown_noted: dict[str, float] = {}

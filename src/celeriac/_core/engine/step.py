@@ -150,14 +150,17 @@ def step(state: EngineState, events: Sequence[Event], now: Now) -> list[Effect]:
     else:
         for event in events:
             _HANDLERS[type(event)](state, event, now, out)
+
         _handle_due(state, now, out)
         for pool in state.pools.values():
             if pool.backlog or pool.suspects:
                 _dispatch_pool(state, pool, now, out)
+
         request_messages(state, now, out)
         if state.phase != "serving":
             drain(state, now, out)
         state.wake_at = _next_wake(state)
+
     # Dispatch first, so that children work while the node commits. Then commit, and then claim more.
     effects = out.effects
     if out.items:
@@ -220,19 +223,23 @@ def _next_wake(state: EngineState) -> float | None:
     """Check the invariants that hold between steps, and return the time of the next timer."""
     assert 0 <= state.asked <= state.policy.batch_max, "the outstanding message request exceeds batch_max"
     assert state.phase != "exited" or state.idle(), "the node exited while it holds jobs"
+
     check_at = inf
     for child in state.children.values():
         assert 0 <= child.seen <= len(child.in_flight), "more jobs were seen to begin than the child holds"
         assert child.up or not child.in_flight, "a child that is not up holds jobs"
         check_at = min(check_at, child.check_at)
     state.check_at = check_at
+
     if state.phase == "exited":
         return None
+
     due_at = min(check_at, state.alarms[0].at) if state.alarms else check_at
     for queue in state.backlogs:
         for job in queue:
             due_at = min(due_at, job.release_at)
     for pending_spawn in state.spawns:
         due_at = min(due_at, pending_spawn.at)
+
     due_at = min(due_at, state.refill_at, state.limits.wake_at, state.drain_at)
     return None if due_at == inf else due_at

@@ -24,13 +24,16 @@ def on_waits(state: EngineState, event: JobWaiting, now: Now, out: StepOutput) -
     child = state.children.get(event.child)
     if child is None:
         return
+
     job = child.in_flight.get(event.seq)
     if job is None or job.phase in ("waiting", "confirming"):
         return
+
     if job.started_at is None:
         mark_started(state, child, job, now.monotonic, now, out)
     job.phase = "waiting"
     child.waits += 1
+
     pool = child.pool_state
     if pool.shared:
         update_slots(state, child)
@@ -43,6 +46,7 @@ def on_waits(state: EngineState, event: JobWaiting, now: Now, out: StepOutput) -
         adjust_children(state, pool, now, out)
         waiting_children = sum(1 for host in pool.hosts if host.waits)
         is_over_bound = waiting_children > state.policy.extra_max
+
     if is_over_bound:
         _warn_of_deadlock(pool, now, out)
 

@@ -80,6 +80,7 @@ def execute(
     run.parent = peek_run()
     run.run_coroutine = run_coroutine
     token = set_current_run(run)
+
     try:
         started = clock.monotonic()
         try:
@@ -90,8 +91,10 @@ def execute(
                     raise run.broken_by
                 if task._celeriac.preload_function is not None:
                     task._celeriac.ensure_preloaded()
+
                 if "before_start" in hooks:
                     _call_to_end(run, partial(task.before_start, run.context.id or "", args, kwargs))
+
                 if run.durable is None:
                     value = task._celeriac.perform(args, kwargs)
                 else:
@@ -112,6 +115,7 @@ def execute(
             outcome = raised_outcome(error, clock.monotonic() - started)
         else:
             outcome = Outcome(states.SUCCESS, value, None, None, None, clock.monotonic() - started)
+
         if run.output is not None:
             run.output.finish(outcome.state)
         if finalize is not None:
@@ -142,6 +146,7 @@ async def execute_async(
     task_id = run.context.id or ""
     hooks = task._celeriac.own_hooks
     set_current_run(run)
+
     started = clock.monotonic()
     try:
         try:
@@ -150,8 +155,10 @@ async def execute_async(
                 raise run.broken_by
             if task._celeriac.preload_function is not None:
                 await task._celeriac.aensure_preloaded()
+
             if "before_start" in hooks and run.hooks is not None:
                 await run.hooks.acall(run, partial(task.before_start, task_id, args, kwargs))
+
             if run.durable is None:
                 value = task._celeriac.perform(args, kwargs)
             else:
@@ -166,6 +173,7 @@ async def execute_async(
         outcome = raised_outcome(translate(error), clock.monotonic() - started)
     else:
         outcome = Outcome(states.SUCCESS, value, runtime_s=clock.monotonic() - started)
+
     if run.output is not None:
         await run.output.afinish(outcome.state)
     outcome = finalize(outcome)
@@ -194,11 +202,13 @@ def raised_outcome(error: BaseException, runtime_s: float = 0.0) -> Outcome:
         failure = RuntimeError(_E_RETRY_WITHOUT_RUN)  # nothing was sent, so the state RETRY would never end
         failure.__cause__ = error
         error = failure
+
     cause: BaseException = error
     if isinstance(error, Suspended) and error.messages:
         return Outcome(states.SUSPENDED, raised=error, runtime_s=runtime_s)
     if isinstance(error, Revoked):
         return Outcome(states.REVOKED, raised=error, runtime_s=runtime_s)
+
     if isinstance(error, Retry):
         state = states.RETRY
         if isinstance(error.exc, BaseException):
@@ -211,6 +221,7 @@ def raised_outcome(error: BaseException, runtime_s: float = 0.0) -> Outcome:
         state = states.FAILURE
         if isinstance(error, MemoryError):  # free the body's variables first: to record the failure takes memory
             traceback.clear_frames(error.__traceback__)
+
     if state in (states.IGNORED, states.REJECTED):
         return Outcome(state, error=error, raised=error, runtime_s=runtime_s)
     add_remedy(cause)
@@ -233,13 +244,16 @@ def call_hooks(
     if run.ended_by is not None and outcome.state != states.SUCCESS:
         run.on_outcome = None
         return  # the node decides the final state, and another run calls the hooks for it
+
     task = run.task
     state = outcome.state
     run.has_final_state = state in states.READY_STATES and not run.retry_calls
+
     if state == states.SUCCESS or outcome.raised is None:
         _report_outcome(run, outcome, args, kwargs, hook_failed)
     else:
         call_while_handling(outcome.raised, partial(_report_outcome, run, outcome, args, kwargs, hook_failed))
+
     if "after_return" in task._celeriac.own_hooks and state in (states.SUCCESS, states.FAILURE):
         value = outcome.value if state == states.SUCCESS else outcome.error
         # As in Celery, no einfo is passed here and no exception is being handled, even for failures.
@@ -257,12 +271,14 @@ def _report_outcome(
     error = outcome.error
     task_id = run.context.id or ""
     hooks = task._celeriac.own_hooks
+
     if state == states.SUCCESS and "on_success" in hooks:
         _call(run, "on_success", hook_failed, task.on_success, outcome.value, task_id, args, kwargs)
     elif state == states.FAILURE and "on_failure" in hooks:
         _call(run, "on_failure", hook_failed, task.on_failure, error, task_id, args, kwargs, outcome.einfo)
     elif state == states.RETRY and "on_retry" in hooks:
         _call(run, "on_retry", hook_failed, task.on_retry, error, task_id, args, kwargs, outcome.einfo)
+
     # It refers to the run, so dropping it here lets the run be freed without a garbage collection.
     on_outcome = run.on_outcome
     run.on_outcome = None
@@ -336,10 +352,12 @@ def release(error: BaseException | None) -> None:
         link = pending_errors.pop()
         if link is None or id(link) in seen_ids:
             continue
+
         seen_ids.add(id(link))
         traceback.clear_frames(link.__traceback__)
         # A class may forbid assignment to __traceback__, as a frozen dataclass does.
         BaseException.with_traceback(link, None)
+
         pending_errors += (link.__cause__, link.__context__)
         pending_errors += members_of(link)
         if isinstance(link, Retry) and isinstance(link.exc, BaseException):

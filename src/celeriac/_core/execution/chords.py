@@ -295,6 +295,7 @@ def join_chords(workflow: ChordWorkflow, ends: Iterable[HeaderOutcome]) -> Itera
         if (position.group_id, position.task_id) in seen:
             continue
         seen.add((position.group_id, position.task_id))
+
         completed = None
         revoked_owners: tuple[str, ...] = ()
         error: BaseException
@@ -321,11 +322,13 @@ def join_chords(workflow: ChordWorkflow, ends: Iterable[HeaderOutcome]) -> Itera
             else:
                 yield from messages
                 continue
+
         if revoked_owners:
             yield from workflow.body_revoked(position, error)
             error = revocation_of_body(revoked_owners, map(plain, position.following)) or error
         else:
             yield from workflow.body_failed(position, error)
+
         # The body may itself be in the header of an outer chord, which would otherwise wait forever.
         outer = skipped_positions(map(plain, position.following), position.reply_to)
         keep_s = 0.0 if completed is None else completed.keep_s
@@ -342,6 +345,7 @@ def _count(workflow: ChordWorkflow, end: HeaderOutcome) -> CompletedHeader | Non
     except BackendError as error:
         failed = header_outcome(workflow.env, end.position, states.FAILURE, error)
         completed = retry_backend_call(partial(workflow.count, replace(failed.part, limits=limits)))
+
     if completed is not None and completed.dropped:
         text = (
             f"Dropped the {completed.dropped} oldest failed chords, whose bodies will not run after a retry. The limits "
@@ -363,6 +367,7 @@ def retry_backend_call(do: Callable[[], R], run: Run | None = None) -> R:
     """
     ends_at = time.monotonic() + _UNAVAILABLE_S_MAX
     pause_s = _RETRY_FIRST_S
+
     while True:
         try:
             return do()
@@ -371,6 +376,7 @@ def retry_backend_call(do: Callable[[], R], run: Run | None = None) -> R:
                 ends_at = min(ends_at, time.monotonic() + _STOPPING_UNCONFIRMED_S_MAX)
             if isinstance(exc, SchemaTooNew) or time.monotonic() + pause_s > ends_at:
                 raise
+
             if pause_s == _RETRY_FIRST_S:
                 log_server_error(
                     "workflow_backend_unavailable", f"a workflow waits for the result store, trying again: {exc}"
@@ -402,6 +408,7 @@ def header_outcome(
     if kept is not None and state == states.SUCCESS:
         kept[task_id] = value
         value = None
+
     try:
         data = value.dump(value.value, env.serializer) if type(value) is PassedResult else value
         entry = encode_part(position.group_id, task_id, state, data, env.serializer)
@@ -409,10 +416,12 @@ def header_outcome(
         reported = exc if isinstance(exc, EncodeError) else EncodeError(str(exc))
         state = states.FAILURE
         entry = encode_part(position.group_id, task_id, states.FAILURE, reported, env.serializer)
+
     reference = None if offload is None else offload(entry)
     if reference is not None:
         entry = OFFLOADED + reference
     entry = sign_part(position.group_id, entry)
+
     is_failure = state != states.SUCCESS
     if is_failure and _unpacker(env) is not None:
         keep_s = 0.0  # the body may run in spite of the failure, so the chord is not kept to be resumed
@@ -424,19 +433,23 @@ def header_outcome(
 def _decode_results(workflow: ChordWorkflow, group_id: str, completed: CompletedHeader) -> list[Any] | PassedResult:
     if not completed.entries:
         raise ChordError("the header results have expired (result_expires) or were evicted from the result store")
+
     formats = entry_formats(workflow.env.serializer.name, workflow.env.accept)
     kept = workflow.env.header_values or {}
     may_have_marks = workflow.env.serializer.content_type == WITHOUT_KEYS.content_type
+
     entries = []
     for signed in completed.entries:
         encoded = _restored(workflow, verify_part(group_id, signed))
         may_have_marks = may_have_marks or UNSET_BYTES in encoded
         task_id, state, value = decode_part(group_id, encoded, formats)
         entries.append(HeaderEntry(task_id, state, kept.get(task_id, value)))
+
     _raise_if_body_is_revoked(entries)
     unpack = _unpacker(workflow.env)
     if unpack is not None:
         entries = [HeaderEntry(entry.task_id, states.SUCCESS, unpack(entry)) for entry in entries]
+
     results = results_of(entries, decode_saved_group(completed.saved, formats) if completed.saved else None)
     return PassedResult(without_marks(results), dumped_as(results)) if may_have_marks else results
 

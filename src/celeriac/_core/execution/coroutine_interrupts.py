@@ -113,6 +113,7 @@ class GuardedCoroutine(InterruptibleCoroutine):
     def _step(self, call: Callable[[Any], Any], value: Any) -> Any:
         guard = self._guard
         depth = guard.inside
+
         while True:
             try:
                 guard.leave()
@@ -124,6 +125,7 @@ class GuardedCoroutine(InterruptibleCoroutine):
                 guard.inside = depth
                 if is_finished(self.coroutine):
                     raise
+
                 # The interrupt arrived just before or after the coroutine's own code.
                 call = self.coroutine.throw
                 value = as_cancelled(error)

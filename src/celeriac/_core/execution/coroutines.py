@@ -111,6 +111,7 @@ class CoroutineRunner:
         if running_loop() is not None:
             run_there: Callable[..., Any] = self if _may_wait_for_preload_loop() else asyncio.run
             return call_on_new_thread(partial(_with_locals, run_there, coroutine))
+
         run = get_worker_run()
         # Outside a green pool, a loop in a greenlet would count as running in all greenlets.
         is_movable = (run is None or run.custom_call is None) and not has_green_threads()
@@ -123,9 +124,11 @@ class CoroutineRunner:
             run_to_end = self._run
         else:
             return asyncio.run(coroutine)
+
         guard = self._guard
         if guard is None:
             return run_to_end(coroutine)
+
         try:
             guard.enter()
         except BaseException:
@@ -221,18 +224,21 @@ class CoroutineRunner:
         unwrapped = _unwrap_interrupts(coroutine)
         guard = self._guard
         interruptible = InterruptibleCoroutine(unwrapped) if guard is None else GuardedCoroutine(unwrapped, guard)
+
         # The type stubs require a real coroutine; asyncio only requires its methods.
         body: Any = interruptible
         # Bypass any task factory set by user code, which is meant for the user's own asyncio tasks.
         task = asyncio.Task(body, loop=loop)
         interruptible.task = task
         self.interruptible = interruptible
+
         try:
             return loop.run_until_complete(task)
         finally:
             self.interruptible = None
             if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:
                 coroutine.close()  # interrupted before its first step
+
             if not task.done():
                 self._end(loop, task)
             elif not task.cancelled():
@@ -323,6 +329,7 @@ async def run_in_thread(call: Callable[[T], R], given: T) -> R:
     while not over.done():
         with suppress(asyncio.CancelledError):
             await asyncio.wait([over])
+
     if errors:
         raise errors[0]
     return ends[0]
@@ -356,6 +363,7 @@ def call_on_new_thread(call: Callable[[], Any]) -> Any:
     thread = threading.Thread(target=context.run, args=(target,), name="coroutine", daemon=True)
     thread.start()
     thread.join()  # no timeout: the task body may take any time
+
     if errors:
         raise errors[0]
     return ends[0]

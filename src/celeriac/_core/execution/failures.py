@@ -44,6 +44,7 @@ def failure_record(
     if isinstance(error, (SystemExit, KeyboardInterrupt)):
         # A client that raises the stored exception, as Celery's does, would exit.
         error = TaskError(f"the task ended with {format_exception(error)}")
+
     try:
         record = encode_failure(head, error, traceback, done_at, state)
         require_fit(len(record.payload), bytes_max, "the exception")
@@ -87,7 +88,8 @@ def shown_outcome(call: object, outcome: Outcome) -> Outcome:
 def _raising_line(error: BaseException, task_module: str) -> str:
     """Return the innermost line of the application in the traceback, else that of a library, else an empty string.
 
-    The path starts at the top package, so that it is the same in every release directory and on every machine.
+    The path starts at the top package, so that it is the same in every release directory and on every machine. An
+    example is ``shop/tasks.py:42``.
     """
     best = ""
     is_application = False
@@ -97,6 +99,7 @@ def _raising_line(error: BaseException, task_module: str) -> str:
         package = module.partition(".")[0]
         if package in _OWN_PACKAGES or path.startswith("<"):
             continue
+
         is_own = package == task_module.partition(".")[0] or not _is_library(path)
         if is_own or not is_application:
             parts = path.split(os.sep)  # noqa: PTH206

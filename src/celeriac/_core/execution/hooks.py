@@ -89,6 +89,7 @@ class RunHooks:
 
         threads_max = 1 if is_batch_item(run) else THREADS_MAX  # the items of a batch keep their order
         call = OffLoopCall(hook, context, thread_pool("hooks", threads_max))
+
         try:
             await asyncio.get_running_loop().run_in_executor(call.executor, call.run)
         except asyncio.CancelledError:

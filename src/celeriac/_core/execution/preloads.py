@@ -84,14 +84,17 @@ class Preloads:
             self.loop = share_a_loop()
             CoroutineRunner()(value)
             return None
+
         # What an ordinary function returns is not ours to close: it may be a client that `functools.cache` keeps.
         if not isinstance(value, (ContextDecorator, AsyncContextDecorator)) and not isinstance(function, type):
             return None
+
         if isinstance(value, AbstractAsyncContextManager):
             held = _HeldContext(function, value, on_error=partial(self._loaded.pop, function, None))
             self.loop = share_a_loop()
             CoroutineRunner()(held.enter(self.loop))
             return held.leave
+
         if not isinstance(value, AbstractContextManager):
             return None
         value.__enter__()
@@ -106,6 +109,7 @@ class Preloads:
                     leave()
             except Exception as error:  # noqa: BLE001 - the others must be left too
                 _log_error(function, error)
+
         self._loop_locks.clear()
         self.loop = None
         preload_loop.is_shared = False
@@ -159,9 +163,11 @@ class _HeldContext:
                 f"the preload {name_of(self._function)} cannot be entered, because a task that waits for this one "
                 "blocks the event loop; run a task with this preload before that one"
             )
+
         entered: asyncio.Future[None] = loop.create_future()
         self._is_over = asyncio.Event()
         self._holder = Context().run(loop.create_task, self._hold(entered))  # not as part of the current run
+
         await asyncio.wait([entered, self._holder], return_when=asyncio.FIRST_COMPLETED)
         if not entered.done():
             self._holder.result()
@@ -188,6 +194,7 @@ class _HeldContext:
         loop = self._holder.get_loop()
         if loop.is_closed():
             return
+
         if not self._is_on_test_loop:
             CoroutineRunner()(self._leave())
         elif running_loop() is not None:  # the caller cannot wait

@@ -89,6 +89,7 @@ class RunSignals:
         """Send `task_postrun`. The state and value are None if the run was interrupted or has no outcome."""
         if not task_postrun.receivers:
             return
+
         run = self._run
         fields = self._fields
         state = None
@@ -99,6 +100,7 @@ class RunSignals:
         elif outcome is not None and run.ended_by is None:
             state = outcome.state
             value = outcome.raised
+
         self._send(
             task_postrun,
             {
@@ -132,6 +134,7 @@ class RunSignals:
         run = self._run
         named["signal"] = signal
         named["sender"] = run.task
+
         hooks = run.hooks
         call = None
         if hooks is not None and (hooks.deferred or not all(map(_is_internal, signal.receivers))):
@@ -139,6 +142,7 @@ class RunSignals:
                 hooks.defer(str(signal.name), partial(signal.adeliver, named, partial(hooks.acall, run)))
                 return
             call = partial(hooks.call, run)
+
         token = set_current_run(run)
         try:
             signal.deliver(named, call)

@@ -150,6 +150,7 @@ class _Limit:
         self._guard = shield.mine
         self._task = _current_task()
         self._earlier_cancellations = _cancellations_of(self._task)
+
         self._is_armed = True
         """False once the error is on its way or the block has ended."""
         self._has_cancelled = False
@@ -166,8 +167,10 @@ class _Limit:
         elif is_green:
             greenlet = importlib.import_module("greenlet").getcurrent()
             self._cancel_timer = call_in_hub(limit_s, partial(self._throw_into, greenlet))
+
         if timer_thread.signal_at(self.at, self.raise_in_caller) or is_green:
             return
+
         if self._task is not None:
             # In any other asyncio task, an asynchronous exception could arrive in the code of the loop.
             coroutine: object = self._task.get_coro()
@@ -185,10 +188,12 @@ class _Limit:
         self._cancel_timer = None
         if cancel_timer is not None:
             cancel_timer()
+
         if self._must_uncancel:
             self._must_uncancel = False
             getattr(self._task, "uncancel", int)()  # Python counts cancellations from 3.11 on
             self._interrupt_abandoned_calls()
+
         guard = self._guard
         if guard is shield.mine:
             guard.enter()

@@ -57,8 +57,10 @@ class Subtasks:
             run.subtasks = None
             for task in self._own(run):
                 task.cancel()
+
         if pending := self.pending():
             await asyncio.wait(pending, timeout=_POLL_S)
+
         own = self._own(run)
         if own:
             log_tasks.subtasks_left(run, _names_of(own), _NOT_ENDED)
@@ -129,9 +131,11 @@ def _create_task(loop: asyncio.AbstractEventLoop, coro: Any, **options: Any) -> 
     run = owner_of_subtasks()
     if run is None:
         return task
+
     frame = sys._getframe(1)  # noqa: SLF001 - documented
     while frame.f_back is not None and frame.f_globals.get("__name__") in _FORWARDING_MODULES:
         frame = frame.f_back
+
     if run.subtasks is None:
         run.subtasks = Subtasks()
     parent = asyncio.current_task(loop)
@@ -160,13 +164,16 @@ def _installation_of(module: str) -> Path | None:
     depth = module.count(".") + (path.stem == "__init__")
     if depth >= len(path.parents):
         return None
+
     folder = path.parents[depth]
     # `importlib.metadata` would parse every row, and check that its file exists, while the event loop waits.
+    # A row has the form ``httpx/_client.py,sha256=DIGEST,SIZE``.
     row_start = b"\n" + os.fsencode(path.relative_to(folder).as_posix()) + b","
     for record in folder.glob("*.dist-info/RECORD"):
         with suppress(OSError):
             if row_start in b"\n" + record.read_bytes():
                 return record
+
     # The package managers of operating systems leave the list of files out.
     return path if folder.name in ("site-packages", "dist-packages") else None
 

@@ -69,6 +69,7 @@ class ThreadCall(asyncio.Future[Any]):
         """Make the call, on the executor's thread."""
         own = shield.mine
         self._guard = shield.mine = ThreadGuard()
+
         try:
             try:
                 self._is_open = True

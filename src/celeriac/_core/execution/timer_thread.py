@@ -77,11 +77,13 @@ class TimerThread:
             now = time.monotonic()
             on_thread = self._on_thread.copy()
             signal_times = self._in_handler.copy().values()
+
             for action, at in on_thread.items():
                 if at <= now:
                     action()
             if any(at <= now for at in signal_times):
                 signal_main_thread(self._main_thread, _SIGNAL)
+
             times = [at if at > now else now + _REPEAT_S for at in (*on_thread.values(), *signal_times)]
             self._wake_at = min(times, default=inf)
             self._wakeup.acquire(timeout=min(self._wake_at - now, _WAIT_MAX_S))

@@ -138,6 +138,7 @@ class Workflow(Struct, eq=False):
             return
         if not (links.callbacks or links.next_step):  # the common case: only a chord header task
             return
+
         if run.dump_result is not None:
             value = PassedResult(value, run.dump_result)
         step = None if links.callbacks else links.next_step[0]
@@ -153,6 +154,7 @@ class Workflow(Struct, eq=False):
             followed = after_success(links, value, ids)
             self.messages = (*self._messages_of(followed.callbacks), *self.step_messages(followed.next_step))
             self.children = [*map(_tuple_of, followed.children)]
+
         for child in self.children:
             run.task.add_trail(child)
 
@@ -175,17 +177,20 @@ class Workflow(Struct, eq=False):
         """
         self.discard_success()
         run = self.run
+
         state = states.FAILURE if outcome.state == states.REJECTED else outcome.state
         error = outcome.error
         if state not in (*states.PROPAGATE_STATES, states.IGNORED) or error is None or run.retry_calls:
             return
         if run.ended_by is not None:  # the node determines the final state and concludes it in another run
             return
+
         remaining = [*map(plain, self.fields.chain or ())]
         if state == states.IGNORED:  # `Ignore` itself would end the caller without a result
             error = TaskError(f"task {self.fields.task}[{self.fields.id}] has raised Ignore, so it has no result")
         else:
             self.records = tuple(self._ended(remaining, state, error, outcome.traceback))
+
         token = enter_run(run)
         try:
             self._fail_members(remaining, error, failed_id=self.fields.id)
@@ -207,6 +212,7 @@ class Workflow(Struct, eq=False):
             return
         if outcome.state == states.SUCCESS and self.position is None and not self.headers:
             return
+
         token = enter_run(self.run)
         try:
             counted = self._as_counted(outcome)
@@ -218,6 +224,7 @@ class Workflow(Struct, eq=False):
                 else:
                     records.append(item)
             self.records = (*self.records, *records)
+
             if self.headers:
                 retry_backend_call(partial(self._counter().register_chords, self.headers))
         finally:
@@ -247,6 +254,7 @@ class Workflow(Struct, eq=False):
         env = self.env
         own = self.position
         error = outcome.error
+
         if outcome.state == states.SUCCESS:
             if own is None:
                 return ()
@@ -255,6 +263,7 @@ class Workflow(Struct, eq=False):
             if self.run.dump_result is not None:
                 value = PassedResult(value, self.run.dump_result)
             end = header_outcome(env, own, states.SUCCESS, value, offload=offload)
+
             # If the node cannot count a result, it runs the task again.
             if (
                 env.deferred is not None
@@ -263,6 +272,7 @@ class Workflow(Struct, eq=False):
             ):
                 return ()
             return (end,)
+
         if error is None or outcome.state == states.RETRY or self.run.ended_by is not None:  # the last as in `end`
             return ()
         return self._failed_ends(outcome.state, error)
@@ -274,8 +284,10 @@ class Workflow(Struct, eq=False):
         remaining = [*map(plain, self.fields.chain or ())]
         state = states.REVOKED if run_state == states.REVOKED else states.FAILURE
         skipped = skipped_positions(remaining, self.fields.reply_to)
+
         keep_s = self._keep_s(run_state, error)
         error = revocation_of_body(set(self.revoked_owners) - {self.fields.id}, remaining) or error
+
         # Only the first entry names this task, because Redis would count equal entries as one.
         ends = [
             header_outcome(env, position, states.FAILURE, error, "" if at or own else self.fields.id, keep_s)
@@ -298,17 +310,20 @@ class Workflow(Struct, eq=False):
         policy = task._celeriac.policy
         if state == states.REVOKED:
             return 0.0
+
         # Most of our own errors, such as a lost process, may make a dead letter whatever the policy says.
         is_ordinary = not isinstance(error, (CeleriacError, Interruption)) or isinstance(error, _ORDINARY_ERRORS)
         if isinstance(error, TimeLimitExceeded):
             is_ordinary = policy.acks_on_timeout is not False
         elif isinstance(error, TypeError):
             is_ordinary = UNFIT_PROPERTY not in self.fields.properties
+
         if state != states.FAILURE or not is_ordinary or policy.acks_on_failure is False:
             return results.dead_expires_s or _UNLIMITED_S
         with suppress(TypeError):  # the task has changed `throws` since it was checked
             if isinstance(error, task.throws):
                 return 0.0
+
         is_kept = policy.keep_failures and results.keeps_failures
         return (results.failure_limits.expires_s or _UNLIMITED_S) if is_kept else 0.0
 
@@ -374,6 +389,7 @@ class Workflow(Struct, eq=False):
         headers: list[ChordHeader] = []
         if self.env.counter is None:
             actions = self.run.task._celeriac.share_chords(actions)
+
         for start in actions:
             if isinstance(start, BeginChord):
                 if not self._counter().has_chord_store():
@@ -384,6 +400,7 @@ class Workflow(Struct, eq=False):
             elif headers:  # an override has passed the call on by itself, so it may finish before this run does
                 retry_backend_call(partial(self._counter().register_chords, headers))
                 headers = []
+
         self.headers += headers
         return messages
 
@@ -500,12 +517,14 @@ class Workflow(Struct, eq=False):
         sent: list[Node] = []
         errbacks = [each for each in errbacks if not (type(each) is Leaf and each.task == NOTIFY_TASK)]  # for Celery
         self.errbacks_ran |= bool(errbacks)
+
         for errback in errbacks:
             task = self._called(errback)
             if task is not None and isinstance(errback, Leaf):
                 self._call(task, errback, context, error, traceback)
             else:
                 sent.append(errback)
+
         try:
             new_id = self.derived_ids(failed_id, states.FAILURE)
             actions = errback_starts(sent, failed_id, self.links.reply_to, new_id)
@@ -514,6 +533,7 @@ class Workflow(Struct, eq=False):
         except Exception as exc:  # noqa: BLE001 - logged; the task has already failed
             log_tasks.errback_failed(self.fields, "all of them", exc)
             return
+
         for start in actions:
             try:
                 messages = self._messages_of([start])
@@ -583,6 +603,7 @@ def read_workflow(env: WorkflowEnv, tasks: Mapping[str, Runnable], run: Run, fie
         links = Links(callbacks, errbacks, next_step=(step.node,), rest=step.rest, reply_to=fields.reply_to)
     else:
         links = Links(callbacks, errbacks, reply_to=fields.reply_to)
+
     position = None
     if fields.chord:
         if not (run.task._celeriac if env.counter is None else env.counter).has_chord_store():

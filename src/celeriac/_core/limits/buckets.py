@@ -131,7 +131,10 @@ def cost_of(waiters: Sequence[Waiter]) -> float:
 
 
 def bucket_id(name: str, digest: str) -> str:
-    """Return what identifies a bucket on every node, given the limit's name and the digest of the key."""
+    """Return what identifies a bucket on every node, given the limit's name and the digest of the key.
+
+    An example is ``stripe:eb737e40d6ac063f0352520f443534d3``, or ``stripe:`` if the limit has no key.
+    """
     return f"{name}:{digest}"
 
 
@@ -151,11 +154,13 @@ def decide(
     buckets = list(zip(limits, records, strict=True))
     amounts = [allowed(limit, record, asker) for limit, record in buckets]
     refusals = [not amount for amount in amounts]
+
     count = int(min(wanted, *amounts))
     if count:
         turns = [(first_turn_at(limit, record, asker), limit) for limit, record in buckets]
         starts = tuple(max(at + asker.offset_s(limit, index) for at, limit in turns) for index in range(count))
         return Decision(starts, [granted(limit, record, asker, count) for limit, record in buckets], refusals)
+
     changed = [without_waiter(record, asker) for record in records]
     if sum(refusals) == 1:  # a position in one bucket would hold up others while the asker waits for a second one
         index = refusals.index(True)
@@ -221,6 +226,7 @@ def granted(limit: SharedLimit, record: BucketRecord, asker: Asker, count: int) 
     counts = {record.minute - 1: record.starts_before, record.minute: record.starts}
     if limit.concurrency_max:
         record = with_places(record, asker.node, record.running.get(asker.node, 0) + count)
+
     return replace(
         without_waiter(record, asker),
         last_at=first_turn_at(limit, record, asker) + asker.offset_s(limit, count - 1),

@@ -42,7 +42,7 @@ def check_concurrency(concurrency: object) -> None:
 
 
 def rate_text(rate: object) -> str:
-    """Return a valid rate with its unit, or "" if it is no limit."""
+    """Return a valid rate with its unit, such as ``5/s`` for 5, or "" if it is no limit."""
     if not rate_interval_s(rate):
         return ""
     text = str(rate).replace(" ", "")
@@ -165,15 +165,18 @@ def key_arguments(function: Callable[..., Any], names: object) -> tuple[KeyArgum
     wanted = parameter_names(names)
     if not wanted:
         return ()
+
     parameters = signature_of(function).parameters.values()
     named = {one.name: one for one in parameters if one.kind not in {one.VAR_POSITIONAL, one.VAR_KEYWORD}}
     positional = [name for name, one in named.items() if one.kind is not one.KEYWORD_ONLY]
+
     found: list[KeyArgument] = []
     for declared in wanted:
         name, *fields = declared.split(".")
         one = named.get(name)
         if one is None and not any(other.kind is other.VAR_KEYWORD for other in parameters):
             raise ValueError(f"{name!r} is not a parameter of the function; it has {', '.join(named) or 'none'}")
+
         default = None if one is None or one.default is one.empty else one.default
         position = positional.index(name) if name in positional else None
         path = _path_in(resolved_hints(function).get(name), fields) if fields else ()

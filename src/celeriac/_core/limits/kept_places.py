@@ -46,7 +46,7 @@ def lanes_of_holders(leases: Iterable[KeptPlaces], now: float) -> frozenset[str]
 
 
 def holder_of(message: Message) -> str:
-    """Return the name under which the task of a message keeps places."""
+    """Return the name under which the task of a message keeps places: ``task:be498459afe6738542636b403808705b``."""
     return HOLDER_START + digest_of([message.task, message.id])
 
 

@@ -146,15 +146,18 @@ def _as_text(value: Any) -> object:
         return value
     if isinstance(value, (list, tuple)):
         return [_as_text(item) for item in value]
+
     if isinstance(value, Decimal) and abs(value.adjusted()) > _EXPONENT_MAX:
         return value
     if isinstance(value, (int, float, Decimal)):
         text = format(Decimal(repr(float(value)) if isinstance(value, float) else value), "f")
         return text.rstrip("0").rstrip(".") if "." in text else text
+
     if isinstance(value, datetime) and value.tzinfo is not None:
         return value.astimezone(timezone.utc).isoformat()
     if isinstance(value, date):
         return value.isoformat()
+
     if any(kind.__module__ == "uuid" for kind in type(value).__mro__):  # without the cost of importing that
         return str(value)
     if isinstance(value, bytes):
@@ -163,14 +166,17 @@ def _as_text(value: Any) -> object:
 
 
 def _canonical(value: Any, *, with_unset: bool = False) -> str:
+    """Return the text from which a digest is made, such as ``{"a":b'01',"b":[1,"x"]}``."""
     if value is None or isinstance(value, (str, int, float)):
         return json.dumps(value)
     if isinstance(value, bytes):
         return f"b'{value.hex()}'"
+
     if isinstance(value, (Mapping, list, tuple, set, frozenset)):
         is_plain = type(value).__module__ in {"builtins", "collections"}
         items = _items_of(value, with_unset=with_unset)
         return items + ("" if is_plain else _canonical([type(value), getattr(value, "__dict__", None)]))
+
     state = value.__qualname__ if isinstance(value, (type, FunctionType)) else _state_of(value, with_unset=with_unset)
     if not isinstance(state, str):
         return f"({_canonical(state, with_unset=with_unset)})"

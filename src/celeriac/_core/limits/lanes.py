@@ -2,6 +2,15 @@
 
 A name holds a digest and not the value, which may be long or secret. Names must stay the same across releases, because
 an ordered key whose lane changes loses its order.
+
+These are the lanes of the task ``shop.pay`` for the tenant ``acme``, in an app without a secret::
+
+    fair:tenant:ded3b73dbc432110499689a2ef7a0559                      fair_by="tenant"
+    limit:shop.pay:1900fecbb650c2501144d90b4bf245c2                   a limit for each tenant
+    limit:shop.pay:1900fecbb650c2501144d90b4bf245c2:e8f7d3d3fa862bb2  the same, for messages from that fair lane
+    limit::shop.pay:d793634e6c75c1d4ef3940ca1d381a57                  limits without a key
+    limit::shop.pay:d793634e6c75c1d4ef3940ca1d381a57:p                the task is paused
+    limit:shop.pay:places:kept                                        continuations that have their places
 """
 
 from __future__ import annotations

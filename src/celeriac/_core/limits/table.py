@@ -140,6 +140,7 @@ class LimitTable:
             keys += _bucket_key(bucket_id(limit.name, digest)), *_override_keys(limit.name, digest).values()
         keys = list(dict.fromkeys(keys))
         found = dict(zip(keys, self._kv.get_many(keys), strict=True))
+
         buckets: list[StoredBucket] = []
         for declared, digest in wanted:
             limit = declared
@@ -147,6 +148,7 @@ class LimitTable:
             for scope, key in _override_keys(limit.name, digest).items():
                 override = _decode(found[key], dict[str, Override], {}).get(scope)
                 limit = limit if override is None else override.apply(limit)
+
             name = bucket_id(limit.name, digest)
             data = found[_bucket_key(name)]
             buckets.append(

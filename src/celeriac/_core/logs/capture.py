@@ -43,14 +43,17 @@ def _format_and_keep(
     record: logging.LogRecord,
 ) -> str:
     formatted = format_record(record)
+
     run = peek_run() or only_run()
     while run is not None and run.log is None:  # a task that the worker's task has called
         run = run.parent
     if run is None or run.is_over:
         return formatted
+
     log = run.log
     if log is None or log.last_record == (id(record), record.created):
         return formatted
+
     is_printed = record.name == logger_names.REDIRECTED
     if is_printed or not str(record.pathname).startswith(PACKAGE_DIR):
         log.last_record = id(record), record.created

@@ -109,12 +109,14 @@ class JsonFormatter(logging.Formatter):
             "pid": record.process,
             "message": record.getMessage(),
         }
+
         if self._hostname:
             line["hostname"] = self._hostname
         name, task_id = current_task_names()
         if task_id != NO_TASK:
             line["task"] = name
             line["task_id"] = task_id
+
         for name, value in record.__dict__.items():
             if name not in _RECORD_ATTRIBUTES:
                 line.setdefault(name, value)
@@ -122,6 +124,7 @@ class JsonFormatter(logging.Formatter):
             line["exception"] = self.formatException(record.exc_info)
         if record.stack_info:
             line["stack"] = record.stack_info
+
         try:
             return self._encode(line).decode()
         except (ValueError, TypeError, RecursionError, OverflowError):

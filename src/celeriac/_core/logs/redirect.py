@@ -80,18 +80,21 @@ class RedirectedStream(io.TextIOBase):
             with suppress(OSError, ValueError, AttributeError):
                 self.original.write(text)
             return len(text)
+
         if pending.text and pending.run is not peek_run():
             self.flush()
         *lines, rest = (pending.text + text).split("\n")
         if len(rest) > _LINE_CHARS_MAX:
             lines.append(rest)
             rest = ""
+
         pending.text = rest
         pending.run = peek_run() if rest else None
         if rest:
             UNFINISHED_LINES[id(vars(pending))] = self
         else:
             UNFINISHED_LINES.pop(id(vars(pending)), None)
+
         for line in lines:
             self._log(line)
         return len(text)
@@ -100,11 +103,13 @@ class RedirectedStream(io.TextIOBase):
         """Log the buffered partial line."""
         if not UNFINISHED_LINES:  # a greenlet's first use of `_pending` is costly
             return
+
         pending = self._pending
         try:
             text = pending.text
         except RuntimeError:
             return  # greenlet-local state is gone during interpreter shutdown; raising would change the exit code
+
         if text and not pending.logging:
             token = set_current_run(pending.run)
             pending.text = ""

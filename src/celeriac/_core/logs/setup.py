@@ -96,6 +96,8 @@ def file_name_of(pattern: str, hostname: str, index: int) -> str:
 
     ``%i`` is the process index, and ``%I`` the index with a leading dash (empty for 0). ``%p`` is the node name, ``%n``
     its part before the @, ``%h`` the host after it and ``%d`` the host's domain. ``%%`` is a percent sign.
+
+    For example, ``%n%I.log`` becomes ``celery-2.log`` in process 2 of ``celery@example.com``.
     """
     name, _, host = hostname.partition("@")
     values = {
@@ -107,6 +109,7 @@ def file_name_of(pattern: str, hostname: str, index: int) -> str:
         "d": host.partition(".")[2],
         "%": "%",
     }
+
     parts: list[str] = []
     rest = iter(pattern)
     for char in rest:
@@ -256,6 +259,7 @@ def write_info(logger: logging.Logger, action: str, *messages: str) -> bool:
     handler = _only_own_handler()
     if options is None or handler is None or not _passes_unseen(logger, action):
         return False
+
     formatter = handler.formatter
     if type(formatter) is not ColorFormatter:
         return False
@@ -263,6 +267,7 @@ def write_info(logger: logging.Logger, action: str, *messages: str) -> bool:
     lock = handler.lock
     if prefix is None or lock is None or handler.stream is None:
         return False
+
     with lock:
         if type(handler) is _LogFile:
             handler.reopenIfNeeded()
@@ -321,6 +326,7 @@ def setup_logs(options: LogOptions) -> Callable[[], None]:
     """
     level = level_of(options.level)
     redirect_level = level_of(options.redirect_stdouts_level)
+
     before = _installed.options
     is_forked = _installed.pid != os.getpid()
     if is_forked and before is not None and replace(before, process=options.process, index=options.index) == options:
@@ -329,6 +335,7 @@ def setup_logs(options: LogOptions) -> Callable[[], None]:
         for handler in _installed.files:
             handler.switch_to(_file_of(options) or "")
         return _installed.undo
+
     _installed.undo()
     _installed.options = options
     _installed.pid = os.getpid()

@@ -167,12 +167,14 @@ def _failed(fields: RequestFields, outcome: Outcome, expected: bool) -> None:
     level = logging.INFO if expected else logging.ERROR
     if not logger.isEnabledFor(level):
         return
+
     data = _data(
         fields,
         runtime=outcome.runtime_s,
         exc=format_exception(outcome.error) if outcome.error is not None else "",
         traceback=(outcome.traceback or "").rstrip(),
     )
+
     if expected:
         _write(level, "task.raised_expected", LOG_EXPECTED, data)
     else:
@@ -318,12 +320,14 @@ def _write(level: int, action: str, text: str, data: Mapping[str, Any], error: B
     target = received_logger if text is LOG_RECEIVED else logger
     if not target.isEnabledFor(level):  # fast path: called several times per task
         return
+
     try:
         shown = data
         if not (data["id"].isprintable() and data["name"].isprintable()):
             shown = {**data, "id": on_one_line(data["id"]), "name": on_one_line(data["name"])}
         if level == logging.INFO and error is None and write_info(target, action, text % shown):
             return
+
         # `Logger.log` would search the stack for its caller, which is always this function.
         exc_info = None if error is None else (type(error), error, error.__traceback__)
         record = target.makeRecord(target.name, level, __file__, 0, text, (dict(shown),), exc_info, "_write")

@@ -109,23 +109,28 @@ class AsyncioHost:
         self._channel = NodeChannel(sockets)
         self._registry = SlotRegistry(self._channel, slot_range, limits, self._waits)
         self._registry.on_capacity_locked = self._on_capacity_locked
+
         self._factory = factory
         cores = os.cpu_count() or 1
         threads_max = min(_THREADS_MAX, cores + _THREADS_BESIDE_CORES)
         self._executor = ThreadExecutor(self._channel, self._registry, factory.make_runner, threads_max)
+
         self._waiting: deque[JobFrame] = deque()
         """Coroutine jobs that have not started. The registry lock guards this and the next two attributes."""
         self._free: list[LoopSlot] = []
         self._starting = 0
         """The number of slots whose asyncio task has been created but has not yet taken a job."""
+
         self._ended: list[LoopSlot] = []
         """Slots whose outcomes have not been sent yet."""
         self._interrupts: list[LoopInterrupt] = []
         """Replaced only by the control thread."""
+
         self._context = contextvars.copy_context()
         """The context of the host's own callbacks, so that no run inherits the variables of another."""
         self._thread = threading.get_ident()
         self._watch = LoopWatch(self._call, self._run_on_loop)
+
         self._is_copy = False
         self._stops = False
         self._ends_soon = False
@@ -142,13 +147,16 @@ class AsyncioHost:
         self._loop = loop
         track_subtasks(loop)
         track_thread_calls(loop)
+
         sys.setswitchinterval(_SWITCH_S)
         loop.set_exception_handler(_log_loop_error)
         set_handler(SOFT_SIGNAL, self._on_signal)
         after_fork(self._forked)
+
         channel.listen(self, self._registry.fail)
         channel.send_frame(ReadyFrame(os.getpid()))
         self._remove_reader = add_reader(loop, channel.data, self._readable)
+
         self._run_loop()
         if self._registry.failure is not None or not self._registry.is_leaving:
             loop.close()  # so that shutdown code cannot resume the unfinished jobs, which will run elsewhere
@@ -209,10 +217,12 @@ class AsyncioHost:
         """Report a coroutine that blocks the loop, and retry pending interrupts, with a signal in that case."""
         if self._registry.running and (report := self._watch.sample(time.monotonic())):
             self._channel.send_frame(report)
+
         retry_s = self._executor.retry_interrupts()
         wait_s = SAMPLE_S if retry_s is None else min(retry_s, SAMPLE_S)
         if not self._interrupts:
             return wait_s
+
         self._interrupts = [
             pending for pending in self._interrupts if not pending.is_done and pending.loop_slot.seq == pending.seq
         ]
@@ -254,9 +264,11 @@ class AsyncioHost:
         """Raise a pending interrupt directly in its coroutine, if that coroutine is blocking the loop."""
         if not self._interrupts or self._is_copy or not self._loop.is_running():
             return
+
         task = asyncio.current_task(self._loop)
         if task is None or is_between_steps(frame):
             return
+
         for pending in self._interrupts:
             loop_slot = pending.loop_slot
             if pending.is_done or loop_slot.seq != pending.seq or loop_slot.task is not task:
@@ -320,6 +332,7 @@ class AsyncioHost:
                 loop_slot = self._new_slot(registry.free.pop())
             else:
                 return
+
             # asyncio accepts it as a coroutine; the type stubs do not.
             body: Any = InterruptibleCoroutine(self._run_job(loop_slot))
             loop_slot.interruptible = loop_slot.runner.on_loop = body
@@ -345,12 +358,15 @@ class AsyncioHost:
             except BaseException as exc:  # noqa: BLE001 - the main thread raises it again
                 self._registry.fail(exc, job.seq)
                 return
+
             if self._is_copy:
                 # The task forked and this is the forked process. Only the original reports the outcome.
                 os._exit(0)
+
             self._registry.waits.forget(job.seq)
             retiring = self._registry.is_last(job.seq, result.retires)
             self._channel.buffer(pack_done(job, result, retiring, loop_slot.runner.perform))
+
         if not self._ended:
             # Send after this loop iteration, so that all its outcomes go in one write.
             self._loop.call_soon(self._send_outcomes, context=self._context)
@@ -373,10 +389,12 @@ class AsyncioHost:
         ended = self._ended
         self._ended = []
         registry = self._registry
+
         try:
             self._channel.flush()
         except OSError as exc:
             registry.fail(exc)
+
         with registry.lock:
             for loop_slot in ended:
                 if loop_slot.seq:
@@ -390,6 +408,7 @@ class AsyncioHost:
                 self._free.append(loop_slot)
             self._wake_threads_locked()
             self._begin_locked()
+
         if registry.is_leaving:
             self._end()
 

@@ -70,6 +70,7 @@ class BlockedScope:
         except BaseException:
             guard.leave()
             raise
+
         try:
             guard.leave()
         except BaseException:

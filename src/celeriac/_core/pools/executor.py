@@ -113,20 +113,24 @@ class ThreadExecutor:
         """Performs a job so that it does not see the local state of an earlier one. Called on a slot's thread."""
         self.waiting: deque[JobFrame] = deque()
         """Jobs that have not started. Guarded by the registry lock."""
+
         self._channel = channel
         self._registry = registry
         self._make_runner = make_runner
         self._threads_max = threads_max
+
         self._busy: set[int] = set()
         """Jobs that run on threads and are not blocked."""
         self._slots: list[_Slot] = []
         self._idle: list[_Slot] = []
+
         self._started = 0
         """The number of jobs started since the last `wake_some_locked`."""
         self._wave = 1
         """How many threads are woken next."""
         self._waking = 0
         """The number of woken threads that have not yet checked the queue."""
+
         self._interrupts: list[_PendingInterrupt] = []
         """Used only by the control thread."""
         self._pid = os.getpid()
@@ -204,13 +208,16 @@ class ThreadExecutor:
         slot = pending.slot
         seq = pending.seq
         error = pending.error
+
         if slot.seq != seq:
             return True
         if now < pending.not_before or now - slot.interrupted_at < _APART_S:
             return False
+
         if delay_s := slot.runner.postponement_s(error):
             pending.not_before = now + delay_s
             return False
+
         if not slot.guard.send_interrupt(error, lambda: slot.seq == seq and slot.runner.accept_interrupt(error)):
             return False
         slot.interrupted_at = now
@@ -224,6 +231,7 @@ class ThreadExecutor:
         slot.thread = threading.Thread(
             target=self._work, args=(slot,), name=f"slot-{len(self._slots) + 1}", daemon=True
         )
+
         try:
             slot.thread.start()
         except RuntimeError:
@@ -235,6 +243,7 @@ class ThreadExecutor:
             )
             self._threads_max = len(self._slots)
             return False
+
         registry.free.pop()
         self._slots.append(slot)
         return True
@@ -268,11 +277,13 @@ class ThreadExecutor:
                     slot.seq = 0
                     if registry.on_capacity_locked is not None:
                         registry.on_capacity_locked()
+
                 if is_woken:
                     self._waking -= 1
                 if registry.is_leaving:
                     registry.slot_table.clear(slot.record)
                     return None
+
                 if self.waiting and registry.busy < registry.slots and len(self._busy) < self._threads_max:
                     job = self.waiting.popleft()
                     slot.seq = job.seq
@@ -280,8 +291,10 @@ class ThreadExecutor:
                     self._busy.add(job.seq)
                     self._started += 1
                     return job
+
                 registry.slot_table.clear(slot.record)
                 self._idle.append(slot)
+
             slot.wake.acquire()  # until there is work, or the host ends
             is_woken = True
 
@@ -296,9 +309,11 @@ class ThreadExecutor:
             slot.guard.close()
             name = type(reported_error(error)).__name__
             result = slot.runner.perform(replace(job, final_state=("FAILURE", name, error.args, (), False, None)))
+
         if os.getpid() != self._pid:
             # The task forked and this is the forked process. Only the original reports the outcome.
             os._exit(0)
+
         registry.waits.forget(job.seq)
         self._channel.send(pack_done(job, result, registry.is_last(job.seq, result.retires), slot.runner.perform))
 

@@ -182,10 +182,12 @@ class GreenHost(ThreadsHost):
         """Interrupt a task that blocks the hub, and with it the control greenlet. The node signals after each interrupt."""
         if _is_switching(frame):  # the exception would leave the greenlet without its loop
             return
+
         guard = shield.mine
         for order in self._green_channel.peek_control():
             if not isinstance(order, InterruptFrame) or order in self._raised:
                 continue
+
             slot = self._registry.running.get(order.seq)
             error = error_of(order)
             if slot is not None and slot.guard is guard and slot.runner.accept_interrupt(error):

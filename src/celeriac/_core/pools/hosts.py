@@ -170,6 +170,7 @@ def pack_failure(job: JobFrame, error: Exception, retiring: bool, perform: Perfo
     """Pack a final failure for a job whose outcome cannot be packed."""
     reason = f"its outcome cannot be sent to the node: {error}"
     failed = perform(replace(job, final_state=("FAILURE", "EncodeError", (reason,), (), False, None)))
+
     try:
         return pack(
             DoneFrame(

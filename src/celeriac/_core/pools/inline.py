@@ -69,12 +69,14 @@ class InlineSelector(selectors.DefaultSelector):
         self.child_end = _MemorySocket(child_sock, self._on_child_readable)
         self.node_end.peer = self.child_end
         self.child_end.peer = self.node_end
+
         self._wake = wake
         self._turns: Iterator[bool] = iter(())
         self._turn_lock = threading.Lock()
         self._turn_lock.acquire()  # for `drive`, which has the turns
         self._variables = contextvars.Context()
         """Keeps the context variables that tasks set away from the node."""
+
         self._child_key: selectors.SelectorKey | None = None
         self._has_skipped = False
         self._is_running = True
@@ -90,11 +92,13 @@ class InlineSelector(selectors.DefaultSelector):
         if may_skip and self._child_key is not None and self.node_end.unread:
             self._has_skipped = True  # the outcome's caller may be waiting; the descriptors get the next turn
             return [(self._child_key, selectors.EVENT_READ)]
+
         self._has_skipped = False
         self._is_selecting = True  # before the look, so that no other thread's data is missed
         is_due = self.node_end.unread or (self.is_child_waiting and self._is_child_readable)
         ready = super().select(0 if is_due else timeout)
         self._is_selecting = False
+
         if self.node_end.unread:
             with suppress(KeyError, ValueError):  # the node has not adopted the child yet, or has abandoned it
                 self._child_key = self.get_key(self.node_end)

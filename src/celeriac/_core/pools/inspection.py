@@ -71,11 +71,13 @@ class Inspector:
         self._areas = areas
         self._stack_of = stack_of
         self._pid = os.getpid()
+
         with ExitStack() as undo, ExitStack() as sent:
             self._fd = anonymous_file("celeriac-inspection")
             undo.callback(os.close, self._fd)
             os.ftruncate(self._fd, _offset_of(areas))
             self._memory = mmap.mmap(self._fd, _offset_of(areas))
+
             # Not the sockets of gevent or eventlet, which belong to one thread.
             ours, theirs = descriptor_pair()
             sent.callback(socket.close, theirs)
@@ -84,6 +86,7 @@ class Inspector:
             self._sock.setblocking(True)
             with borrowed(control) as sender:
                 send_message(sender, _NUMBER.pack(areas), [theirs], [self._fd], node_pid)
+
             self._dumps = bool(owns_process and DUMP_SIGNAL)
             if self._dumps:
                 dump_stacks_on_signal(self._fd)
@@ -101,6 +104,7 @@ class Inspector:
         block_all_but(DUMP_SIGNAL)
         if self._dumps:
             _NUMBER.pack_into(self._memory, 0, threading.get_native_id())
+
         with suppress(OSError):  # the node has disconnected
             while request := self._sock.recv(_NUMBER.size, socket.MSG_WAITALL):
                 self._sock.sendall(b"\n")  # proves that this thread gets the GIL
@@ -109,6 +113,7 @@ class Inspector:
                 except Exception as exc:  # noqa: BLE001 - the task goes on while its frames are read
                     answer = msgspec.json.encode(TaskStack((), f"The stack cannot be read: {type(exc).__name__}."))
                 self._sock.sendall(answer + b"\n")
+
         with suppress(OSError):  # a task has closed them
             self._sock.close()
             os.close(self._fd)
@@ -148,12 +153,14 @@ class InspectedChild:
         for offset in map(_offset_of, range(self._areas if seqs else 0)):
             if _NUMBER.unpack(read_at(self._fd, _NUMBER.size, offset))[0] not in seqs:
                 continue
+
             area = b""
             for _ in range(_READS_MAX):  # until the child has not written in between
                 before = area
                 area = read_at(self._fd, _AREA_BYTES, offset)
                 if area == before:
                     break
+
             seq, length = _AREA_HEAD.unpack_from(area)
             logs_by_seq[seq] = area[_AREA_HEAD.size : _AREA_HEAD.size + length]
         return logs_by_seq
@@ -195,10 +202,12 @@ class InspectedChild:
         end = _offset_of(self._areas)
         os.ftruncate(self._fd, end)
         os.lseek(self._fd, end, os.SEEK_SET)  # the child shares this position
+
         (thread,) = _NUMBER.unpack(read_at(self._fd, _NUMBER.size, 0))
         # To that thread alone: in the task's thread, a signal would end a system call early.
         if not (thread and signal_thread(self._pid, thread, DUMP_SIGNAL)):
             return None
+
         dump = b""
         for _ in range(_DUMP_POLLS_MAX):
             time.sleep(_DUMP_POLL_S)

@@ -37,14 +37,17 @@ class LoopWatch:
         if now < self._sample_at:
             return None
         self._sample_at = now + SAMPLE_S
+
         if self._has_answered:
             self._has_answered = False
             self._samples.clear()
             self._call_on_loop(self._answer)
             return None
+
         run = self._find_run()
         if run is None:
             return None
+
         task = run.task.name
         self._samples[task] += 1
         if self._samples[task] % _SAMPLES_PER_REPORT:

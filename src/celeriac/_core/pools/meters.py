@@ -34,6 +34,7 @@ class ProcessMeter:
         self._runs += 1
         if task == next_task and runtime_s < SHORT_S and self._runs < _SHARING_RUNS_MAX:
             return None
+
         cpu_s = time.process_time()
         resident_bytes = self._read_memory()
         usage = Usage(
@@ -42,6 +43,7 @@ class ProcessMeter:
             growth_bytes=resident_bytes - self._resident_bytes,
             is_first=task not in self._seen,
         )
+
         self._seen.add(task)
         self._cpu_s = cpu_s
         self._resident_bytes = resident_bytes

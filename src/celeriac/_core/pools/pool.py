@@ -148,10 +148,12 @@ class _ChildSlots:
         self.facts = facts
         self.index = index
         self.alone = alone
+
         self.first = records.start
         self.records = records
         self.count = 1 if facts.by_signal else len(records)
         """The number of records that are slots."""
+
         self.collected: set[int] = set()
         """The successes that were taken from the slot table, and whose frame has not arrived."""
         self.last_sent: Mapping[int, float] = {}
@@ -228,6 +230,7 @@ class HostedPool:
         self.spawner = spawner
         self._slot_table = slot_table
         self.selector = selector
+
         self._connections: dict[int, _ChildConnection] = {}
         self._child_slots: dict[int, _ChildSlots] = {}
         self._children: dict[int, int] = {}
@@ -235,6 +238,7 @@ class HostedPool:
         """The running and the most recently exited children."""
         self._exited: deque[int] = deque()
         """The exited children, oldest first."""
+
         self.inspected: dict[int, InspectedChild] = {}
         """The access to the log lines and stacks of each child that is ready. Any thread may look one up."""
         self.is_congested = False
@@ -298,6 +302,7 @@ class HostedPool:
         connection = self._connections.get(child)
         if connection is None:
             return False
+
         try:
             frame = pack(JobsFrame(tuple(jobs)))
         except ValueError:
@@ -306,16 +311,19 @@ class HostedPool:
                 raise
             # The message bodies are too large for one frame.
             return self.submit(child, jobs[:half]) and self.submit(child, jobs[half:])
+
         connection.submitted_bytes += len(frame)
         if connection.out:
             connection.out += frame
             return True
+
         try:
             sent_bytes = connection.data.send(frame)
         except (BlockingIOError, InterruptedError):
             sent_bytes = 0
         except OSError:
             return True  # the child is exiting; `ChildExit` will report it
+
         if sent_bytes < len(frame):
             self.is_congested = True
             connection.out += memoryview(frame)[sent_bytes:]
@@ -345,20 +353,24 @@ class HostedPool:
         child_slots = self._child_slots.get(child)
         if child_slots is None:
             return
+
         signum = _signal_of(signal_name)
         if not child_slots.facts.kills:
             signum = _signal_in_shared_process(how, signum)
+
         if not child_slots.facts.by_signal:
             self._send_control(child, InterruptFrame(seq, how, signum))
             if child_slots.facts.name in GREEN_POOLS:
                 # The child cannot read the frame while a task blocks its hub.
                 self.spawner.kill(child_slots.index, SOFT_SIGNAL)
             return
+
         if seq in self._slot_table.successes(child_slots.first):
             return
         if child_slots.facts.kills and how != "soft" and self._slot_table.running(child_slots.first)[0] != seq:
             # The job has already ended; do not kill the next one.
             return
+
         self._slot_table.ask_to_stop(child_slots.first, seq)
         self.spawner.kill(child_slots.index, SOFT_SIGNAL if how == "soft" else signum)
 
@@ -385,12 +397,14 @@ class HostedPool:
         connection = self._connections.get(child)
         if connection is None:
             return []
+
         try:
             data = connection.data.recv(connection.reader.wanted)
         except (BlockingIOError, InterruptedError):
             return []
         except OSError:
             data = b""
+
         if data:
             self.is_congested |= len(data) >= _CONGESTED_BYTES
             try:
@@ -402,6 +416,7 @@ class HostedPool:
         elif (facts := self._child_slots[child].facts).kills or not facts.by_signal:
             # Killing an exiting process is harmless. One that keeps running has had its sockets closed by a task.
             self.kill(child)
+
         # The child is exiting; the spawner will report its status.
         self._stop_reading(connection)
         return []
@@ -411,6 +426,7 @@ class HostedPool:
         child = self._children.pop(exited.child)
         child_slots = self._child_slots.pop(child)
         running = self._slot_table.all_running(child_slots.first, child_slots.count)
+
         connection = self._connections.pop(child, None)
         unread_frames: Sequence[FromChild] = ()
         if connection is not None:
@@ -418,14 +434,18 @@ class HostedPool:
             if connection.broken:
                 # Its outcomes are unreadable, and one of the latest jobs most likely corrupted the stream.
                 running = self._slot_table.all_last(child_slots.first, child_slots.count)
+
+        # The start times are read before the records are wiped for the next child.
         records = range(child_slots.first, child_slots.first + child_slots.count)
         started_at = dict(map(self._slot_table.running, records))
         self._slot_table.wipe(child_slots.first, child_slots.count)
         self._free[child_slots.facts.name, child_slots.alone].append(child_slots.records)
         self._limit_recycling(child_slots.facts.name)
+
         self._exited.append(child)
         if len(self._exited) > _EXITED_MAX:
             self._child_info.pop(self._exited.popleft(), None)
+
         jobs = tuple(seq for seq in running if seq)
         inspected = self.inspected.pop(child, None)
         logs = {} if inspected is None else inspected.logs(frozenset(jobs))
@@ -454,6 +474,7 @@ class HostedPool:
             running = self._slot_table.all_running(child_slots.first, child_slots.count)
             if running == child_slots.seen:
                 continue
+
             for slot, (seq, seen_seq) in enumerate(zip(running, child_slots.seen, strict=True)):
                 if seq and seq != seen_seq:
                     current_seq, started_at = self._slot_table.running(child_slots.first + slot)

@@ -115,22 +115,27 @@ class PreforkHost:
         self._break_in = break_in
         self._limits = limits
         self._is_limited = limits != ChildLimits()
+
         self._reader = FrameReader(from_child=False)
         self._waiting: deque[JobFrame] = deque()
         self._lock = threading.Lock()
         self._send_lock = threading.Lock()
         self._unsent_successes: dict[int, float] = {}
         """The run times of the unsent successes, by job number. Only `serve` changes it, between jobs."""
+
         self._leaving = False
         self._pid = os.getpid()
         self._seq = 0
         self._group: str | None = None
+
         self._part: HeaderResult | None = None
         self._part_lock = threading.Lock()
         """Held while `_part` is unsent."""
+
         self._count = 0
         self._meter: ProcessMeter | None = None
         self._waits = BlockedJobs(lambda seq: self._send(WaitingFrame(seq)), lambda seq: self._send(ResumedFrame(seq)))
+
         self.plan_series: Callable[[str], SeriesPerformer] = lambda _task: perform
         """Returns what runs the jobs of a series of this task."""
         self.wait_for_jobs = poller_of(self._data)
@@ -145,14 +150,17 @@ class PreforkHost:
             set_handler(SOFT_SIGNAL, self._on_soft_signal)
         listener = threading.Thread(target=self._listen, name="control", daemon=True)
         listener.start()
+
         self._meter = ProcessMeter() if measures else None
         self._send(ReadyFrame(self._pid))
+
         while True:
             job = self._next()
             if job is None:
                 break
             if self._run(job):
                 break
+
         self._slot_table.clear(self._record)
         self._give_back(None)
 
@@ -203,9 +211,11 @@ class PreforkHost:
         self._group = job.group
         result = self._perform(job)
         self._seq = 0
+
         # This outcome makes the node look at the slot table again, so it will find what the series holds.
         if self._report(job, result):
             return True
+
         waiting = self._waiting
         if len(waiting) <= 1 or not job.is_plain:
             return False
@@ -214,6 +224,7 @@ class PreforkHost:
             has_series = waiting[0].message.task == task == waiting[1].message.task
         except IndexError:  # the other thread has given the jobs back
             return False
+
         if has_series and result.runtime_s < SHORT_S:
             return self._run_series(task, started_at + _SERIES_S)
         return False
@@ -223,22 +234,26 @@ class PreforkHost:
         jobs = self._peek_series(task)
         if not jobs:
             return False
+
         perform = self.plan_series(task)
         slot_table = self._slot_table
         record = self._record
         waiting = self._waiting
         unsent_successes = self._unsent_successes
+
         for job in jobs:
             started_at = time.monotonic()
             with self._lock:
                 if started_at >= until or self._leaving or not waiting or waiting[0] is not job:
                     break
                 waiting.popleft()
+
             seq = job.seq
             slot_table.begin(record, job.key, seq, started_at)
             self._seq = seq
             result = perform(job)
             self._seq = 0
+
             if isinstance(result, float):  # a success that needs only its acknowledgement
                 runtime_s = result
             else:
@@ -247,10 +262,12 @@ class PreforkHost:
                 slot_table.note_success(record, len(unsent_successes), seq, runtime_s)
                 unsent_successes[seq] = runtime_s
                 continue
+
             if not isinstance(result, JobResult):
                 result = JobResult(SUCCESS, ACK, runtime_s)
             if self._report(job, result):
                 return True
+
         self._send_successes()
         return False
 
@@ -281,10 +298,12 @@ class PreforkHost:
         if os.getpid() != self._pid:
             # The task forked and this is the forked process. Only the original reports the outcome.
             os._exit(0)
+
         if self._unsent_successes:
             self._send_successes()
         self._count += 1
         retiring = result.retires or (self._is_limited and self._limits.is_reached(seq, self._count, self._send))
+
         usage = None
         if self._meter is not None:
             try:
@@ -292,6 +311,7 @@ class PreforkHost:
             except IndexError:  # not tested first, because the other thread may give the jobs back
                 next_task = None
             usage = self._meter.after_run(job.message.task, result.runtime_s, next_task)
+
         try:  # `pack_done` with the chord result, inline and positional because most tasks pass here
             frame = pack(
                 DoneFrame(
@@ -310,6 +330,7 @@ class PreforkHost:
             )
         except Exception as exc:  # noqa: BLE001 - a lone surrogate in an id, an oversized frame, or no memory
             frame = pack_failure(job, exc, retiring, self._perform)
+
         with self._send_lock:
             self._data.sendall(frame)
         if self._part is not None:

@@ -54,6 +54,7 @@ class SlotRegistry:
         self.slots = slot_range.slots
         self.free = list(reversed(self.slot_table.assigned(slot_range.first)))
         """The unassigned slot table records, lowest last."""
+
         self.running: dict[int, Any] = {}
         """The slot of each running job, by job number."""
         self.busy = 0
@@ -61,6 +62,7 @@ class SlotRegistry:
         self._waiting: set[int] = set()
         self._lost: set[int] = set()
         """Jobs that caused this process to exit. They stay in `running` and in the slot table."""
+
         self.is_leaving = False
         """Whether the child has stopped starting jobs."""
         self.failure: BaseException | None = None
@@ -68,9 +70,11 @@ class SlotRegistry:
         self._failed_at = 0.0
         self.over = threading.Event()
         """Set when the child is exiting and no jobs are running, other than those that caused the exit."""
+
         self.waits = BlockedJobs(self._on_block, self._on_resume)
         self.on_capacity_locked: Callable[[], None] | None = None
         """Called when a job has ended on a thread."""
+
         self._channel = channel
         self._on_wait = waits
         self._limits = limits
@@ -127,14 +131,17 @@ class SlotRegistry:
         """Count a finished job against the child's limits. Return whether the child exits after its running jobs."""
         if not self._is_limited and not retires:
             return False
+
         with self.lock:
             self._count += 1
             count = self._count
+
         if (
             not (retires or self.is_leaving or self._limits.is_reached(seq, count, self._channel.send_frame))
             or self._stays()
         ):
             return False
+
         with self.lock:
             self.leave_locked()
         self._channel.wake()

@@ -104,9 +104,11 @@ def hide_running_loop() -> Callable[[], None] | None:
     loop_module = sys.modules.get(_RUNNING_LOOP_MODULE)
     if loop_module is None or (loop := loop_module._get_running_loop()) is None:  # noqa: SLF001 - meant for custom loops
         return None
+
     asyncio = sys.modules["asyncio"]
     generator_hooks = sys.get_asyncgen_hooks()
     task = asyncio.current_task()  # kept for each thread from Python 3.14 on
+
     if task is not None:
         asyncio._leave_task(loop, task)  # noqa: SLF001 - documented
     asyncio._set_running_loop(None)  # noqa: SLF001 - meant for custom loops

@@ -181,6 +181,7 @@ class Signal:
             if receiver is None:
                 self._remove(each)
                 continue
+
             try:
                 if each.sender is not None and each.sender != named["sender"]:
                     continue
@@ -203,6 +204,7 @@ class Signal:
             if receiver is None:
                 self._remove(each)
                 continue
+
             try:
                 if each.sender is not None and each.sender != named["sender"]:
                     continue

@@ -36,6 +36,7 @@ def managed_connections() -> Iterator[None]:
     if not uses_django():
         yield
         return
+
     db = sys.modules["django.db"]
     close_broken_connections()
     try:
@@ -57,6 +58,7 @@ def lent_connections() -> Iterator[None]:
     if not uses_django():
         yield
         return
+
     from concurrent.futures import ThreadPoolExecutor  # imported lazily: rarely needed
 
     asgiref = sys.modules["asgiref.sync"]
@@ -71,8 +73,10 @@ def lent_connections() -> Iterator[None]:
         for connection in own:
             connection.inc_thread_sharing()
             undo.callback(connection.dec_thread_sharing)
+
         thread = ThreadPoolExecutor(1, "queries", initializer=use_own)
         undo.callback(thread.shutdown, wait=False)
+
         # Both of asgiref's ways to choose a thread may name this one, which cannot serve queries while it waits.
         scope = asgiref.ThreadSensitiveContext()
         asgiref.SyncToAsync.context_to_thread_executor[scope] = thread

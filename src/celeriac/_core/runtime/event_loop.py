@@ -49,13 +49,16 @@ class ProcessLoop:
         """The thread that ran the start-up code."""
         self._offer: _LoopOffer | None = None
         """Set while the start-up code runs."""
+
         self.is_shared = False
         """Whether start-up code has kept the loop, for example in a connection. All threads must then use it."""
         self.is_lent = False
         """Whether any thread may run the loop while it is idle. Another loop is used while it is not."""
+
         self._is_inherited = False
         """Whether asyncio's current loop may be that of the parent process."""
         self._inherited: list[object] = []
+
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
 

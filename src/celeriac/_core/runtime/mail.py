@@ -48,10 +48,12 @@ def mail_options(settings: Mapping[str, Any], to_setting: str) -> MailOptions | 
     to = tuple(settings[to_setting])
     if not to:
         return None
+
     sender = settings["error_mail_from"]
     for address in to:
         _check_address(to_setting, address)
     _check_address("error_mail_from", sender)
+
     server = _parse_server(settings["error_mail_server"])
     return MailOptions(
         to=to,
@@ -90,6 +92,7 @@ def _parse_server(text: str) -> _Server:
         raise invalid from None
     if url.scheme not in {"smtp", "smtps"} or not url.host or url.query.keys() - {"tls", "ca_file"}:
         raise invalid
+
     if url.scheme == "smtps":
         usual_tls = "implicit"
     elif url.host == "localhost":
@@ -99,9 +102,11 @@ def _parse_server(text: str) -> _Server:
     tls = url.query.get("tls", usual_tls)
     if tls not in {"starttls", "off", usual_tls}:
         raise invalid
+
     ca_file = url.query.get("ca_file")
     if ca_file and not os.access(ca_file, os.R_OK):
         raise ImproperlyConfigured(f"setting error_mail_server: ca_file {ca_file!r} cannot be read")
+
     port = url.port or _DEFAULT_PORTS[tls]
     return _Server(host=url.host, port=port, tls=tls, user=url.user, password=url.password, ca_file=ca_file)
 
@@ -118,12 +123,14 @@ def _options_of_celery_3(settings: Mapping[str, Any]) -> MailOptions | None:
     to = tuple(admin if isinstance(admin, str) else admin[1] for admin in get("ADMINS") or ())
     if not to:
         return None
+
     if get("EMAIL_USE_SSL"):
         tls = "implicit"
     elif get("EMAIL_USE_TLS"):
         tls = "starttls"
     else:
         tls = "off"
+
     return MailOptions(
         to=to,
         sender=get("SERVER_EMAIL") or settings["error_mail_from"],
@@ -154,12 +161,14 @@ def send_mail(options: MailOptions, subject: str, body: str) -> None:
     mail["Message-ID"] = make_msgid()
     mail["Auto-Submitted"] = "auto-generated"
     mail.set_content(body, cte="quoted-printable")
+
     context = None if options.tls == "off" else ssl.create_default_context(cafile=options.ca_file)
     server = (
         smtplib.SMTP_SSL(options.host, options.port, timeout=options.timeout_s, context=context)
         if options.tls == "implicit"
         else smtplib.SMTP(options.host, options.port, timeout=options.timeout_s)
     )
+
     with server:
         if options.tls == "starttls":
             server.starttls(context=context)  # raises if the server does not offer it

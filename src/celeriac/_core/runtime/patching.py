@@ -98,7 +98,8 @@ def maybe_patch_concurrency(
             pools = value if equals else following
         elif word[:2] in (short_opts or ("-P",)):
             pools = word[2:] or following
-    for given in pools.split(","):
+
+    for given in pools.split(","):  # such as ``gevent`` or ``celery.concurrency.gevent:TaskPool``
         name = given.strip().removeprefix("celery.concurrency.").removesuffix("TaskPool").rstrip(".:").lower()
         if patches and name in patches:
             patches[name]()
@@ -137,15 +138,18 @@ def patch(pool: str) -> None:
     require_green_pools(pool)
     if is_patched(pool):
         return
+
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # eventlet announces its deprecation on every import
             importlib.import_module(pool)
     except ImportError as exc:
         raise MissingDependency(f"-P {pool} needs the {pool} package ({exc})", install_command(pool)) from exc
+
     if pool == "gevent":
         importlib.import_module("gevent.monkey").patch_all()
         return
+
     importlib.import_module("eventlet").monkey_patch()
     blocking_s = float(os.environ.get("EVENTLET_NOBLOCK") or 0)
     if blocking_s:
@@ -202,6 +206,7 @@ def fork_patched(pool: str) -> int:
     finally:
         if pid:
             _toggle()
+
     if not pid:
         # The inherited hub shares its descriptors with the parent.
         if pool == "gevent":
@@ -249,11 +254,13 @@ def _originals(pool: str) -> Iterator[_Attribute]:
             original = importlib.import_module("eventlet.patcher").original(name)
             for item in (*module.__patched__, *getattr(module, "__deleted__", ()), *_EVENTLET_UNLISTED.get(name, ())):
                 yield _Attribute(sys.modules[name], item, getattr(original, item, _MISSING))
+
     # gevent imports ssl after it has patched socket, so its saved SSLSocket is green too. The classes of a copy work
     # only with each other, so all names are replaced.
     for item, value in vars(_import_copy("ssl")).items():
         if not item.startswith("__"):
             yield _Attribute(sys.modules["ssl"], item, value)
+
     # Locks that were created during the import, such as those of logging, are shared by the node's threads. A green
     # lock would switch to a hub when it is contended, so each one uses a real lock instead.
     for name in ("acquire", "release", "locked", "__enter__", "__exit__", "_at_fork_reinit"):

@@ -106,12 +106,14 @@ def restart_process(*, runs_exit_handlers: bool = False) -> NoReturn:
     remember_launch()
     begin_restart()
     block(Signals.SIGHUP)
+
     if runs_exit_handlers:
         atexit._run_exitfuncs()  # noqa: SLF001 - there is no public equivalent
     for stream in (sys.stdout, sys.stderr, sys.__stdout__):
         with suppress(OSError, ValueError):
             if stream is not None:
                 stream.flush()
+
     with suppress(OSError):  # after --uid, the directory may be out of reach
         os.chdir(_Launch.directory)
     environment = {**(_Launch.environment or {}), _RESTARTED: "1"}

@@ -28,11 +28,14 @@ def cpu_quota(root: Path) -> float:
         memberships = (root / "proc/self/cgroup").read_text(errors="surrogateescape").splitlines()
     except OSError:  # not Linux
         return math.inf
+
     quota = math.inf
     for membership in memberships:
+        # For example ``4:cpu,cpuacct:/docker/web`` in version 1, and ``0::/system.slice/web.service`` in version 2.
         _, controllers, path = membership.split(":", 2)
         if controllers and "cpu" not in controllers.split(","):
             continue
+
         # Version 2 names no controllers. A container may have its own group mounted at the top, where the walk ends.
         files = ("cpu.cfs_quota_us", "cpu.cfs_period_us") if controllers else ("cpu.max",)
         group = PurePosixPath(path.lstrip("/"))
@@ -42,6 +45,7 @@ def cpu_quota(root: Path) -> float:
 
 
 def _read_quota(folder: Path, files: tuple[str, ...]) -> float:
+    """Return the quota in cores. Together, the files hold text such as ``150000 100000``, which is 1.5 cores."""
     with suppress(OSError, ValueError):  # there is no such file, or its quota is "max"
         quota_us, period_us = (int(word) for name in files for word in (folder / name).read_text().split())
         if quota_us > 0:

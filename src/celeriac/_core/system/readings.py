@@ -49,6 +49,7 @@ def is_zombie(pid: int) -> bool:
     psutil = load_psutil()
     if psutil is None:
         return False
+
     try:
         process = psutil.Process(pid)
         # Linux reports the state of the first thread, which is a zombie for a moment while another thread calls exec.

@@ -152,6 +152,7 @@ def receive_message(sock: _socket.socket) -> tuple[bytes, list[int]] | None:
         raise EOFError from exc
     if not body:
         raise EOFError
+
     for _, _, data in ancillary:
         descriptors.frombytes(data)
     if header & _HAS_RECEIPT and descriptors:

@@ -26,12 +26,15 @@ def detach() -> int:
     """
     sys.stdout.flush()
     sys.stderr.flush()
+
     reader, writer = os.pipe()
     pid = os.fork()
     if pid == 0:
         os.close(reader)
         os.setsid()
         return writer
+
+    # If the pipe is closed without a byte, the new process has failed.
     os.close(writer)
     if os.read(reader, 1):
         os._exit(0)

@@ -101,6 +101,7 @@ class Notifier:
             inode = os.stat(f"{self.folder}/{name}").st_ino  # noqa: PTH116 - as hot as publishing
         except OSError:
             inode = -1
+
         if known is not None and known.fd >= 0 and known.inode == inode:
             entry = _CachedFifo(known.fd, inode, now + _PRESENT_S)
         else:
@@ -109,11 +110,13 @@ class Notifier:
                 os.close(known.fd)
             if len(self._open) >= _OPEN_MAX:
                 self._close_all()
+
             fd = -1
             if inode >= 0:
                 with suppress(OSError):
                     fd = _open_fifo(f"{self.folder}/{name}")
             entry = _CachedFifo(fd, inode, now + (_PRESENT_S if fd >= 0 else _ABSENT_S))
+
         self._open[name] = entry
         return entry
 

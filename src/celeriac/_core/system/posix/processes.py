@@ -199,6 +199,7 @@ def is_running(pid: int) -> bool:
 
 def signal_thread(pid: int, native_id: int, signum: int) -> bool:
     """Send a signal to one thread of another process, if that handles it. Return False where this is not possible."""
+    # In a line such as ``SigCgt: 0000000000004002``, bit N - 1 is set if signal N has a handler.
     caught = (read_proc(f"{pid}/status") or "").partition("\nSigCgt:")[2].split()
     if not (caught and int(caught[0], 16) >> (signum - 1) & 1):
         return False
@@ -265,6 +266,7 @@ def listening_descriptors() -> list[int]:
     import _socket  # green pools replace the class in `socket`
 
     non_blocking = getattr(_socket, "SOCK_NONBLOCK", 0)  # macOS lacks it
+
     found = []
     for fd in map(int, os.listdir("/proc/self/fd") if read_proc("self/stat") else ()):
         with suppress(OSError):  # it is not a socket
@@ -288,7 +290,7 @@ def prefer_for_oom() -> None:
 def resident_bytes() -> int:
     """Return this process's resident set size in bytes, or 0 if there is neither /proc nor psutil."""
     # A memory limit is checked after every task, and psutil takes twice as long.
-    if sizes := read_proc("self/statm"):
+    if sizes := read_proc("self/statm"):  # such as ``3541 2210 1372 691 0 1130 0``, in pages; the second is resident
         return int(sizes.split()[1]) * resource.getpagesize()
     return resident_bytes_of(os.getpid()) or 0
 

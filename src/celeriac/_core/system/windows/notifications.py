@@ -35,7 +35,7 @@ def is_private_dir(folder: str) -> bool:
 
 
 def _ports(path: str) -> list[int]:
-    """Return the ports of the receivers of a path."""
+    """Return the ports of the receivers of a path. One of ``wake`` on port 50123 has the file ``50123@wake``."""
     folder, name = os.path.split(path)
     with suppress(OSError):
         found = (entry.partition("@") for entry in os.listdir(folder))

@@ -57,11 +57,13 @@ def spawn(arguments: Sequence[str]) -> tuple[int, int]:
     # The python.exe of a virtual environment would start the interpreter as a further process, with another id.
     executable: str = getattr(sys, "_base_executable", sys.executable)
     environment = {**os.environ, **({} if executable == sys.executable else {"__PYVENV_LAUNCHER__": sys.executable})}
+
     # In place of a missing stream, as under pythonw.exe, Popen would pass a pipe on which every write fails.
     stdout, stderr = (
         None if _winapi.GetStdHandle(stream) else subprocess.DEVNULL
         for stream in (_winapi.STD_OUTPUT_HANDLE, _winapi.STD_ERROR_HANDLE)
     )
+
     ours, theirs = channels.socket_pair()
     with ours, theirs:
         process = subprocess.Popen(
@@ -72,6 +74,7 @@ def spawn(arguments: Sequence[str]) -> tuple[int, int]:
             env=environment,
             creationflags=subprocess.CREATE_NEW_PROCESS_GROUP,
         )
+
         assert process.stdin is not None
         # The process waits for its input, so it starts nothing before it is in the jobs, and exits if this fails.
         with process.stdin:
@@ -80,6 +83,7 @@ def spawn(arguments: Sequence[str]) -> tuple[int, int]:
             for each in (_job_of_all(), job):
                 kernel.assign_to_job(each, handle)
             process.stdin.write(theirs.share(process.pid))
+
         _spawned[process.pid] = _Spawned(process, job)
         threading.Thread(target=_report_exit, args=(process,), name="reaper", daemon=True).start()
         return process.pid, ours.detach()

@@ -149,9 +149,11 @@ def _listen(events: list[int]) -> None:
             die_of(signum)
         if not callable(handler):
             continue
+
         for sock in tuple(_reports):
             with suppress(OSError):  # it is full, so its reader wakes anyway
                 sock.send(bytes([signum]))
+
         _pending.append(signum)
         # If user code has taken SIGINT, the other signal still reaches Python code, though it ends no sleep.
         for carrier in (signal.SIGINT, signal.SIGBREAK):

@@ -96,12 +96,14 @@ def _select(reading: list[int], writing: list[int], timeout_s: float) -> list[in
     while True:
         if ended := [fd for fd in fds if fd in _shut_down and _has_ended(fd)]:
             return ended
+
         try:
             readable, writable, failed = select.select(reading, writing, writing, max(0.0, min(timeout_s, _SLICE_S)))
         except OSError as exc:
             if exc.errno is None:  # from a signal handler
                 raise
             return [fd for fd in fds if _has_ended(fd)]
+
         if readable or writable or failed or timeout_s <= _SLICE_S:
             return readable or writable or failed
         timeout_s = deadline - time.monotonic()
