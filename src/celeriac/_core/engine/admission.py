@@ -131,8 +131,12 @@ def _sweep(state: EngineState, now_s: float) -> None:
 
         has_jobs = limiter in first_tickets or limiter in running_limiters
         is_used = has_jobs or limiter.deferred or limiter.asked or limiter.is_skipped
+        if is_used:
+            continue
+
         # One whose lanes have just reopened is about to receive their messages.
-        if not is_used and limiter.closed_until <= now_s - (_SWEEP_S if limiter.lanes else 0.0):
+        kept_for_s = _SWEEP_S if limiter.lanes else 0.0
+        if limiter.closed_until <= now_s - kept_for_s:
             del state.limits.limiters[name]
             state.limits.refilling.discard(limiter)
 
@@ -170,7 +174,11 @@ def _admit_with_lanes(
     limits.changed.add(limiter)
 
     is_next_in_line = is_in_lane or lane not in limiter.lanes
-    if job.acked or (is_next_in_line and held_count < _held_max(state, limiter, held_count, now_s)):
+    if job.acked:  # it has left the broker, so it cannot wait there
+        is_held = True
+    else:
+        is_held = is_next_in_line and held_count < _held_max(state, limiter, held_count, now_s)
+    if is_held:
         job.ticket = limiter.take_ticket()
         if message.ordered and not limiter.is_skipped:  # its next message may be of another task
             limiter.lanes.discard(lane)
@@ -236,19 +244,25 @@ def _held_max(state: EngineState, limiter: Limiter, held_count: int, now_s: floa
     """Return how many jobs of a limiter may be held now, when `held_count` already are."""
     closed_s = max(0.0, limiter.closed_until - now_s - EPSILON_S)
     pace_s = limiter.pace_s(now_s)
-    if closed_s > _HOLD_S or (len(state.limited) >= _HELD_MAX and closed_s + held_count):
+    if closed_s > _HOLD_S:
+        return 0
+
+    is_node_full = len(state.limited) >= _HELD_MAX
+    if is_node_full and (closed_s or held_count):  # only a job that need not wait is held beyond the bound
         return 0
     if not held_count and _overcrowded_bucket(state, limiter) is not None:
         return 0
     if _bucket_with_suspended(state, limiter) is not None:
         return 1
+
     starts = 1 + (_HOLD_S - closed_s) / pace_s if pace_s else inf
     return int(min(starts, limiter.concurrency_max, _HELD_PER_LIMIT_MAX))
 
 
 def _crowd_wanted(bucket: Bucket) -> int:
     interval_s = bucket.interval_s
-    return int(max(_CROWD_MIN, min(_CROWD_MAX, _HOLD_S / interval_s if interval_s else inf)))
+    starts_in_hold = _HOLD_S / interval_s if interval_s else inf
+    return int(max(_CROWD_MIN, min(_CROWD_MAX, starts_in_hold)))
 
 
 def _overcrowded_bucket(state: EngineState, limiter: Limiter) -> Bucket | None:
@@ -358,7 +372,11 @@ def _skip(state: EngineState, limiter: Limiter) -> None:
 def _skip_or_reopen(state: EngineState, limiter: Limiter, held_count: int, now_s: float) -> None:
     limits = state.limits
     held_max = _held_max(state, limiter, held_count, now_s)
-    if held_count < held_max and (not limiter.is_skipped or held_count <= held_max // 2):
+    has_room = held_count < held_max
+    if has_room and limiter.is_skipped:
+        has_room = held_count <= held_max // 2
+
+    if has_room:
         if limiter.is_skipped:
             limits.skipped -= limiter.lanes
             limiter.is_skipped = False
@@ -401,7 +419,12 @@ def _admit_or_defer(
     line_s = closed_s + held_count * pace_s
 
     is_near = line_s <= _REFILL_S or (turn_s <= _HOLD_S and line_s <= 2 * _HOLD_S)
-    has_capacity = held_count < _HELD_PER_LIMIT_MAX and (len(state.limited) < _HELD_MAX or not line_s + held_count)
+    if held_count >= _HELD_PER_LIMIT_MAX:
+        has_capacity = False
+    elif len(state.limited) >= _HELD_MAX:
+        has_capacity = not line_s and not held_count  # only a job that need not wait is held beyond the bound
+    else:
+        has_capacity = True
     if job.acked or (is_near and has_capacity):
         return True
 

@@ -93,8 +93,12 @@ def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput
             continue
 
         job = _accept(state, part, release_at, now, out)
-        if job is None or (part.delivery.message.properties and not should_try(state, job, now, out)):
+        if job is None:
             continue
+        # Only a property can mark a call as unfit.
+        if part.delivery.message.properties and not should_try(state, job, now, out):
+            continue
+
         if _is_resuming(state, job):
             look_for_places(state, job, now, out)
         elif _is_limited(job):
@@ -152,9 +156,13 @@ def _pools_with_work(state: EngineState, limited: list[InFlightJob]) -> list[Poo
 def _learn_for_several_pools(state: EngineState, event: Delivered, first_seq: int) -> None:
     for pool in state.pools.values():
         _learn_once_mixed(state, pool, first_seq)
+
     if not state.policy.searches:
         note_streak(state, event)
-    elif state.lane_search is not None or (event.arrivals and event.arrivals[-1].delivery.message.lane):
+        return
+
+    meets_lanes = state.lane_search is not None or (event.arrivals and event.arrivals[-1].delivery.message.lane)
+    if meets_lanes:
         learn_lanes(state, event.arrivals)
 
 
@@ -185,16 +193,19 @@ def _accept(state: EngineState, arrival: Arrival, release_at: float, now: Now, o
         return None
 
     task = state.tasks.get(head.task)
-    if task is not None and task.lane is not None and _moves_into_order(state, delivery, task.lane, out):
+    lane_rule = None if task is None else task.lane
+    if lane_rule is not None and _moves_into_order(state, delivery, lane_rule, out):
         return None
 
     if delivery.cancelled or head.expires_at is not None:
         _warn_if_id_is_reused(delivery, head, out)
         final = revocation_of(delivery, head, now)
-        # A durable task may have begun in an earlier delivery, which only its journal shows.
-        if final is not None and not (task is not None and task.is_durable):
-            _end(state, arrival, head, task, final, now, out)
-            return None
+        if final is not None:
+            # A durable task may have begun in an earlier delivery, which only its journal shows.
+            may_have_begun = task is not None and task.is_durable
+            if not may_have_begun:
+                _end(state, arrival, head, task, final, now, out)
+                return None
 
     if task is None:
         _unknown(state, arrival, head, now, out)
@@ -226,7 +237,8 @@ def _first_message_state(state: EngineState, job: InFlightJob) -> MessageState:
     if job.is_at_most_once:
         return "needs_early_ack"
     # A task that kills its worker at once is in no periodic report, so its crashes would never be counted.
-    if delivery.history and state.policy.reports_runs and is_from_lost_worker(delivery.history):
+    may_have_killed_worker = delivery.history and state.policy.reports_runs and is_from_lost_worker(delivery.history)
+    if may_have_killed_worker:
         return "needs_start_record"
     return "leased"
 
@@ -288,7 +300,14 @@ def _end(
 ) -> None:
     """Give a message a final state without running it."""
     affects_others = head.linked or is_watched(arrival.delivery.message)
-    if affects_others or (task is not None and (task.ends_in_child or state.policy.records_describe_call)):
+    if affects_others:
+        needs_child = True
+    elif task is None:
+        needs_child = False
+    else:
+        needs_child = task.ends_in_child or state.policy.records_describe_call
+
+    if needs_child:
         job = InFlightJob(state.take_seq(), arrival, head, task or TaskPolicy(head.task))
         schedule_failure_path(state, out, now, job, ACK, final, again=True)
     else:

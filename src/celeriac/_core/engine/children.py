@@ -45,10 +45,14 @@ def spawn(state: EngineState, out: StepOutput, pool: PoolState, failures: int = 
     if capacity <= 0:
         state.spawns.append(PendingSpawn(inf, pool, failures, alone))
         return
+
     child = ChildState(state.next_child, pool, failures, alone=alone)
     state.next_child += 1
     state.children[child.id] = child
-    (pool.alone if alone else pool.hosts).append(child)
+    if alone:
+        pool.alone.append(child)
+    else:
+        pool.hosts.append(child)
     out.effects.append(SpawnChild(child.id, pool.name, alone))
 
 
@@ -103,7 +107,10 @@ def leave_if_empty(state: EngineState, child: ChildState, now: Now, out: StepOut
     """Retire a leaving child that is empty, or kill a condemned one that has only interrupted jobs left."""
     if child.stuck_seqs and all(job.interrupted for job in child.in_flight.values()):
         kill(child, out)
-    elif child.up and not child.in_flight and not child.retired and not child.killed:
+        return
+
+    is_idle = child.up and not child.in_flight
+    if is_idle and not (child.retired or child.killed):
         child.retired = True
         out.effects.append(RetireChild(child.id))
         state.alarm(now.monotonic + RETIRE_WAIT_S, END, child.id)
@@ -126,7 +133,8 @@ def begin_retirement(state: EngineState, child: ChildState, now: Now, out: StepO
 
 def _replace_early(state: EngineState, child: ChildState, out: StepOutput) -> None:
     """Start the successor of a child that still has jobs, unless it runs batches, of which only one may run at a time."""
-    if child.replace and not state.stopping and not child.pool_state.policy.is_for_batches:
+    needs_successor = child.replace and not state.stopping
+    if needs_successor and not child.pool_state.policy.is_for_batches:
         child.replace = False
         spawn(state, out, child.pool_state)
 

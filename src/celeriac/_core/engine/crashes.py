@@ -89,15 +89,18 @@ def _sort_out(child: ChildState, event: ChildDied, out: StepOutput) -> tuple[lis
     crashed: list[InFlightJob] = []
 
     for job in child.in_flight.values():
-        if job.message_state == "lost" and (job.interrupted or job.seq in running):
-            out.effects.append(OutcomeDropped(job.head, was_stopped=job.interrupted))
-        if job.phase == "confirming" or job.message_state == "lost":
-            continue  # a confirming job only awaits its confirmation; a lost job belongs to another node
+        if job.message_state == "lost":  # it belongs to another node
+            if job.interrupted or job.seq in running:
+                out.effects.append(OutcomeDropped(job.head, was_stopped=job.interrupted))
+            continue
+        if job.phase == "confirming":  # it only awaits its confirmation
+            continue
 
         # A job that started but is no longer in its body was about to report, which is not a crash. It still cannot be
         # run again if it is at-most-once or was being stopped.
         has_started = job.started_at is not None and (job.acked or job.final is not None)
-        if has_started or job.seq in running or (event.garbled and job.acked):
+        has_crashed = has_started or job.seq in running or (event.garbled and job.acked)
+        if has_crashed:
             crashed.append(job)
         elif event.garbled and not job.is_failure_path and job.cancel is None:
             out.items.append(SettleItem(job.receipt, Release(cause=Cause.UNREADABLE)))
@@ -125,7 +128,8 @@ def _crash(state: EngineState, job: InFlightJob, reason: str, now: Now, out: Ste
         return "its failure handling was interrupted"
     if job.final is not None:
         finish_interrupted(state, out, now, job, job.final)
-        return f"it was being stopped ({'shutdown' if job.final is SHUTDOWN_FINAL else job.final.error})"
+        stopped_by = "shutdown" if job.final is SHUTDOWN_FINAL else job.final.error
+        return f"it was being stopped ({stopped_by})"
 
     worker_lost = FinalState(FAILURE, "WorkerLostError", (f"the process that ran the task ended: {reason}",))
     if job.acked:
@@ -139,8 +143,10 @@ def _crash(state: EngineState, job: InFlightJob, reason: str, now: Now, out: Ste
     if task.acks_late is True and task.reject_on_worker_lost is False:
         schedule_failure_path(state, out, now, job, ACK, worker_lost)
         return "it fails, because reject_on_worker_lost is off"
+
     pool = state.pool_of(task)
-    if pool.shared and state.is_last_attempt(job) and not state.is_suspect(job, pool):
+    is_last_attempt_in_shared_pool = pool.shared and state.is_last_attempt(job)
+    if is_last_attempt_in_shared_pool and not state.is_suspect(job, pool):
         # It was not isolated, so a neighbour may be to blame. With this cause, it is isolated next time.
         out.items.append(SettleItem(job.receipt, Release(cause=Cause.PROCESS_DIED), head=job.head))
         return "requeued without counting an attempt"
@@ -180,9 +186,10 @@ def _note_death(
     lost_jobs = [job for job in child.in_flight.values() if job.message_state == "lost" and job.seq in event.running]
 
     # The signal that stops a job ends a process of its own, even if the job has just finished.
-    was_stopped = not child.pool_state.shared and (
-        _died_of_interrupt(child, now) or any(job.interrupted for job in lost_jobs)
-    )
+    was_stopped = False
+    if not child.pool_state.shared:
+        was_stopped = _died_of_interrupt(child, now) or any(job.interrupted for job in lost_jobs)
+
     is_expected = child.retired or child.killed or was_stopped or (child.leaving and not crashed)
     if not is_expected:
         crashed = [*crashed, *lost_jobs]
@@ -237,4 +244,8 @@ def _was_intended(child: ChildState, crashed: Collection[InFlightJob]) -> bool:
     """Return whether the node caused the child's death, by a kill or an interrupt, and no other job fails from it."""
     if any(job.acked and not job.interrupted for job in crashed):
         return False
-    return child.killed or (not child.pool_state.shared and bool(crashed) and all(job.interrupted for job in crashed))
+    if child.killed:
+        return True
+    if child.pool_state.shared or not crashed:
+        return False
+    return all(job.interrupted for job in crashed)

@@ -244,7 +244,8 @@ def _note_skipped(state: EngineState, jobs: Sequence[InFlightJob], now_s: float)
     for queue, messages in Counter(job.arrival.delivery.message.queue for job in jobs).items():
         skipped = state.skipped.get(queue, Skipped())
         if now_s > skipped.since_at + _SKIPPED_PERIOD_S:
-            skipped = Skipped(since_at=now_s, earlier=skipped.messages if _is_recent(skipped, now_s) else 0)
+            earlier = skipped.messages if _is_recent(skipped, now_s) else 0
+            skipped = Skipped(since_at=now_s, earlier=earlier)
         state.skipped[queue] = skipped._replace(messages=max(skipped.messages, messages))
 
 

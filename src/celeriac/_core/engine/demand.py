@@ -52,7 +52,8 @@ class _Room(Struct, frozen=True, gc=False):
 
 def request_messages(state: EngineState, now: Now, out: StepOutput) -> None:
     """Emit a `RequestMessages` effect sized to the free prefetch capacity of the pools in use."""
-    if state.mixed and not state.policy.searches and state.phase == "serving":
+    may_block_queues = state.mixed and not state.policy.searches
+    if may_block_queues and state.phase == "serving":
         _request_without_search(state, now, out)
         return
 
@@ -121,7 +122,8 @@ def _request_without_search(state: EngineState, now: Now, out: StepOutput) -> No
         wanted_count = request_size(state, min(room.capacity for room in rooms)) + state.limits.paused_arrivals
         limit = min(wanted_count, state.limits.claim_max)
 
-    if limit != state.asked or (limit and blocked_queues != state.blocked_queues):
+    has_request_changed = limit != state.asked or (limit and blocked_queues != state.blocked_queues)
+    if has_request_changed:
         state.asked = limit
         state.blocked_queues = blocked_queues
         out.take = RequestMessages(limit, blocked_queues)

@@ -247,10 +247,13 @@ class Settle(Struct, frozen=True, gc=False):
     items: tuple[SettleItem, ...]
 
 
+LogLevel = Literal["debug", "info", "warning", "error", "critical"]
+
+
 class LogMessage(Struct, frozen=True, gc=False):
     """Write a log record. `action` is a stable identifier, and `fields` are structured data."""
 
-    level: Literal["debug", "info", "warning", "error", "critical"]
+    level: LogLevel
     action: str
     text: str
     fields: dict[str, Any]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from celeriac._core.engine.effects import FinalState, InterruptJob, Job, LogMessage
+from celeriac._core.engine.effects import FinalState, InterruptJob, Job, LogLevel, LogMessage
 from celeriac._core.engine.events import Now, TasksCancelled
 from celeriac._core.engine.settle import SHUTDOWN_FINAL
 from celeriac._core.engine.state import HARD, KILL, SOFT, ChildState, EngineState, InFlightJob, StepOutput
@@ -43,10 +43,13 @@ def limits_of(state: EngineState, job: Job) -> tuple[float | None, float | None]
     # Celery's clients send 0 for "not set".
     soft_s = head.soft_time_limit_s or task.soft_time_limit_s or policy.soft_time_limit_s
     hard_s = head.time_limit_s or task.time_limit_s or policy.time_limit_s
+
     if task.batch is not None and task.pool in state.pools:  # without its pool, each call runs alone
         # The child limits the body itself. This limit covers the wait and three batches: a small one that is
         # running, a full one that waits in front of the job, and the job's own.
-        return None, hard_s and task.batch.wait_s + 3 * (hard_s + _BATCH_SLACK_S)
+        if hard_s:
+            hard_s = task.batch.wait_s + 3 * (hard_s + _BATCH_SLACK_S)
+        return None, hard_s
     return soft_s, hard_s
 
 
@@ -81,10 +84,12 @@ def interrupt_for_shutdown(child: ChildState, job: InFlightJob, now: Now, out: S
     job.final = SHUTDOWN_FINAL
     job.interrupted = True
     child.interrupted_at = now.monotonic
+
     disposition = "it fails, because it was already acknowledged" if job.acked else "it returns to its queue"
     text = f"Task {job.head.task}[{job.head.id}] is being stopped by the shutdown; {disposition}."
     fields = {"id": job.head.id, "task": job.head.task, "child": child.id}
-    out.effects.append(LogMessage("error" if job.acked else "info", "stopped_by_shutdown", text, fields))
+    level: LogLevel = "error" if job.acked else "info"
+    out.effects.append(LogMessage(level, "stopped_by_shutdown", text, fields))
     out.effects.append(InterruptJob(child.id, job.seq, "shutdown"))
 
 

@@ -92,7 +92,8 @@ def follow_resuming(state: EngineState, now: Now, out: StepOutput) -> None:
         slot_kept_until = job.held_at + _SLOT_KEPT_S
         if state.stopping or job.release_at <= now_s:
             state.resuming.remove(job)
-            out.items.append(SettleItem(job.receipt, Release() if state.stopping else UNANSWERED))
+            verdict = Release() if state.stopping else UNANSWERED
+            out.items.append(SettleItem(job.receipt, verdict))
         elif now_s < slot_kept_until:
             state.pool_of(job.task).limited_ready += 1
             state.limits.wake_at = min(state.limits.wake_at, slot_kept_until)
@@ -115,14 +116,18 @@ def keep_or_free(state: EngineState, job: InFlightJob, event: JobFinished, out: 
     if job.seq in state.limits.holders and not is_postponed:
         # Another message carries the task on. It needs the places, unless they were kept for this one.
         is_spent = event.state == SKIPPED and not event.follow_ups
-        _free(state, job, out, only_of=stamp_of(job.arrival.delivery.message) if is_spent else None)
+        own_stamp = stamp_of(job.arrival.delivery.message) if is_spent else None
+        _free(state, job, out, only_of=own_stamp)
     return event.follow_ups
 
 
 def keep_if_repeated(state: EngineState, interrupted: Sequence[InFlightJob], now: Now, out: StepOutput) -> None:
     """Keep the places of those interrupted durable jobs that this step returns to their queues."""
     jobs = {job.arrival.delivery.receipt: job for job in interrupted if _buckets_of(state, job)}
-    for item in out.items if jobs else ():
+    if not jobs:
+        return
+
+    for item in out.items:
         if item.receipt is None or item.receipt not in jobs or not isinstance(item.verdict, Release):
             continue
 
@@ -139,7 +144,8 @@ def keep_if_repeated(state: EngineState, interrupted: Sequence[InFlightJob], now
 
 def free_at_end(state: EngineState, job: InFlightJob, unsent: Sequence[Message], out: StepOutput) -> None:
     """Free the places of a task that the node ends. `unsent` are its follow-ups that the broker has refused."""
-    if may_have_places(job) or (unsent and _can_keep_places(job)):
+    has_places_to_free = may_have_places(job) or (unsent and _can_keep_places(job))
+    if has_places_to_free:
         _free(state, job, out, only_of=None)
 
 

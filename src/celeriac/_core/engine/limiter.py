@@ -102,7 +102,8 @@ class Bucket:
     @property
     def interval_s(self) -> float:
         """The time that the rate usually requires between two starts."""
-        return self.limit.interval_s * max(_MEAN_COST_MIN, 1.0 if self.mean_cost is None else self.mean_cost)
+        usual_cost = 1.0 if self.mean_cost is None else self.mean_cost
+        return self.limit.interval_s * max(_MEAN_COST_MIN, usual_cost)
 
     def note_release(self) -> None:
         """Ask again as soon as the rate allows it, because this node has freed a place."""

@@ -91,7 +91,8 @@ def apply_limits(state: EngineState, now: Now, out: StepOutput) -> None:
         jobs = without_permit[limiter]
         pool = state.pool_of(jobs[0].task)
         wanted_count = _permits_wanted(limiter, len(jobs), unused_permits[limiter])
-        if wanted_count > 0 and not limiter.asked and _is_open(state, limiter, now.monotonic):
+        needs_request = wanted_count > 0 and not limiter.asked
+        if needs_request and _is_open(state, limiter, now.monotonic):
             _request_permits(state, jobs[:wanted_count], limiter, kept_slots[pool], now, out)
 
         if now.monotonic + EPSILON_S < limiter.keeps_slots_until:
@@ -197,12 +198,16 @@ def _behind_backlog(state: EngineState) -> set[int]:
     each search would bring further limited jobs, so that the pool would run nothing else.
     """
     seqs: set[int] = set()
-    if not ((state.limits.has_lanes or state.may_search) and any(pool.backlog for pool in state.pools.values())):
+    may_claim_past_backlog = state.limits.has_lanes or state.may_search
+    if not may_claim_past_backlog or not any(pool.backlog for pool in state.pools.values()):
         return seqs
+
     limiters: set[Limiter | None] = set()
     for job in state.limited:
         backlog = state.pool_of(job.task).backlog
-        if backlog and job.permit_at is None and (job.seq > backlog[0].seq or job.limiter in limiters):
+        if not backlog or job.permit_at is not None:
+            continue
+        if job.seq > backlog[0].seq or job.limiter in limiters:
             limiters.add(job.limiter)
             seqs.add(job.seq)
     return seqs
@@ -222,7 +227,8 @@ def _hand_back_if_due(
     is_overdue = limiter in overdue
     if not is_overdue and job.release_at <= now_s + EPSILON_S:
         is_overdue = not _holds_longer(state, job, limiter, now_s)
-    if not (state.stopping or is_expired or is_overdue):
+    must_go_back = state.stopping or is_expired or is_overdue
+    if not must_go_back:
         return False
 
     if not state.limits.has_lanes:
@@ -236,7 +242,8 @@ def _hand_back_if_due(
 def _holds_longer(state: EngineState, job: InFlightJob, limiter: Limiter, now_s: float) -> bool:
     """Extend the hold of an overdue job that waits for a permit, because it would come straight back from its lane."""
     is_refused = limiter.is_contended or limiter.is_blocked
-    if not (state.limits.has_lanes and is_refused and now_s < job.held_at + _REFUSED_HOLD_MAX_S):
+    would_come_back = state.limits.has_lanes and is_refused
+    if not would_come_back or now_s >= job.held_at + _REFUSED_HOLD_MAX_S:
         return False
     job.release_at = now_s + HOLD_MAX_S
     return True
@@ -281,7 +288,9 @@ def _try_start(state: EngineState, job: InFlightJob, limiter: Limiter, runs: Run
 def _may_prefetch(limiter: Limiter, pool: PoolState) -> bool:
     """Return whether a job is the first of its key, needs no permit, and would wait only behind short tasks."""
     is_first = bool(limiter.keys) and limiter.started_at == -inf
-    return is_first and not limiter.buckets and any(host.depth > host.slots and not host.blocked for host in pool.hosts)
+    if not is_first or limiter.buckets:
+        return False
+    return any(host.depth > host.slots and not host.blocked for host in pool.hosts)
 
 
 def _observe_pace(limiter: Limiter, waited_s: float) -> None:
@@ -538,7 +547,8 @@ def on_pauses(state: EngineState, event: PausesChanged, _now: Now, out: StepOutp
 
 def _change_limits(state: EngineState, old_policy: TaskPolicy, limits: TaskLimits) -> TaskPolicy:
     """Give a task and its limiters other limits, and return its new policy."""
-    policy = replace(old_policy, limits=None if limits == TaskLimits() else limits)
+    remaining_limits = None if limits == TaskLimits() else limits
+    policy = replace(old_policy, limits=remaining_limits)
     state.override_policy(old_policy.name, policy)
     for limiter in state.limits.limiters.values():
         if limiter.task == old_policy.name:

@@ -72,7 +72,11 @@ def split_claim(
 ) -> Iterator[DeliveryBatch | Arrival]:
     """Yield the plain messages of a claim as batches, and each other message by itself, in the order of the claim."""
     names = _names_if_plain(arrivals)
-    tasks = {name: task for name in set(names) if (task := state.tasks.get(name)) and is_plain_task(task)}
+    tasks: dict[str | None, TaskPolicy] = {}
+    for name in set(names):
+        task = None if name is None else state.tasks.get(name)
+        if task is not None and is_plain_task(task):
+            tasks[name] = task
 
     start = 0
     for is_plain, group in groupby(names, key=tasks.__contains__):
@@ -90,9 +94,9 @@ def split_claim(
         yield DeliveryBatch(list(jobs))
 
 
-def _names_if_plain(arrivals: Sequence[Arrival]) -> list[str]:
-    """Return the task name of each message that is a first run and needs no decision, and "" for each other."""
-    names: list[str] = []
+def _names_if_plain(arrivals: Sequence[Arrival]) -> list[str | None]:
+    """Return the task name of each message that is a first run and needs no decision, and None for each other."""
+    names: list[str | None] = []
     for arrival in arrivals:
         delivery = arrival.delivery
         head = arrival.head
@@ -114,7 +118,7 @@ def _names_if_plain(arrivals: Sequence[Arrival]) -> list[str]:
             or delivery.needs_start_record
             or (properties and properties.find(OWN_NAME_START) >= 0)
         ):
-            names.append("")
+            names.append(None)
         else:
             names.append(head.task)
     return names

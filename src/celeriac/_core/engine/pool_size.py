@@ -60,8 +60,12 @@ def swap_with_spare(state: EngineState, child: ChildState, now: Now) -> None:
     """Swap an idle child with a busy spare of its pool, so that concurrency does not exceed the target."""
     pool = child.pool_state
     busy_spare = next((spare for spare in pool.spares if spare.in_flight and not spare.waits), None)
-    if busy_spare is None or child not in pool.hosts or child.leaving or not child.replace:
+    if busy_spare is None:
         return
+    is_staying_host = child in pool.hosts and not child.leaving and child.replace
+    if not is_staying_host:
+        return
+
     pool.spares.remove(busy_spare)
     pool.hosts.remove(child)
     pool.hosts.append(busy_spare)
@@ -85,7 +89,8 @@ def retire_spare(state: EngineState, child: ChildState, now: Now, out: StepOutpu
         return
 
     retire_at = max(child.progress_at, child.idle_since) + LINGER_S
-    if child.in_flight or not child.up or retire_at > now.monotonic:
+    is_occupied = child.in_flight or not child.up
+    if is_occupied or retire_at > now.monotonic:
         child.has_idle_alarm = True
         if retire_at <= now.monotonic:  # it is busy or still starting
             retire_at = now.monotonic + LINGER_S

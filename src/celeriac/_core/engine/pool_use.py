@@ -37,7 +37,8 @@ def note_use(state: EngineState, pools: Collection[PoolState], now: Now) -> None
 
 def on_tasks_seen(state: EngineState, event: TasksSeen, now: Now, _out: StepOutput) -> None:
     """Put the pools of the tasks that come next in use."""
-    if "" in event.names:
+    may_be_any_task = "" in event.names
+    if may_be_any_task:
         note_use(state, state.pools.values(), now)
     else:
         note_use(state, [state.pool_of(state.tasks[name]) for name in event.names if name in state.tasks], now)

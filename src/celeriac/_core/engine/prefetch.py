@@ -73,8 +73,10 @@ def prefetch_count(state: EngineState, extra: int | None = None) -> int:
     """Return the default pool's prefetch with `extra` messages. Without, it is the base, and 0 means no limit."""
     pool = state.default_pool
     multiplier = state.policy.prefetch_multiplier
-    slots = pool.target * (pool.slots or pool.policy.slots)
-    base = slots * (NOMINAL_MULTIPLIER if multiplier is None else multiplier)
+    if multiplier is None:
+        multiplier = NOMINAL_MULTIPLIER
+    slots_per_child = pool.slots or pool.policy.slots
+    base = pool.target * slots_per_child * multiplier
     return base if extra is None else max(1, base + extra)
 
 
@@ -108,7 +110,8 @@ def update_prefetch(state: EngineState, now: Now) -> None:
         if average_s is None:
             average_s = sample_s
         else:
-            average_s += (sample_s - average_s) * (_SLOWER if sample_s > average_s else _FASTER)
+            weight = _SLOWER if sample_s > average_s else _FASTER
+            average_s += (sample_s - average_s) * weight
         child.avg_s = average_s
 
         child.done = 0

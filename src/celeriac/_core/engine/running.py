@@ -209,7 +209,8 @@ def _settle_finished(state: EngineState, job: InFlightJob, event: JobFinished, n
 def _settle_as_reported(state: EngineState, job: InFlightJob, event: JobFinished, now: Now, out: StepOutput) -> None:
     verdict = event.verdict
     has_committed = _has_found_commit(job, event)
-    if not has_committed and (job.verdict is not None or type(verdict) is Bury):
+    may_change_verdict = not has_committed and (job.verdict is not None or type(verdict) is Bury)
+    if may_change_verdict:
         verdict = final_verdict(job, verdict)
 
     follow_ups = keep_or_free(state, job, event, out) if state.limits.is_active else event.follow_ups
@@ -224,19 +225,27 @@ def _with_revoked_due(follow_ups: Sequence[Message], revocation: TasksCancelled,
     messages = []
     for message in follow_ups:
         is_revoked = not revoked_ids.isdisjoint(revocable_ids(message))
-        messages.append(replace(message, eta_at=now.wall) if is_revoked and message.eta_at else message)
+        if is_revoked and message.eta_at:
+            messages.append(replace(message, eta_at=now.wall))
+        else:
+            messages.append(message)
     return tuple(messages)
 
 
 def _may_stay_for_turn(state: EngineState, job: InFlightJob, event: JobFinished) -> bool:
     """Return whether a call that was compared with equal ones is to run, and can do so without another delivery."""
-    if not job.is_only_compared or job.is_failure_path or len(event.follow_ups) != 1:
+    was_compared = job.is_only_compared and not job.is_failure_path
+    if not was_compared or len(event.follow_ups) != 1:
         return False
-    if state.stopping or job.interrupted or job.cancel is not None:
+
+    is_being_stopped = state.stopping or job.interrupted or job.cancel is not None
+    if is_being_stopped:
         return False
+
     # An acknowledged message would be lost with this node, so it must not wait here for a limit.
     if job.acked and state.tasks.get(job.head.task, job.task).limits is not None:
         return False
+
     (copy,) = event.follow_ups
     return copy.id == job.head.id and WAITING_BYTES not in copy.properties
 
@@ -340,7 +349,9 @@ def fire_alarms(state: EngineState, now: Now, out: StepOutput) -> None:
 
 def _enforce_time_limit(state: EngineState, child: ChildState, alarm: Alarm, now: Now, out: StepOutput) -> None:
     job = child.in_flight[alarm.seq]
-    if job.started_at is None or (job.interrupted and alarm.kind == SOFT):
+    if job.started_at is None:
+        return
+    if job.interrupted and alarm.kind == SOFT:
         return
 
     soft_s, hard_s = limits_of(state, job)
@@ -457,7 +468,8 @@ def on_lease_lost(state: EngineState, event: LeaseLost, now: Now, out: StepOutpu
     for child in state.children.values():
         jobs_to_recall: list[InFlightJob] = []
         for job in child.in_flight.values():
-            if job.phase == "confirming" or job.message_state == "lost" or job.receipt not in receipts:
+            has_no_lease = job.phase == "confirming" or job.message_state == "lost"
+            if has_no_lease or job.receipt not in receipts:
                 continue
             job.message_state = "lost"
             if job.started_at is not None:

@@ -29,7 +29,7 @@ from math import inf
 
 from msgspec.structs import replace
 
-from celeriac._core.engine.effects import FinalState, LogMessage, SettleItem
+from celeriac._core.engine.effects import FinalState, LogLevel, LogMessage, SettleItem
 from celeriac._core.engine.events import Arrival, Now
 from celeriac._core.engine.kept_places import free_at_end
 from celeriac._core.engine.state import (
@@ -37,6 +37,7 @@ from celeriac._core.engine.state import (
     FAILURE_PATH_WAIT_S,
     EngineState,
     InFlightJob,
+    MessageState,
     StepOutput,
 )
 from celeriac._core.limits.lanes import ORDER
@@ -104,7 +105,8 @@ def _with_failure(decided: Verdict, reported: Verdict, final: FinalState) -> Ver
         return failure or decided
     if decided.error is not None:
         return decided
-    return replace(decided, error=_summary_of(final) if failure is None else failure.error)
+    error = _summary_of(final) if failure is None else failure.error
+    return replace(decided, error=error)
 
 
 def settle_arrival(
@@ -167,7 +169,10 @@ def revoke(state: EngineState, out: StepOutput, now: Now, job: InFlightJob) -> N
     """Mark a job as revoked that was cancelled before it started."""
     if job.task.is_durable:  # it may have to clean up, and comes back as cancelled
         hand_back(out, job)
-    elif _affects_others(job) or job.task.ends_in_child or state.policy.records_describe_call:
+        return
+
+    needs_child = _affects_others(job) or job.task.ends_in_child or state.policy.records_describe_call
+    if needs_child:
         schedule_failure_path(state, out, now, job, ACK, REVOKED_FINAL, again=True)
     else:
         settle_final(out, job, ACK, REVOKED_FINAL)
@@ -191,17 +196,19 @@ def schedule_failure_path(
     """
     free_at_end(state, job, final.unsent, out)
 
+    message_state: MessageState = "acked" if job.acked else "leased"
+    has_body_run = job.ran if job.is_failure_path else not again
     failure_job = InFlightJob(
         state.take_seq(),
         job.arrival,
         job.head,
         job.task,
-        message_state="acked" if job.acked else "leased",
+        message_state=message_state,
         release_at=now.monotonic + _failure_path_wait_s(job, final, again=again),
         final=final,
         verdict=verdict,
         tries=job.tries,
-        ran=job.ran if job.is_failure_path else not again,
+        ran=has_body_run,
     )
     if state.phase == "overdue":
         settle_without_child(out, failure_job)
@@ -211,10 +218,13 @@ def schedule_failure_path(
 
 def _failure_path_wait_s(job: InFlightJob, final: FinalState, *, again: bool) -> float:
     """Return how long the failure path of a job may wait for a child."""
-    if job.head.linked and (job.acked or not again):
+    must_run_here = job.head.linked and (job.acked or not again)
+    if must_run_here:
         return inf
+
     has_user_code = final.state == FAILURE or job.task.is_durable
-    if again and (needs_failure_path(job) or not has_user_code):
+    loses_nothing_by_giving_up = again and (needs_failure_path(job) or not has_user_code)
+    if loses_nothing_by_giving_up:
         return FAILURE_PATH_SHORT_WAIT_S
     return FAILURE_PATH_WAIT_S
 
@@ -254,7 +264,8 @@ def give_up_failure_path(out: StepOutput, job: InFlightJob, verdict: Verdict, fi
             f"The failure handling of task {job.head.task}[{job.head.id}] {why}; giving up. {skipped} may not have run."
         )
         fields = {"id": job.head.id, "task": job.head.task, "tries": job.tries, "state": final.state}
-        out.effects.append(LogMessage("error" if job.head.linked else "warning", "failure_path_given_up", text, fields))
+        level: LogLevel = "error" if job.head.linked else "warning"
+        out.effects.append(LogMessage(level, "failure_path_given_up", text, fields))
     settle_final(out, job, verdict, final)
 
 
@@ -262,7 +273,10 @@ def finish_interrupted(state: EngineState, out: StepOutput, now: Now, job: InFli
     """Finish a run that this node interrupted, because of a time limit, a request or the shutdown."""
     if final is SHUTDOWN_FINAL and not job.acked:
         out.items.append(SettleItem(job.receipt, Release(cause=Cause.SHUTDOWN), head=job.head))
-    elif final.error == "TimeLimitExceeded" and job.task.acks_on_timeout is False and not job.acked:
+        return
+
+    counts_as_crash = final.error == "TimeLimitExceeded" and job.task.acks_on_timeout is False and not job.acked
+    if counts_as_crash:
         bury = Bury(f"it exceeded its hard time limit ({final.args[0]} s)", crashed=True, by_task=True)
         count_crash(state, out, now, job, bury, final, Cause.TIME_LIMIT)
     elif final is KEPT_FINAL:  # a dead letter, because not every task and broker keeps failures

@@ -59,8 +59,10 @@ def on_resumes(state: EngineState, event: JobResumed, now: Now, out: StepOutput)
     job = child.in_flight.get(event.seq)
     if job is None or job.phase != "waiting":
         return
+
     stop_waiting(state, child, job, now, out)
-    if state.pinned and child.pool_state.shared and len(child.in_flight) > child.depth:
+    exceeds_fixed_prefetch = state.pinned and child.pool_state.shared and len(child.in_flight) > child.depth
+    if exceeds_fixed_prefetch:
         # A job that was sent for the slot just removed would be reserved beyond the fixed prefetch.
         recall_queued(state, child, now.monotonic, out)
 

@@ -98,9 +98,12 @@ class DeferredParts:
     def defer(self, part: HeaderResult) -> bool:
         """Leave the result of the current job to the node if that is possible, and return whether it is."""
         is_same_chord = bool(self._parts) and self._parts[0].group_id == part.group_id
-        size_bytes = len(part.entry) + (self._size_bytes if is_same_chord else 0)
+        size_bytes = len(part.entry)
+        if is_same_chord:
+            size_bytes += self._size_bytes
         if size_bytes > _DEFERRED_BYTES_MAX or not self._hand_over(part):
             return False
+
         if not is_same_chord:
             self._parts = []
         self._parts.append(part)
@@ -224,7 +227,9 @@ def chord_position(task_id: str, group_id: str, index: object, chord: Any, reply
         rest: FollowingSteps = body.options["chain"] or ()
         options = {name: value for name, value in body.options.items() if name != "chain"}
         following = (*rest, replace(body, options=options))
-    return ChordPosition(task_id, group_id, index if isinstance(index, int) else None, following, reply_to)
+
+    valid_index = index if isinstance(index, int) else None
+    return ChordPosition(task_id, group_id, valid_index, following, reply_to)
 
 
 def resolve_next_step(following: FollowingSteps) -> NextStep:
@@ -450,7 +455,8 @@ def _decode_results(workflow: ChordWorkflow, group_id: str, completed: Completed
     if unpack is not None:
         entries = [HeaderEntry(entry.task_id, states.SUCCESS, unpack(entry)) for entry in entries]
 
-    results = results_of(entries, decode_saved_group(completed.saved, formats) if completed.saved else None)
+    saved_group = decode_saved_group(completed.saved, formats) if completed.saved else None
+    results = results_of(entries, saved_group)
     return PassedResult(without_marks(results), dumped_as(results)) if may_have_marks else results
 
 
@@ -486,4 +492,5 @@ def header_of(join: BeginChord, serializer: Serializer, expires_s: float | None)
 
 def tree_of(handle: Handle) -> tuple[Any, Any]:
     """Return the tree of result ids, without parents."""
-    return (handle.id, None), None if handle.members is None else [tree_of(member) for member in handle.members]
+    members = None if handle.members is None else [tree_of(member) for member in handle.members]
+    return (handle.id, None), members

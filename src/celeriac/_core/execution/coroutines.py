@@ -141,7 +141,8 @@ class CoroutineRunner:
 
     def run_hook(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         """Run a worker's async hook. Beside a loop that runs tasks, it runs there, where their connections work."""
-        if self._guard is not None and loop_of_tasks().is_running() and not has_green_threads():
+        is_beside_loop = self._guard is not None and loop_of_tasks().is_running()
+        if is_beside_loop and not has_green_threads():
             return shielded(self._run_on_shared_loop)(coroutine)
         return self(coroutine)
 
@@ -154,9 +155,12 @@ class CoroutineRunner:
         import asyncio
 
         interruptible = self.interruptible
-        task = None if interruptible is None else interruptible.task
-        if interruptible is None or task is None or task.done():
+        if interruptible is None:
             return False
+        task = interruptible.task
+        if task is None or task.done():
+            return False
+
         is_current = running_loop() is not None and asyncio.current_task() is task
         if is_current and not is_between_steps(inspect.currentframe()):
             return False
@@ -180,11 +184,10 @@ class CoroutineRunner:
     def _deliver(self, interruptible: InterruptibleCoroutine) -> None:
         """Raise the guard's deferred interrupt in the suspended coroutine. Called on the loop's thread."""
         guard = self._guard
-        if (
-            guard is not None
-            and interruptible is self.interruptible
-            and isinstance(guard.pending_interrupt, BaseException)
-        ):
+        if guard is None or interruptible is not self.interruptible:
+            return
+
+        if isinstance(guard.pending_interrupt, BaseException):
             error = guard.pending_interrupt
             guard.pending_interrupt = None
             interruptible.break_in(error)
@@ -220,7 +223,9 @@ class CoroutineRunner:
         import asyncio
 
         shared = loop_of_tasks()
-        loop = _prepared(shared.get() if shared.is_idle_here() else self._own_loop())
+        chosen_loop = shared.get() if shared.is_idle_here() else self._own_loop()
+        loop = _prepared(chosen_loop)
+
         unwrapped = _unwrap_interrupts(coroutine)
         guard = self._guard
         interruptible = InterruptibleCoroutine(unwrapped) if guard is None else GuardedCoroutine(unwrapped, guard)

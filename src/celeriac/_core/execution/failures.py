@@ -62,7 +62,8 @@ def failure_record(
 def summarize_error(error: BaseException, task_module: str = "", errbacks_ran: bool = False) -> ErrorSummary:
     """Summarize the exception of a task that is defined in `task_module`. Call it before the frames are released."""
     try:
-        text = str(error.reason if isinstance(error, errors.Reject) else error)
+        described = error.reason if isinstance(error, errors.Reject) else error
+        text = str(described)
     except Exception:  # noqa: BLE001 - `__str__` is user code
         text = format_exception(error)
 
@@ -78,7 +79,9 @@ def shown_outcome(call: object, outcome: Outcome) -> Outcome:
     """Return an outcome for logs and events. Of an encrypted task, it has no value and no texts of exceptions."""
     if not hides_all(call):
         return outcome
-    error, raised = (None if each is None else shown_error(call, each) for each in (outcome.error, outcome.raised))
+
+    error = None if outcome.error is None else shown_error(call, outcome.error)
+    raised = None if outcome.raised is None else shown_error(call, outcome.raised)
     einfo = None if outcome.einfo is None or error is None else ExceptionInfo(error, traceback_text(error))
     return Outcome(
         state=outcome.state, value=None, error=error, raised=raised, einfo=einfo, runtime_s=outcome.runtime_s
@@ -137,12 +140,13 @@ def exception_of(final: FinalState) -> BaseException:
 
 def final_record(final: FinalState, head: Head, reply_to: str, results: ResultPolicy, wall: float) -> Record:
     """Encode the record of `final` for the task of `head`."""
+    # As in Celery: an empty list for a known task, and no value for an unknown one.
+    children = () if head.task else None
     record_head = RecordHead(
         task_id=head.id,
         group_id=head.group,
         parent_id=head.parent_id,
-        # As in Celery: an empty list for a known task, and no value for an unknown one.
-        children=() if head.task else None,
+        children=children,
         expires_s=results.expires_s,
         reply_to=reply_to,
         serializer=accepted_serializer(results.serializer, results.accept),

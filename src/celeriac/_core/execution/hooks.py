@@ -40,12 +40,14 @@ class RunHooks:
         self._run_coroutine = run_coroutine
         self._context: _HookContext | None = None
         self._stays_in_place: bool | None = None
+        """Whether plain hooks are called in the run's own context. The first call decides it."""
         self.deferred: list[tuple[str, Callable[[], Awaitable[object]], BaseException | None]] = []
 
     def call(self, run: Run, hook: Callable[[], Any]) -> Any:
         """Call a hook to its end, for a run that is not on an event loop."""
         if self._stays_in_place is None:
             self._stays_in_place = not (_has_coroutine_hooks(run) or _blocks_a_loop(run))
+
         if self._stays_in_place:
             value = hook()
         else:
@@ -54,7 +56,9 @@ class RunHooks:
                 value = call_with_queries(hook, context) if _blocks_a_loop(run) else context.run(hook)
         if type(value) is not CoroutineType:
             return value
-        with nullcontext() if refuses_queries() else lent_connections(), self._hook_context() as context:
+
+        connections = nullcontext() if refuses_queries() else lent_connections()
+        with connections, self._hook_context() as context:
             return self._run_coroutine(await_while_handling(sys.exc_info()[1], _InContext(value, context)))
 
     async def acall(self, run: Run, hook: Callable[[], Any]) -> Any:

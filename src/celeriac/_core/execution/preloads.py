@@ -71,8 +71,11 @@ class Preloads:
 
         key = (asyncio.get_running_loop(), function)
         lock = self._loop_locks.get(key)
-        if function in self._loaded and not (lock is not None and lock.locked()):
-            return
+        if function in self._loaded:
+            has_earlier_waiters = lock is not None and lock.locked()
+            if not has_earlier_waiters:
+                return
+
         async with self._loop_locks.setdefault(key, asyncio.Lock()):
             if function not in self._loaded:
                 await run_in_thread(self.load, function)
@@ -179,7 +182,8 @@ class _HeldContext:
             async with self._manager:
                 entered.set_result(None)
                 # A test's loop may end before the sandbox does. The code after a bare `yield` must run then too.
-                with suppress(asyncio.CancelledError) if self._is_on_test_loop else nullcontext():
+                cancellation = suppress(asyncio.CancelledError) if self._is_on_test_loop else nullcontext()
+                with cancellation:
                     await self._is_over.wait()
         except Exception as error:
             if not entered.done():

@@ -217,8 +217,11 @@ class _Limit:
         """Raise the error if the caller is the code in the block. A signal handler passes the frame that it interrupts."""
         if not self._may_interrupt() or shield.mine is not self._guard:
             return
-        if self._task is not None and (_current_task() is not self._task or is_between_steps(frame)):
-            return
+        if self._task is not None:
+            is_in_own_coroutine = _current_task() is self._task and not is_between_steps(frame)
+            if not is_in_own_coroutine:
+                return
+
         if not self._defer_if_shielded():
             self._disarm()
             raise self._error
@@ -273,12 +276,15 @@ class _Limit:
             return
         if guard.send_interrupt(self._error, self._accept):
             runner = self._run.run_coroutine
-            if self._task is None and guard is self._run.guard and isinstance(runner, CoroutineRunner):
+            is_plain_block_of_slot = self._task is None and guard is self._run.guard
+            if is_plain_block_of_slot and isinstance(runner, CoroutineRunner):
                 runner.wake_coroutine()
 
     def _accept(self) -> bool:
         """Return whether another thread may send the error now. If so, it must."""
-        if not self._may_interrupt() or (self._task is not None and self._guard.inside):
+        if not self._may_interrupt():
+            return False
+        if self._task is not None and self._guard.inside:
             return False
         self._disarm()
         return True

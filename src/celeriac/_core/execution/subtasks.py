@@ -85,9 +85,15 @@ class Subtasks:
     async def _unwind(self, run: Run) -> None:
         """Cancel each subtask once, because a second cancellation would interrupt its ``finally`` blocks."""
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + (_UNWIND_S if run.ended_by is None else _HARD_UNWIND_S)
+        unwind_s = _UNWIND_S if run.ended_by is None else _HARD_UNWIND_S
+        deadline = loop.time() + unwind_s
         cancelled: set[asyncio.Task[Any]] = set()
-        while (own := self._own(run)) and (left_s := deadline - loop.time()) > 0:
+
+        while own := self._own(run):
+            left_s = deadline - loop.time()
+            if left_s <= 0:
+                break
+
             # A running parent may cancel its subtasks itself, or need them for its clean-up.
             outermost = {task for task in own if self._parent_of(task) not in own}
             for task in outermost - cancelled:
@@ -140,7 +146,8 @@ def _create_task(loop: asyncio.AbstractEventLoop, coro: Any, **options: Any) -> 
         run.subtasks = Subtasks()
     parent = asyncio.current_task(loop)
     module = frame.f_globals.get("__name__", "")
-    run.subtasks.origins[task] = _Origin(module, None if parent is None else ref(parent), run.subtasks.count)
+    parent_ref = None if parent is None else ref(parent)
+    run.subtasks.origins[task] = _Origin(module, parent_ref, run.subtasks.count)
     run.subtasks.count += 1
     return task
 

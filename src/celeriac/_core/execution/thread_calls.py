@@ -114,7 +114,10 @@ def _tracking(submit: Callable[..., asyncio.Future[Any]]) -> Callable[..., async
         loop: asyncio.AbstractEventLoop, executor: Executor | None, func: Callable[..., Any], *args: Any
     ) -> asyncio.Future[Any]:
         run = get_worker_run()
-        if run is None or not (executor is None or type(executor).submit is ThreadPoolExecutor.submit):
+        if run is None:
+            return submit(loop, executor, func, *args)
+        runs_on_threads = executor is None or type(executor).submit is ThreadPoolExecutor.submit
+        if not runs_on_threads:
             return submit(loop, executor, func, *args)
         call = ThreadCall(loop, run)
         call.submitted = submit(loop, executor, call.perform, func, *args)

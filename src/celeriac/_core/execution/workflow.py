@@ -180,7 +180,8 @@ class Workflow(Struct, eq=False):
 
         state = states.FAILURE if outcome.state == states.REJECTED else outcome.state
         error = outcome.error
-        if state not in (*states.PROPAGATE_STATES, states.IGNORED) or error is None or run.retry_calls:
+        has_consequences = state in (*states.PROPAGATE_STATES, states.IGNORED)
+        if not has_consequences or error is None or run.retry_calls:
             return
         if run.ended_by is not None:  # the node determines the final state and concludes it in another run
             return
@@ -210,7 +211,8 @@ class Workflow(Struct, eq=False):
         """
         if self.run.retry_calls:
             return
-        if outcome.state == states.SUCCESS and self.position is None and not self.headers:
+        is_success_outside_chord = outcome.state == states.SUCCESS and self.position is None
+        if is_success_outside_chord and not self.headers:
             return
 
         token = enter_run(self.run)
@@ -218,7 +220,8 @@ class Workflow(Struct, eq=False):
             counted = self._as_counted(outcome)
             ends = () if counted is None else self._ends(counted)
             records = list[Record]()
-            for item in join_chords(self, ends) if ends else ():
+            joined = join_chords(self, ends) if ends else ()
+            for item in joined:
                 if isinstance(item, Message):
                     self.messages = (*self.messages, item)
                 else:
@@ -265,15 +268,16 @@ class Workflow(Struct, eq=False):
             end = header_outcome(env, own, states.SUCCESS, value, offload=offload)
 
             # If the node cannot count a result, it runs the task again.
-            if (
+            is_left_to_node = (
                 env.deferred is not None
                 and self.run.task._celeriac.policy.acks_late is not False
                 and env.deferred.defer(end.part)
-            ):
-                return ()
-            return (end,)
+            )
+            return () if is_left_to_node else (end,)
 
-        if error is None or outcome.state == states.RETRY or self.run.ended_by is not None:  # the last as in `end`
+        if error is None or outcome.state == states.RETRY:
+            return ()
+        if self.run.ended_by is not None:  # the node determines the final state and concludes it in another run
             return ()
         return self._failed_ends(outcome.state, error)
 
@@ -289,10 +293,11 @@ class Workflow(Struct, eq=False):
         error = revocation_of_body(set(self.revoked_owners) - {self.fields.id}, remaining) or error
 
         # Only the first entry names this task, because Redis would count equal entries as one.
-        ends = [
-            header_outcome(env, position, states.FAILURE, error, "" if at or own else self.fields.id, keep_s)
-            for at, position in enumerate(skipped)
-        ]
+        ends: list[HeaderOutcome] = []
+        for at, position in enumerate(skipped):
+            is_first_entry = not at and not own
+            failed_id = self.fields.id if is_first_entry else ""
+            ends.append(header_outcome(env, position, states.FAILURE, error, failed_id, keep_s))
         return ends if own is None else [header_outcome(env, own, state, error, keep_s=keep_s), *ends]
 
     def _offload_entry(self, entry: bytes) -> bytes | None:
@@ -318,14 +323,17 @@ class Workflow(Struct, eq=False):
         elif isinstance(error, TypeError):
             is_ordinary = UNFIT_PROPERTY not in self.fields.properties
 
-        if state != states.FAILURE or not is_ordinary or policy.acks_on_failure is False:
+        may_be_dead_letter = state != states.FAILURE or not is_ordinary or policy.acks_on_failure is False
+        if may_be_dead_letter:
             return results.dead_expires_s or _UNLIMITED_S
         with suppress(TypeError):  # the task has changed `throws` since it was checked
             if isinstance(error, task.throws):
                 return 0.0
 
         is_kept = policy.keep_failures and results.keeps_failures
-        return (results.failure_limits.expires_s or _UNLIMITED_S) if is_kept else 0.0
+        if not is_kept:
+            return 0.0
+        return results.failure_limits.expires_s or _UNLIMITED_S
 
     # The `ChordWorkflow` protocol.
 
@@ -568,7 +576,8 @@ class Workflow(Struct, eq=False):
 
 def _last_step_after_collector(send: SendCall) -> Leaf | None:
     """Return the step that names a caller, if the collector of a group would only pass its results on to that."""
-    if send.leaf.links or send.leaf.kwargs != {"index": 0} or not send.rest or follows_celery():
+    only_passes_results_on = not send.leaf.links and send.leaf.kwargs == {"index": 0}
+    if not only_passes_results_on or not send.rest or follows_celery():
         return None
 
     step = resolve_next_step(send.rest).node
@@ -606,7 +615,8 @@ def read_workflow(env: WorkflowEnv, tasks: Mapping[str, Runnable], run: Run, fie
 
     position = None
     if fields.chord:
-        if not (run.task._celeriac if env.counter is None else env.counter).has_chord_store():
+        counter = run.task._celeriac if env.counter is None else env.counter
+        if not counter.has_chord_store():
             raise NotImplementedError(
                 "the message belongs to a chord, but this result store does not support chords; "
                 "revive it on a worker whose result store does"

@@ -49,7 +49,8 @@ def key_of(value: object, secret: bytes) -> Key:
     """
     compared = _as_text(value)
     canonical = _canonical(compared)
-    return Key(text=compared if isinstance(compared, str) else canonical, digest=_digest(canonical, secret))
+    text = compared if isinstance(compared, str) else canonical
+    return Key(text=text, digest=_digest(canonical, secret))
 
 
 def argument_key(
@@ -61,7 +62,8 @@ def argument_key(
     lane, but one cannot stand for the other. Raises as `key_of` does.
     """
     values = argument_values(arguments, args, kwargs)
-    return digest_of(_as_text(values[0] if len(values) == 1 else values), secret)
+    key = values[0] if len(values) == 1 else values
+    return digest_of(_as_text(key), secret)
 
 
 def argument_values(arguments: Sequence[KeyArgument], args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Any]:
@@ -150,7 +152,8 @@ def _as_text(value: Any) -> object:
     if isinstance(value, Decimal) and abs(value.adjusted()) > _EXPONENT_MAX:
         return value
     if isinstance(value, (int, float, Decimal)):
-        text = format(Decimal(repr(float(value)) if isinstance(value, float) else value), "f")
+        number = repr(float(value)) if isinstance(value, float) else value
+        text = format(Decimal(number), "f")
         return text.rstrip("0").rstrip(".") if "." in text else text
 
     if isinstance(value, datetime) and value.tzinfo is not None:
@@ -175,7 +178,9 @@ def _canonical(value: Any, *, with_unset: bool = False) -> str:
     if isinstance(value, (Mapping, list, tuple, set, frozenset)):
         is_plain = type(value).__module__ in {"builtins", "collections"}
         items = _items_of(value, with_unset=with_unset)
-        return items + ("" if is_plain else _canonical([type(value), getattr(value, "__dict__", None)]))
+        if is_plain:
+            return items
+        return items + _canonical([type(value), getattr(value, "__dict__", None)])
 
     state = value.__qualname__ if isinstance(value, (type, FunctionType)) else _state_of(value, with_unset=with_unset)
     if not isinstance(state, str):

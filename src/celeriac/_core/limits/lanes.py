@@ -56,9 +56,8 @@ def lane_of(policy: TaskPolicy, args: Sequence[Any], kwargs: Mapping[str, Any]) 
 def rule_lane(rule: LaneRule, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
     """Return the lane of a call under `fair_by` or `ordered_by`. Raises as `keyed_lane` does."""
     values = argument_values(rule.by, args, kwargs)
-    return keyed_lane(
-        ORDER if rule.is_ordered else FAIR, dict(zip(rule.names, values, strict=True)), rule.read_secret()
-    )
+    kind = ORDER if rule.is_ordered else FAIR
+    return keyed_lane(kind, dict(zip(rule.names, values, strict=True)), rule.read_secret())
 
 
 def keyed_lane(kind: str, key: Mapping[str, Any], secret: bytes) -> str:
@@ -71,12 +70,14 @@ def keyed_lane(kind: str, key: Mapping[str, Any], secret: bytes) -> str:
 
 def is_lane_of(rule: LaneRule, lane: str) -> bool:
     """Return whether a lane has the kind and the parameters of a task's `fair_by` or `ordered_by`."""
-    return lane.startswith(_prefix(ORDER if rule.is_ordered else FAIR, rule.names))
+    kind = ORDER if rule.is_ordered else FAIR
+    return lane.startswith(_prefix(kind, rule.names))
 
 
 def limit_lane(task: str, key: str) -> str:
     """Return the lane of a task's limit. `key` is the `joint_digest` of a call's keys."""
-    return _prefix(LIMIT if key else UNKEYED_LIMIT, (task,)) + digest_of([task, key])
+    kind = LIMIT if key else UNKEYED_LIMIT
+    return _prefix(kind, (task,)) + digest_of([task, key])
 
 
 def pause_lane(task: str) -> str:

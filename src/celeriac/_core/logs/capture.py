@@ -62,7 +62,8 @@ def _format_and_keep(
         text = _message(record, formatter) if formatter and type(formatter) in _OWN_FORMATTERS else str(formatted)
         if "\x1b" in text:
             text = _COLOR.sub("", text)
-        log.add(record.created, "PRINT" if is_printed else str(record.levelname), text)
+        level_name = "PRINT" if is_printed else str(record.levelname)
+        log.add(record.created, level_name, text)
     return formatted
 
 

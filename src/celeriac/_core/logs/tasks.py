@@ -115,7 +115,8 @@ def task_repeated(fields: RequestFields, attempt: int, cause: Cause) -> None:
 def outcome_dropped(head: Head, reason: str, *, was_stopped: bool = False) -> None:
     """Log that the outcome of a run is not committed."""
     data = {"id": head.id, "name": head.shadow or head.task, "reason": reason}
-    _write(logging.WARNING, "task.outcome_dropped", LOG_STOPPED if was_stopped else LOG_DROPPED, data)
+    text = LOG_STOPPED if was_stopped else LOG_DROPPED
+    _write(logging.WARNING, "task.outcome_dropped", text, data)
 
 
 def task_succeeded(labels: RequestLabels | RequestFields, runtime_s: float, shown: str) -> None:
@@ -168,12 +169,9 @@ def _failed(fields: RequestFields, outcome: Outcome, expected: bool) -> None:
     if not logger.isEnabledFor(level):
         return
 
-    data = _data(
-        fields,
-        runtime=outcome.runtime_s,
-        exc=format_exception(outcome.error) if outcome.error is not None else "",
-        traceback=(outcome.traceback or "").rstrip(),
-    )
+    error_text = "" if outcome.error is None else format_exception(outcome.error)
+    traceback = outcome.traceback or ""
+    data = _data(fields, runtime=outcome.runtime_s, exc=error_text, traceback=traceback.rstrip())
 
     if expected:
         _write(level, "task.raised_expected", LOG_EXPECTED, data)
@@ -325,7 +323,8 @@ def _write(level: int, action: str, text: str, data: Mapping[str, Any], error: B
         shown = data
         if not (data["id"].isprintable() and data["name"].isprintable()):
             shown = {**data, "id": on_one_line(data["id"]), "name": on_one_line(data["name"])}
-        if level == logging.INFO and error is None and write_info(target, action, text % shown):
+        is_plain_info = level == logging.INFO and error is None
+        if is_plain_info and write_info(target, action, text % shown):
             return
 
         # `Logger.log` would search the stack for its caller, which is always this function.

@@ -271,7 +271,8 @@ class AsyncioHost:
 
         for pending in self._interrupts:
             loop_slot = pending.loop_slot
-            if pending.is_done or loop_slot.seq != pending.seq or loop_slot.task is not task:
+            is_obsolete = pending.is_done or loop_slot.seq != pending.seq
+            if is_obsolete or loop_slot.task is not task:
                 continue
             if loop_slot.runner.accept_interrupt(pending.error):
                 pending.is_done = True
@@ -300,7 +301,10 @@ class AsyncioHost:
         is_coroutine = self._factory.is_coroutine
         executor = self._executor
         for job in jobs:
-            (self._waiting if is_coroutine(job) else executor.waiting).append(job)
+            if is_coroutine(job):
+                self._waiting.append(job)
+            else:
+                executor.waiting.append(job)
         return True
 
     def _wake_threads_locked(self) -> None:
@@ -376,12 +380,15 @@ class AsyncioHost:
         registry = self._registry
         with registry.lock:
             self._starting -= 1
-            if registry.is_leaving or not self._waiting or registry.busy >= registry.slots:
+            may_start_job = not registry.is_leaving and self._waiting and registry.busy < registry.slots
+            if not may_start_job:
                 return None
             job = self._waiting.popleft()
             loop_slot.seq = job.seq
             registry.begins_locked(job.seq, loop_slot)
-        registry.slot_table.begin(loop_slot.record, 0 if job.final_state else job.key, job.seq, time.monotonic())
+
+        key = 0 if job.final_state else job.key  # the table has a key only for a job that runs the body
+        registry.slot_table.begin(loop_slot.record, key, job.seq, time.monotonic())
         return job
 
     def _send_outcomes(self) -> None:

@@ -123,7 +123,12 @@ class NodeChannel:
     def waiter(self, sock: socket.socket) -> Callable[[float | None], object]:
         """Return a function that waits for a number of seconds, or without limit, and is true if `sock` is readable."""
         poll = poller_of(sock)
-        return lambda timeout_s: poll(None if timeout_s is None else max(1, round(timeout_s * 1000)))
+
+        def wait(timeout_s: float | None) -> object:
+            timeout_ms = None if timeout_s is None else max(1, round(timeout_s * 1000))
+            return poll(timeout_ms)
+
+        return wait
 
     def wake(self) -> None:
         """Shut down the data socket for reading, which wakes any thread that waits on it."""

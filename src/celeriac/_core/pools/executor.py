@@ -284,7 +284,8 @@ class ThreadExecutor:
                     registry.slot_table.clear(slot.record)
                     return None
 
-                if self.waiting and registry.busy < registry.slots and len(self._busy) < self._threads_max:
+                may_start_job = self.waiting and registry.busy < registry.slots and len(self._busy) < self._threads_max
+                if may_start_job:
                     job = self.waiting.popleft()
                     slot.seq = job.seq
                     registry.begins_locked(job.seq, slot)
@@ -301,7 +302,8 @@ class ThreadExecutor:
     def _run(self, slot: _Slot, job: JobFrame) -> None:
         """Run one job and send its outcome."""
         registry = self._registry
-        registry.slot_table.begin(slot.record, 0 if job.final_state else job.key, job.seq, time.monotonic())
+        key = 0 if job.final_state else job.key  # the table has a key only for a job that runs the body
+        registry.slot_table.begin(slot.record, key, job.seq, time.monotonic())
         try:
             result = self.isolate(slot.runner.perform, job)
         except INTERRUPT_ERRORS as error:

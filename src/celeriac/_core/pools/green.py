@@ -190,7 +190,9 @@ class GreenHost(ThreadsHost):
 
             slot = self._registry.running.get(order.seq)
             error = error_of(order)
-            if slot is not None and slot.guard is guard and slot.runner.accept_interrupt(error):
+            if slot is None or slot.guard is not guard:  # it is not the job that blocks the hub
+                continue
+            if slot.runner.accept_interrupt(error):
                 self._raised.add(order)
                 if not guard.inside:
                     raise error
@@ -217,7 +219,8 @@ def _in_new_greenlet(
 
 
 def _hub_of(pool: str) -> Any:
-    return importlib.import_module("gevent" if pool == "gevent" else "eventlet.hubs").get_hub()
+    module = "gevent" if pool == "gevent" else "eventlet.hubs"
+    return importlib.import_module(module).get_hub()
 
 
 def _native_local_of(pool: str) -> Any:

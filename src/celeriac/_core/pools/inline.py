@@ -96,7 +96,8 @@ class InlineSelector(selectors.DefaultSelector):
         self._has_skipped = False
         self._is_selecting = True  # before the look, so that no other thread's data is missed
         is_due = self.node_end.unread or (self.is_child_waiting and self._is_child_readable)
-        ready = super().select(0 if is_due else timeout)
+        wait_s = 0 if is_due else timeout
+        ready = super().select(wait_s)
         self._is_selecting = False
 
         if self.node_end.unread:
@@ -111,7 +112,8 @@ class InlineSelector(selectors.DefaultSelector):
         self._turn_lock.release()
         while self._is_running:
             elapsed_s = time.monotonic() - self._busy_since
-            if elapsed_s > _BUSY_S and not self.is_child_waiting and self._turn_lock.acquire(blocking=False):
+            is_job_slow = elapsed_s > _BUSY_S and not self.is_child_waiting
+            if is_job_slow and self._turn_lock.acquire(blocking=False):
                 self._take_turns(until=lambda: self.is_child_waiting)
             elif elapsed_s > _REST_S and self._has_recent_job.is_set():
                 self._has_recent_job.clear()  # and look again, because a job may have just begun

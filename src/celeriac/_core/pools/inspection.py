@@ -149,8 +149,11 @@ class InspectedChild:
 
     def logs(self, seqs: frozenset[int]) -> dict[int, bytes]:
         """Return `LogTail.data` of those of the jobs that have logged. Thread-safe, and never waits."""
+        if not seqs:
+            return {}
+
         logs_by_seq: dict[int, bytes] = {}
-        for offset in map(_offset_of, range(self._areas if seqs else 0)):
+        for offset in map(_offset_of, range(self._areas)):
             if _NUMBER.unpack(read_at(self._fd, _NUMBER.size, offset))[0] not in seqs:
                 continue
 

@@ -32,7 +32,8 @@ class ProcessMeter:
     def after_run(self, task: str, runtime_s: float, next_task: str | None) -> Usage | None:
         """Return what was used since the last reading, or None if the next run will report it."""
         self._runs += 1
-        if task == next_task and runtime_s < SHORT_S and self._runs < _SHARING_RUNS_MAX:
+        shares_next_reading = task == next_task and runtime_s < SHORT_S and self._runs < _SHARING_RUNS_MAX
+        if shares_next_reading:
             return None
 
         cpu_s = time.process_time()
@@ -62,11 +63,15 @@ class ThreadMeter:
     def after_run(self, task: str, runtime_s: float) -> Usage | None:
         """Return what was used since the last reading, or None if a later run will report it."""
         self._runs += 1
-        if task == self._task and runtime_s < SHORT_S and self._runs < _SHARING_RUNS_MAX:
+        is_same_task = task == self._task
+        shares_next_reading = is_same_task and runtime_s < SHORT_S and self._runs < _SHARING_RUNS_MAX
+        if shares_next_reading:
             return None
+
         cpu_s = time.thread_time()
         # The runs that were left over may be those of another task.
-        usage = Usage(runs=self._runs if task == self._task else 1, cpu_s=cpu_s - self._cpu_s)
+        runs = self._runs if is_same_task else 1
+        usage = Usage(runs=runs, cpu_s=cpu_s - self._cpu_s)
         self._task = task
         self._cpu_s = cpu_s
         self._runs = 0

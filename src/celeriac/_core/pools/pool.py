@@ -90,9 +90,10 @@ def _divide_table(pools: Sequence[PoolPolicy]) -> dict[tuple[str, bool], list[ra
     shares: dict[tuple[str, bool], list[range]] = {}
     end = 0
     for pool in pools:
+        isolated_max = ISOLATED_CHILDREN_MAX if pool.is_shared else 0
         for alone, children, size in (
             (False, pool.children_max, records_of(facts_of(pool))),
-            (True, ISOLATED_CHILDREN_MAX if pool.is_shared else 0, _ISOLATED_RECORDS),
+            (True, isolated_max, _ISOLATED_RECORDS),
         ):
             start = end
             end = start + children * size
@@ -367,19 +368,23 @@ class HostedPool:
 
         if seq in self._slot_table.successes(child_slots.first):
             return
-        if child_slots.facts.kills and how != "soft" and self._slot_table.running(child_slots.first)[0] != seq:
+        is_fatal = child_slots.facts.kills and how != "soft"
+        if is_fatal and self._slot_table.running(child_slots.first)[0] != seq:
             # The job has already ended; do not kill the next one.
             return
 
         self._slot_table.ask_to_stop(child_slots.first, seq)
-        self.spawner.kill(child_slots.index, SOFT_SIGNAL if how == "soft" else signum)
+        if how == "soft":
+            signum = SOFT_SIGNAL
+        self.spawner.kill(child_slots.index, signum)
 
     def kill(self, child: int) -> None:
         """Kill a child immediately. A `ChildExit` follows."""
         child_slots = self._child_slots.get(child)
         if child_slots is not None:
             is_process = child_slots.facts.kills or not child_slots.facts.by_signal
-            self.spawner.kill(child_slots.index, Signals.SIGKILL if is_process else ABANDON)
+            signum = Signals.SIGKILL if is_process else ABANDON
+            self.spawner.kill(child_slots.index, signum)
 
     def writable(self, child: int) -> None:
         """Flush buffered data to a child whose socket has become writable."""
@@ -413,9 +418,12 @@ class HostedPool:
                 # A task wrote to descriptors not its own.
                 connection.broken = True
                 self.kill(child)
-        elif (facts := self._child_slots[child].facts).kills or not facts.by_signal:
-            # Killing an exiting process is harmless. One that keeps running has had its sockets closed by a task.
-            self.kill(child)
+        else:
+            facts = self._child_slots[child].facts
+            is_process = facts.kills or not facts.by_signal
+            if is_process:
+                # Killing an exiting process is harmless. One that keeps running has had its sockets closed by a task.
+                self.kill(child)
 
         # The child is exiting; the spawner will report its status.
         self._stop_reading(connection)

@@ -178,10 +178,13 @@ class PreforkHost:
         is_idle = False
         while True:
             with self._lock:
-                if self._leaving or (is_idle and not self._receive()):
+                if self._leaving:
+                    return None
+                if is_idle and not self._receive():  # the node has disconnected
                     return None
                 if self._waiting:
                     return self._waiting.popleft()
+
             if not is_idle:
                 # No job is queued, so mark the slot as idle.
                 is_idle = True
@@ -206,7 +209,8 @@ class PreforkHost:
     def _run(self, job: JobFrame) -> bool:
         """Run one job, and the series that follows it. Return whether the child must exit afterwards."""
         started_at = time.monotonic()
-        self._slot_table.begin(self._record, 0 if job.final_state else job.key, job.seq, started_at)
+        key = 0 if job.final_state else job.key  # the table has a key only for a job that runs the body
+        self._slot_table.begin(self._record, key, job.seq, started_at)
         self._seq = job.seq
         self._group = job.group
         result = self._perform(job)
@@ -244,7 +248,9 @@ class PreforkHost:
         for job in jobs:
             started_at = time.monotonic()
             with self._lock:
-                if started_at >= until or self._leaving or not waiting or waiting[0] is not job:
+                if started_at >= until or self._leaving:
+                    break
+                if not waiting or waiting[0] is not job:  # the other thread has given it back
                     break
                 waiting.popleft()
 
@@ -284,7 +290,8 @@ class PreforkHost:
 
     def _bare_runtime_s(self, result: JobResult) -> float:
         """Return the run time of a success if that is all that the node needs, and otherwise infinity."""
-        if result.records or result.follow_ups or result.summary or result.retires or result.split is not None:
+        has_more = result.records or result.follow_ups or result.summary or result.retires or result.split is not None
+        if has_more:
             return inf
         if result.state != SUCCESS or os.getpid() != self._pid:
             return inf

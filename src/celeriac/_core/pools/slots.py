@@ -118,7 +118,9 @@ class SlotRegistry:
 
     def is_done(self) -> bool:
         """Return whether the process may exit: no jobs are running, or the grace period after a failure is over."""
-        return self.over.is_set() or (self.failure is not None and time.monotonic() > self._failed_at + _NEIGHBOURS_S)
+        if self.over.is_set():
+            return True
+        return self.failure is not None and time.monotonic() > self._failed_at + _NEIGHBOURS_S
 
     def finish(self) -> None:
         """Wait until the process may exit, then raise the fatal exception if there is one."""
@@ -136,10 +138,8 @@ class SlotRegistry:
             self._count += 1
             count = self._count
 
-        if (
-            not (retires or self.is_leaving or self._limits.is_reached(seq, count, self._channel.send_frame))
-            or self._stays()
-        ):
+        is_due_to_exit = retires or self.is_leaving or self._limits.is_reached(seq, count, self._channel.send_frame)
+        if not is_due_to_exit or self._stays():
             return False
 
         with self.lock:
@@ -149,7 +149,10 @@ class SlotRegistry:
 
     def _stays(self) -> bool:
         """Return whether the child goes on beyond its limits, because it could not exit now and too many others cannot."""
-        if self.is_leaving or len(self.running) <= 1 or not self.slot_table.is_asked_to_stay(self._first):
+        if self.is_leaving:
+            return False
+        has_other_jobs = len(self.running) > 1
+        if not has_other_jobs or not self.slot_table.is_asked_to_stay(self._first):
             return False
         if not self._has_stayed:
             self._has_stayed = True

@@ -46,7 +46,8 @@ class ThreadsHost:
         channel.send_frame(ReadyFrame(os.getpid()))
         wait = channel.waiter(channel.data)
         while self._take():
-            wait(WAKE_INTERVAL_S if self._is_short else _WAIT_S)
+            wait_s = WAKE_INTERVAL_S if self._is_short else _WAIT_S
+            wait(wait_s)
         self.recall(None)
         if registry.is_leaving:
             registry.finish()
