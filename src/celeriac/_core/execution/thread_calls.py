@@ -119,6 +119,7 @@ def _tracking(submit: Callable[..., asyncio.Future[Any]]) -> Callable[..., async
         runs_on_threads = executor is None or type(executor).submit is ThreadPoolExecutor.submit
         if not runs_on_threads:
             return submit(loop, executor, func, *args)
+
         call = ThreadCall(loop, run)
         call.submitted = submit(loop, executor, call.perform, func, *args)
         call.submitted.add_done_callback(call.settle)

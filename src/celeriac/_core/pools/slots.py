@@ -154,6 +154,7 @@ class SlotRegistry:
         has_other_jobs = len(self.running) > 1
         if not has_other_jobs or not self.slot_table.is_asked_to_stay(self._first):
             return False
+
         if not self._has_stayed:
             self._has_stayed = True
             log.warning(

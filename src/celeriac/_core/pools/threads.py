@@ -44,10 +44,12 @@ class ThreadsHost:
         sys.setswitchinterval(_SWITCH_S)
         channel.listen(self, registry.fail)
         channel.send_frame(ReadyFrame(os.getpid()))
+
         wait = channel.waiter(channel.data)
         while self._take():
             wait_s = WAKE_INTERVAL_S if self._is_short else _WAIT_S
             wait(wait_s)
+
         self.recall(None)
         if registry.is_leaving:
             registry.finish()
