@@ -45,10 +45,14 @@ def spawn(state: EngineState, out: StepOutput, pool: PoolState, failures: int = 
     if capacity <= 0:
         state.spawns.append(PendingSpawn(inf, pool, failures, alone))
         return
+
     child = ChildState(state.next_child, pool, failures, alone=alone)
     state.next_child += 1
     state.children[child.id] = child
-    (pool.alone if alone else pool.hosts).append(child)
+    if alone:
+        pool.alone.append(child)
+    else:
+        pool.hosts.append(child)
     out.effects.append(SpawnChild(child.id, pool.name, alone))
 
 
@@ -76,10 +80,12 @@ def mark_for_kill(state: EngineState, child: ChildState, seq: int, now: Now, out
     if all(job.interrupted or job.started_at is None for job in child.in_flight.values()):
         kill(child, out)
         return
+
     child.stuck_seqs.add(seq)
     child.leaving = True
     if not child.pool_state.policy.in_main:  # the successor of the main process cannot start beside it
         _replace_early(state, child, out)
+
     unstarted = unstarted_jobs(child)
     if unstarted:
         recall(child, unstarted, out)
@@ -101,7 +107,10 @@ def leave_if_empty(state: EngineState, child: ChildState, now: Now, out: StepOut
     """Retire a leaving child that is empty, or kill a condemned one that has only interrupted jobs left."""
     if child.stuck_seqs and all(job.interrupted for job in child.in_flight.values()):
         kill(child, out)
-    elif child.up and not child.in_flight and not child.retired and not child.killed:
+        return
+
+    is_idle = child.up and not child.in_flight
+    if is_idle and not (child.retired or child.killed):
         child.retired = True
         out.effects.append(RetireChild(child.id))
         state.alarm(now.monotonic + RETIRE_WAIT_S, END, child.id)
@@ -124,7 +133,8 @@ def begin_retirement(state: EngineState, child: ChildState, now: Now, out: StepO
 
 def _replace_early(state: EngineState, child: ChildState, out: StepOutput) -> None:
     """Start the successor of a child that still has jobs, unless it runs batches, of which only one may run at a time."""
-    if child.replace and not state.stopping and not child.pool_state.policy.is_for_batches:
+    needs_successor = child.replace and not state.stopping
+    if needs_successor and not child.pool_state.policy.is_for_batches:
         child.replace = False
         spawn(state, out, child.pool_state)
 
@@ -160,13 +170,16 @@ def on_child_up(state: EngineState, event: ChildReady, now: Now, out: StepOutput
     child = state.children.get(event.child)
     if child is None or child.up:
         return
+
     child.up = True
     child.pool_state.is_failing = False
+
     child.base = max(1, event.slots)
     child.slots = child.base
     child.depth = first_depth(state, child)
     if child.pool_state.slots is not None and not child.alone:
         resize_child(state, child, child.pool_state.slots, now, out)
+
     child.progress_at = now.monotonic
     if child.alone:
         start_idle_timer(state, child, now)

@@ -73,8 +73,10 @@ def prefetch_count(state: EngineState, extra: int | None = None) -> int:
     """Return the default pool's prefetch with `extra` messages. Without, it is the base, and 0 means no limit."""
     pool = state.default_pool
     multiplier = state.policy.prefetch_multiplier
-    slots = pool.target * (pool.slots or pool.policy.slots)
-    base = slots * (NOMINAL_MULTIPLIER if multiplier is None else multiplier)
+    if multiplier is None:
+        multiplier = NOMINAL_MULTIPLIER
+    slots_per_child = pool.slots or pool.policy.slots
+    base = pool.target * slots_per_child * multiplier
     return base if extra is None else max(1, base + extra)
 
 
@@ -102,23 +104,28 @@ def update_prefetch(state: EngineState, now: Now) -> None:
         if now.busy_s > policy.overrun_s:
             # If a slow commit counted as the jobs' time, the slowest brokers would get the smallest batches.
             elapsed_s = min(elapsed_s, max(elapsed_s - now.busy_s, child.done_s / min(child.slots, child.done)))
+
         sample_s = elapsed_s / child.done
         average_s = child.avg_s
         if average_s is None:
             average_s = sample_s
         else:
-            average_s += (sample_s - average_s) * (_SLOWER if sample_s > average_s else _FASTER)
+            weight = _SLOWER if sample_s > average_s else _FASTER
+            average_s += (sample_s - average_s) * weight
         child.avg_s = average_s
+
         child.done = 0
         child.done_s = 0.0
         child.blocked = False
         child.progress_at = now_s
+
         if policy.prefetch_multiplier is None:
             _set_depth(state, child, average_s)
         if child.in_flight:
             child.check_at = min(child.check_at, now_s + policy.overrun_s)
         else:
             child.check_at = inf  # no job can overrun, so the node need not wake up
+
     state.progressed.clear()
 
 
@@ -150,6 +157,7 @@ def check_overruns(state: EngineState, now: Now, out: StepOutput) -> None:
     for child in state.children.values():
         if child.check_at > now_s + EPSILON_S:
             continue
+
         job_count = len(child.in_flight)
         allowance_s = _allowance_s(state, child)
         if not job_count:

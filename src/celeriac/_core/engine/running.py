@@ -119,10 +119,12 @@ def on_succeeded(state: EngineState, event: JobsSucceeded, now: Now, out: StepOu
     child = state.children.get(event.child)
     if child is None:
         return
+
     in_flight = child.in_flight
     items = out.items
     is_timed = now.busy_s > state.policy.overrun_s
     count = len(event.successes)
+
     for success in event.successes:
         job = in_flight.get(success.seq)
         if job is None or not job.is_plain or job.started_at is not None or job.message_state == "lost":
@@ -130,10 +132,12 @@ def on_succeeded(state: EngineState, event: JobsSucceeded, now: Now, out: StepOu
             on_finished(state, finished, now, out)
             count -= 1
             continue
+
         del in_flight[job.seq]
         items.append(SettleItem(job.arrival.delivery.receipt, ACK, success.records, (), job.head))
         if is_timed:
             child.done_s += least_time_s(job, success)
+
     if count:
         _count_finished(state, child, count)
         _after_finished(state, child, now, out, is_retiring=False)
@@ -205,7 +209,8 @@ def _settle_finished(state: EngineState, job: InFlightJob, event: JobFinished, n
 def _settle_as_reported(state: EngineState, job: InFlightJob, event: JobFinished, now: Now, out: StepOutput) -> None:
     verdict = event.verdict
     has_committed = _has_found_commit(job, event)
-    if not has_committed and (job.verdict is not None or type(verdict) is Bury):
+    may_change_verdict = not has_committed and (job.verdict is not None or type(verdict) is Bury)
+    if may_change_verdict:
         verdict = final_verdict(job, verdict)
 
     follow_ups = keep_or_free(state, job, event, out) if state.limits.is_active else event.follow_ups
@@ -220,19 +225,27 @@ def _with_revoked_due(follow_ups: Sequence[Message], revocation: TasksCancelled,
     messages = []
     for message in follow_ups:
         is_revoked = not revoked_ids.isdisjoint(revocable_ids(message))
-        messages.append(replace(message, eta_at=now.wall) if is_revoked and message.eta_at else message)
+        if is_revoked and message.eta_at:
+            messages.append(replace(message, eta_at=now.wall))
+        else:
+            messages.append(message)
     return tuple(messages)
 
 
 def _may_stay_for_turn(state: EngineState, job: InFlightJob, event: JobFinished) -> bool:
     """Return whether a call that was compared with equal ones is to run, and can do so without another delivery."""
-    if not job.is_only_compared or job.is_failure_path or len(event.follow_ups) != 1:
+    was_compared = job.is_only_compared and not job.is_failure_path
+    if not was_compared or len(event.follow_ups) != 1:
         return False
-    if state.stopping or job.interrupted or job.cancel is not None:
+
+    is_being_stopped = state.stopping or job.interrupted or job.cancel is not None
+    if is_being_stopped:
         return False
+
     # An acknowledged message would be lost with this node, so it must not wait here for a limit.
     if job.acked and state.tasks.get(job.head.task, job.task).limits is not None:
         return False
+
     (copy,) = event.follow_ups
     return copy.id == job.head.id and WAITING_BYTES not in copy.properties
 
@@ -281,6 +294,7 @@ def on_returned(state: EngineState, event: JobsReturned, now: Now, out: StepOutp
     child = state.children.get(event.child)
     if child is None:
         return
+
     recalled_seqs = child.recalls.popleft() if child.recalls else ()
     returned_jobs: list[InFlightJob] = []
     for seq in event.seqs:
@@ -294,12 +308,15 @@ def on_returned(state: EngineState, event: JobsReturned, now: Now, out: StepOutp
                 stop_waiting(state, child, job, now, out)
         returned_jobs.append(job)
     requeue_jobs(state, out, now, returned_jobs)
+
     if child.retired:
         return
+
     for seq in recalled_seqs:
         job = child.in_flight.get(seq)
         if job is not None and job.started_at is None:
             mark_started(state, child, job, now.monotonic, now, out)
+
     if child.leaving:
         leave_if_empty(state, child, now, out)
 
@@ -308,12 +325,14 @@ def fire_alarms(state: EngineState, now: Now, out: StepOutput) -> None:
     """Handle the alarms that are due."""
     if len(state.alarms) > ALARMS_MANY:
         _drop_stale_alarms(state)
+
     alarms = state.alarms
     while alarms and alarms[0].at <= now.monotonic:
         alarm = heapq.heappop(alarms)
         child = state.children.get(alarm.child)
         if child is None:
             continue
+
         if alarm.kind == END:
             _end(state, child, now, out)
         elif alarm.kind == SPARE:
@@ -330,13 +349,17 @@ def fire_alarms(state: EngineState, now: Now, out: StepOutput) -> None:
 
 def _enforce_time_limit(state: EngineState, child: ChildState, alarm: Alarm, now: Now, out: StepOutput) -> None:
     job = child.in_flight[alarm.seq]
-    if job.started_at is None or (job.interrupted and alarm.kind == SOFT):
+    if job.started_at is None:
         return
+    if job.interrupted and alarm.kind == SOFT:
+        return
+
     soft_s, hard_s = limits_of(state, job)
     limit_s = soft_s if alarm.kind == SOFT else hard_s
     # A job that was returned and restarted has a new deadline with its own alarm.
     if limit_s is None or job.started_at + limit_s > now.monotonic + EPSILON_S:
         return
+
     if alarm.kind == SOFT:
         out.effects.append(InterruptJob(child.id, job.seq, "soft"))
     elif job.interrupted:  # it keeps the outcome of its termination, but its time to unwind ends with the limit
@@ -441,10 +464,12 @@ def on_lease_lost(state: EngineState, event: LeaseLost, now: Now, out: StepOutpu
     for queue in state.backlogs:
         for job in [job for job in queue if job.receipt in receipts]:
             queue.remove(job)
+
     for child in state.children.values():
         jobs_to_recall: list[InFlightJob] = []
         for job in child.in_flight.values():
-            if job.phase == "confirming" or job.message_state == "lost" or job.receipt not in receipts:
+            has_no_lease = job.phase == "confirming" or job.message_state == "lost"
+            if has_no_lease or job.receipt not in receipts:
                 continue
             job.message_state = "lost"
             if job.started_at is not None:

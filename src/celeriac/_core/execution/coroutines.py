@@ -111,6 +111,7 @@ class CoroutineRunner:
         if running_loop() is not None:
             run_there: Callable[..., Any] = self if _may_wait_for_preload_loop() else asyncio.run
             return call_on_new_thread(partial(_with_locals, run_there, coroutine))
+
         run = get_worker_run()
         # Outside a green pool, a loop in a greenlet would count as running in all greenlets.
         is_movable = (run is None or run.custom_call is None) and not has_green_threads()
@@ -123,9 +124,11 @@ class CoroutineRunner:
             run_to_end = self._run
         else:
             return asyncio.run(coroutine)
+
         guard = self._guard
         if guard is None:
             return run_to_end(coroutine)
+
         try:
             guard.enter()
         except BaseException:
@@ -138,7 +141,8 @@ class CoroutineRunner:
 
     def run_hook(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         """Run a worker's async hook. Beside a loop that runs tasks, it runs there, where their connections work."""
-        if self._guard is not None and loop_of_tasks().is_running() and not has_green_threads():
+        is_beside_loop = self._guard is not None and loop_of_tasks().is_running()
+        if is_beside_loop and not has_green_threads():
             return shielded(self._run_on_shared_loop)(coroutine)
         return self(coroutine)
 
@@ -151,9 +155,12 @@ class CoroutineRunner:
         import asyncio
 
         interruptible = self.interruptible
-        task = None if interruptible is None else interruptible.task
-        if interruptible is None or task is None or task.done():
+        if interruptible is None:
             return False
+        task = interruptible.task
+        if task is None or task.done():
+            return False
+
         is_current = running_loop() is not None and asyncio.current_task() is task
         if is_current and not is_between_steps(inspect.currentframe()):
             return False
@@ -177,11 +184,10 @@ class CoroutineRunner:
     def _deliver(self, interruptible: InterruptibleCoroutine) -> None:
         """Raise the guard's deferred interrupt in the suspended coroutine. Called on the loop's thread."""
         guard = self._guard
-        if (
-            guard is not None
-            and interruptible is self.interruptible
-            and isinstance(guard.pending_interrupt, BaseException)
-        ):
+        if guard is None or interruptible is not self.interruptible:
+            return
+
+        if isinstance(guard.pending_interrupt, BaseException):
             error = guard.pending_interrupt
             guard.pending_interrupt = None
             interruptible.break_in(error)
@@ -217,22 +223,27 @@ class CoroutineRunner:
         import asyncio
 
         shared = loop_of_tasks()
-        loop = _prepared(shared.get() if shared.is_idle_here() else self._own_loop())
+        chosen_loop = shared.get() if shared.is_idle_here() else self._own_loop()
+        loop = _prepared(chosen_loop)
+
         unwrapped = _unwrap_interrupts(coroutine)
         guard = self._guard
         interruptible = InterruptibleCoroutine(unwrapped) if guard is None else GuardedCoroutine(unwrapped, guard)
+
         # The type stubs require a real coroutine; asyncio only requires its methods.
         body: Any = interruptible
         # Bypass any task factory set by user code, which is meant for the user's own asyncio tasks.
         task = asyncio.Task(body, loop=loop)
         interruptible.task = task
         self.interruptible = interruptible
+
         try:
             return loop.run_until_complete(task)
         finally:
             self.interruptible = None
             if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:
                 coroutine.close()  # interrupted before its first step
+
             if not task.done():
                 self._end(loop, task)
             elif not task.cancelled():
@@ -323,6 +334,7 @@ async def run_in_thread(call: Callable[[T], R], given: T) -> R:
     while not over.done():
         with suppress(asyncio.CancelledError):
             await asyncio.wait([over])
+
     if errors:
         raise errors[0]
     return ends[0]
@@ -356,6 +368,7 @@ def call_on_new_thread(call: Callable[[], Any]) -> Any:
     thread = threading.Thread(target=context.run, args=(target,), name="coroutine", daemon=True)
     thread.start()
     thread.join()  # no timeout: the task body may take any time
+
     if errors:
         raise errors[0]
     return ends[0]

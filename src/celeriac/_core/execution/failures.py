@@ -44,6 +44,7 @@ def failure_record(
     if isinstance(error, (SystemExit, KeyboardInterrupt)):
         # A client that raises the stored exception, as Celery's does, would exit.
         error = TaskError(f"the task ended with {format_exception(error)}")
+
     try:
         record = encode_failure(head, error, traceback, done_at, state)
         require_fit(len(record.payload), bytes_max, "the exception")
@@ -61,7 +62,8 @@ def failure_record(
 def summarize_error(error: BaseException, task_module: str = "", errbacks_ran: bool = False) -> ErrorSummary:
     """Summarize the exception of a task that is defined in `task_module`. Call it before the frames are released."""
     try:
-        text = str(error.reason if isinstance(error, errors.Reject) else error)
+        described = error.reason if isinstance(error, errors.Reject) else error
+        text = str(described)
     except Exception:  # noqa: BLE001 - `__str__` is user code
         text = format_exception(error)
 
@@ -77,7 +79,9 @@ def shown_outcome(call: object, outcome: Outcome) -> Outcome:
     """Return an outcome for logs and events. Of an encrypted task, it has no value and no texts of exceptions."""
     if not hides_all(call):
         return outcome
-    error, raised = (None if each is None else shown_error(call, each) for each in (outcome.error, outcome.raised))
+
+    error = None if outcome.error is None else shown_error(call, outcome.error)
+    raised = None if outcome.raised is None else shown_error(call, outcome.raised)
     einfo = None if outcome.einfo is None or error is None else ExceptionInfo(error, traceback_text(error))
     return Outcome(
         state=outcome.state, value=None, error=error, raised=raised, einfo=einfo, runtime_s=outcome.runtime_s
@@ -87,7 +91,8 @@ def shown_outcome(call: object, outcome: Outcome) -> Outcome:
 def _raising_line(error: BaseException, task_module: str) -> str:
     """Return the innermost line of the application in the traceback, else that of a library, else an empty string.
 
-    The path starts at the top package, so that it is the same in every release directory and on every machine.
+    The path starts at the top package, so that it is the same in every release directory and on every machine. An
+    example is ``shop/tasks.py:42``.
     """
     best = ""
     is_application = False
@@ -97,6 +102,7 @@ def _raising_line(error: BaseException, task_module: str) -> str:
         package = module.partition(".")[0]
         if package in _OWN_PACKAGES or path.startswith("<"):
             continue
+
         is_own = package == task_module.partition(".")[0] or not _is_library(path)
         if is_own or not is_application:
             parts = path.split(os.sep)  # noqa: PTH206
@@ -134,12 +140,13 @@ def exception_of(final: FinalState) -> BaseException:
 
 def final_record(final: FinalState, head: Head, reply_to: str, results: ResultPolicy, wall: float) -> Record:
     """Encode the record of `final` for the task of `head`."""
+    # As in Celery: an empty list for a known task, and no value for an unknown one.
+    children = () if head.task else None
     record_head = RecordHead(
         task_id=head.id,
         group_id=head.group,
         parent_id=head.parent_id,
-        # As in Celery: an empty list for a known task, and no value for an unknown one.
-        children=() if head.task else None,
+        children=children,
         expires_s=results.expires_s,
         reply_to=reply_to,
         serializer=accepted_serializer(results.serializer, results.accept),

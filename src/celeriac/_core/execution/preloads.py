@@ -71,8 +71,11 @@ class Preloads:
 
         key = (asyncio.get_running_loop(), function)
         lock = self._loop_locks.get(key)
-        if function in self._loaded and not (lock is not None and lock.locked()):
-            return
+        if function in self._loaded:
+            has_earlier_waiters = lock is not None and lock.locked()
+            if not has_earlier_waiters:
+                return
+
         async with self._loop_locks.setdefault(key, asyncio.Lock()):
             if function not in self._loaded:
                 await run_in_thread(self.load, function)
@@ -84,14 +87,17 @@ class Preloads:
             self.loop = share_a_loop()
             CoroutineRunner()(value)
             return None
+
         # What an ordinary function returns is not ours to close: it may be a client that `functools.cache` keeps.
         if not isinstance(value, (ContextDecorator, AsyncContextDecorator)) and not isinstance(function, type):
             return None
+
         if isinstance(value, AbstractAsyncContextManager):
             held = _HeldContext(function, value, on_error=partial(self._loaded.pop, function, None))
             self.loop = share_a_loop()
             CoroutineRunner()(held.enter(self.loop))
             return held.leave
+
         if not isinstance(value, AbstractContextManager):
             return None
         value.__enter__()
@@ -106,6 +112,7 @@ class Preloads:
                     leave()
             except Exception as error:  # noqa: BLE001 - the others must be left too
                 _log_error(function, error)
+
         self._loop_locks.clear()
         self.loop = None
         preload_loop.is_shared = False
@@ -159,9 +166,11 @@ class _HeldContext:
                 f"the preload {name_of(self._function)} cannot be entered, because a task that waits for this one "
                 "blocks the event loop; run a task with this preload before that one"
             )
+
         entered: asyncio.Future[None] = loop.create_future()
         self._is_over = asyncio.Event()
         self._holder = Context().run(loop.create_task, self._hold(entered))  # not as part of the current run
+
         await asyncio.wait([entered, self._holder], return_when=asyncio.FIRST_COMPLETED)
         if not entered.done():
             self._holder.result()
@@ -173,7 +182,8 @@ class _HeldContext:
             async with self._manager:
                 entered.set_result(None)
                 # A test's loop may end before the sandbox does. The code after a bare `yield` must run then too.
-                with suppress(asyncio.CancelledError) if self._is_on_test_loop else nullcontext():
+                cancellation = suppress(asyncio.CancelledError) if self._is_on_test_loop else nullcontext()
+                with cancellation:
                     await self._is_over.wait()
         except Exception as error:
             if not entered.done():
@@ -188,6 +198,7 @@ class _HeldContext:
         loop = self._holder.get_loop()
         if loop.is_closed():
             return
+
         if not self._is_on_test_loop:
             CoroutineRunner()(self._leave())
         elif running_loop() is not None:  # the caller cannot wait

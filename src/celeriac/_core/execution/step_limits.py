@@ -150,6 +150,7 @@ class _Limit:
         self._guard = shield.mine
         self._task = _current_task()
         self._earlier_cancellations = _cancellations_of(self._task)
+
         self._is_armed = True
         """False once the error is on its way or the block has ended."""
         self._has_cancelled = False
@@ -166,8 +167,10 @@ class _Limit:
         elif is_green:
             greenlet = importlib.import_module("greenlet").getcurrent()
             self._cancel_timer = call_in_hub(limit_s, partial(self._throw_into, greenlet))
+
         if timer_thread.signal_at(self.at, self.raise_in_caller) or is_green:
             return
+
         if self._task is not None:
             # In any other asyncio task, an asynchronous exception could arrive in the code of the loop.
             coroutine: object = self._task.get_coro()
@@ -185,10 +188,12 @@ class _Limit:
         self._cancel_timer = None
         if cancel_timer is not None:
             cancel_timer()
+
         if self._must_uncancel:
             self._must_uncancel = False
             getattr(self._task, "uncancel", int)()  # Python counts cancellations from 3.11 on
             self._interrupt_abandoned_calls()
+
         guard = self._guard
         if guard is shield.mine:
             guard.enter()
@@ -212,8 +217,11 @@ class _Limit:
         """Raise the error if the caller is the code in the block. A signal handler passes the frame that it interrupts."""
         if not self._may_interrupt() or shield.mine is not self._guard:
             return
-        if self._task is not None and (_current_task() is not self._task or is_between_steps(frame)):
-            return
+        if self._task is not None:
+            is_in_own_coroutine = _current_task() is self._task and not is_between_steps(frame)
+            if not is_in_own_coroutine:
+                return
+
         if not self._defer_if_shielded():
             self._disarm()
             raise self._error
@@ -268,12 +276,15 @@ class _Limit:
             return
         if guard.send_interrupt(self._error, self._accept):
             runner = self._run.run_coroutine
-            if self._task is None and guard is self._run.guard and isinstance(runner, CoroutineRunner):
+            is_plain_block_of_slot = self._task is None and guard is self._run.guard
+            if is_plain_block_of_slot and isinstance(runner, CoroutineRunner):
                 runner.wake_coroutine()
 
     def _accept(self) -> bool:
         """Return whether another thread may send the error now. If so, it must."""
-        if not self._may_interrupt() or (self._task is not None and self._guard.inside):
+        if not self._may_interrupt():
+            return False
+        if self._task is not None and self._guard.inside:
             return False
         self._disarm()
         return True

@@ -57,8 +57,10 @@ class Subtasks:
             run.subtasks = None
             for task in self._own(run):
                 task.cancel()
+
         if pending := self.pending():
             await asyncio.wait(pending, timeout=_POLL_S)
+
         own = self._own(run)
         if own:
             log_tasks.subtasks_left(run, _names_of(own), _NOT_ENDED)
@@ -83,9 +85,15 @@ class Subtasks:
     async def _unwind(self, run: Run) -> None:
         """Cancel each subtask once, because a second cancellation would interrupt its ``finally`` blocks."""
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + (_UNWIND_S if run.ended_by is None else _HARD_UNWIND_S)
+        unwind_s = _UNWIND_S if run.ended_by is None else _HARD_UNWIND_S
+        deadline = loop.time() + unwind_s
         cancelled: set[asyncio.Task[Any]] = set()
-        while (own := self._own(run)) and (left_s := deadline - loop.time()) > 0:
+
+        while own := self._own(run):
+            left_s = deadline - loop.time()
+            if left_s <= 0:
+                break
+
             # A running parent may cancel its subtasks itself, or need them for its clean-up.
             outermost = {task for task in own if self._parent_of(task) not in own}
             for task in outermost - cancelled:
@@ -129,14 +137,17 @@ def _create_task(loop: asyncio.AbstractEventLoop, coro: Any, **options: Any) -> 
     run = owner_of_subtasks()
     if run is None:
         return task
+
     frame = sys._getframe(1)  # noqa: SLF001 - documented
     while frame.f_back is not None and frame.f_globals.get("__name__") in _FORWARDING_MODULES:
         frame = frame.f_back
+
     if run.subtasks is None:
         run.subtasks = Subtasks()
     parent = asyncio.current_task(loop)
     module = frame.f_globals.get("__name__", "")
-    run.subtasks.origins[task] = _Origin(module, None if parent is None else ref(parent), run.subtasks.count)
+    parent_ref = None if parent is None else ref(parent)
+    run.subtasks.origins[task] = _Origin(module, parent_ref, run.subtasks.count)
     run.subtasks.count += 1
     return task
 
@@ -160,13 +171,16 @@ def _installation_of(module: str) -> Path | None:
     depth = module.count(".") + (path.stem == "__init__")
     if depth >= len(path.parents):
         return None
+
     folder = path.parents[depth]
     # `importlib.metadata` would parse every row, and check that its file exists, while the event loop waits.
+    # A row has the form ``httpx/_client.py,sha256=DIGEST,SIZE``.
     row_start = b"\n" + os.fsencode(path.relative_to(folder).as_posix()) + b","
     for record in folder.glob("*.dist-info/RECORD"):
         with suppress(OSError):
             if row_start in b"\n" + record.read_bytes():
                 return record
+
     # The package managers of operating systems leave the list of files out.
     return path if folder.name in ("site-packages", "dist-packages") else None
 

@@ -182,13 +182,17 @@ class GreenHost(ThreadsHost):
         """Interrupt a task that blocks the hub, and with it the control greenlet. The node signals after each interrupt."""
         if _is_switching(frame):  # the exception would leave the greenlet without its loop
             return
+
         guard = shield.mine
         for order in self._green_channel.peek_control():
             if not isinstance(order, InterruptFrame) or order in self._raised:
                 continue
+
             slot = self._registry.running.get(order.seq)
             error = error_of(order)
-            if slot is not None and slot.guard is guard and slot.runner.accept_interrupt(error):
+            if slot is None or slot.guard is not guard:  # it is not the job that blocks the hub
+                continue
+            if slot.runner.accept_interrupt(error):
                 self._raised.add(order)
                 if not guard.inside:
                     raise error
@@ -215,7 +219,8 @@ def _in_new_greenlet(
 
 
 def _hub_of(pool: str) -> Any:
-    return importlib.import_module("gevent" if pool == "gevent" else "eventlet.hubs").get_hub()
+    module = "gevent" if pool == "gevent" else "eventlet.hubs"
+    return importlib.import_module(module).get_hub()
 
 
 def _native_local_of(pool: str) -> Any:

@@ -54,6 +54,7 @@ class SlotRegistry:
         self.slots = slot_range.slots
         self.free = list(reversed(self.slot_table.assigned(slot_range.first)))
         """The unassigned slot table records, lowest last."""
+
         self.running: dict[int, Any] = {}
         """The slot of each running job, by job number."""
         self.busy = 0
@@ -61,6 +62,7 @@ class SlotRegistry:
         self._waiting: set[int] = set()
         self._lost: set[int] = set()
         """Jobs that caused this process to exit. They stay in `running` and in the slot table."""
+
         self.is_leaving = False
         """Whether the child has stopped starting jobs."""
         self.failure: BaseException | None = None
@@ -68,9 +70,11 @@ class SlotRegistry:
         self._failed_at = 0.0
         self.over = threading.Event()
         """Set when the child is exiting and no jobs are running, other than those that caused the exit."""
+
         self.waits = BlockedJobs(self._on_block, self._on_resume)
         self.on_capacity_locked: Callable[[], None] | None = None
         """Called when a job has ended on a thread."""
+
         self._channel = channel
         self._on_wait = waits
         self._limits = limits
@@ -114,7 +118,9 @@ class SlotRegistry:
 
     def is_done(self) -> bool:
         """Return whether the process may exit: no jobs are running, or the grace period after a failure is over."""
-        return self.over.is_set() or (self.failure is not None and time.monotonic() > self._failed_at + _NEIGHBOURS_S)
+        if self.over.is_set():
+            return True
+        return self.failure is not None and time.monotonic() > self._failed_at + _NEIGHBOURS_S
 
     def finish(self) -> None:
         """Wait until the process may exit, then raise the fatal exception if there is one."""
@@ -127,14 +133,15 @@ class SlotRegistry:
         """Count a finished job against the child's limits. Return whether the child exits after its running jobs."""
         if not self._is_limited and not retires:
             return False
+
         with self.lock:
             self._count += 1
             count = self._count
-        if (
-            not (retires or self.is_leaving or self._limits.is_reached(seq, count, self._channel.send_frame))
-            or self._stays()
-        ):
+
+        is_due_to_exit = retires or self.is_leaving or self._limits.is_reached(seq, count, self._channel.send_frame)
+        if not is_due_to_exit or self._stays():
             return False
+
         with self.lock:
             self.leave_locked()
         self._channel.wake()
@@ -142,8 +149,12 @@ class SlotRegistry:
 
     def _stays(self) -> bool:
         """Return whether the child goes on beyond its limits, because it could not exit now and too many others cannot."""
-        if self.is_leaving or len(self.running) <= 1 or not self.slot_table.is_asked_to_stay(self._first):
+        if self.is_leaving:
             return False
+        has_other_jobs = len(self.running) > 1
+        if not has_other_jobs or not self.slot_table.is_asked_to_stay(self._first):
+            return False
+
         if not self._has_stayed:
             self._has_stayed = True
             log.warning(
