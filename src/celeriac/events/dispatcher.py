@@ -80,6 +80,7 @@ class Dispatcher:
         self.groups = frozenset(groups or ())
         self.buffer_group = frozenset(buffer_group or ())
         self.buffer_limit = buffer_limit
+
         self.on_send_buffered: Callable[[], object] | None = None
         """Called when an event is added to a batch that is not yet full."""
         self.on_enabled: set[Callable[[], object]] = set()
@@ -87,6 +88,7 @@ class Dispatcher:
         self.enabled = enabled
         self.dropped = 0
         """The number of events that were lost because the offline buffer overflowed."""
+
         self._origin = origin_of(self.hostname)
         self._gathered: list[Event] = []
         self._offline: deque[Event] = deque(maxlen=OFFLINE_MAX)
@@ -111,12 +113,15 @@ class Dispatcher:
         """
         if not self.enabled or (self.groups and type.partition("-")[0] not in self.groups):
             return
+
         for name in _ABOUT_SENDING:
             fields.pop(name, None)
         event = self._event(type, fields, blind=blind)
+
         if type.partition("-")[0] not in self.buffer_group:
             self._publish_events(event)
             return
+
         with self._lock:
             self._gathered.append(event)
             is_full = len(self._gathered) >= self.buffer_limit

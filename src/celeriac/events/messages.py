@@ -56,6 +56,7 @@ class Origin(Struct, frozen=True):
             "timestamp": 0,
             "type": "",
         }
+
         events: list[Event] = []
         second = next_second = 0.0
         for clock, (kind, at, fields) in enumerate(notes, last_clock - len(notes) + 1):
@@ -63,6 +64,7 @@ class Origin(Struct, frozen=True):
                 second = at // 1
                 next_second = second + 1
                 blank["utcoffset"] = utcoffset_h(at)
+
             event = blank.copy()
             event["clock"] = clock
             event |= fields
@@ -86,7 +88,7 @@ def utcoffset_h(at: float) -> float:
 
 
 def topic_of(routing_key: str, exchange: str = EXCHANGE) -> str:
-    """Return the topic for events with this routing key."""
+    """Return the topic for events with this routing key, such as ``celeryev/task.failed``."""
     return f"{exchange}/{routing_key}"
 
 
@@ -169,7 +171,8 @@ def _is_number(value: Any) -> bool:
 def topics_for(routing_key: str, exchange: str = EXCHANGE) -> list[str]:
     """Return the topics to subscribe to for a routing key.
 
-    They may deliver other events too, because task events arrive in lists of mixed types.
+    They may deliver other events too, because task events arrive in lists of mixed types. For example,
+    ``task.failed`` gives ``celeryev/task.*``.
     """
     group = routing_key.split(".", maxsplit=1)[0]
     return [topic_of("*" if group in {EVERYTHING, "*"} else f"{group}.*", exchange)]

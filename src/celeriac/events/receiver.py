@@ -88,11 +88,13 @@ class Receiver:
         self.handlers: dict[str, Handler] = dict(handlers or {})
         self.routing_key = routing_key
         self.node_id = node_id or random_id()
+
         app = app or self.app
         if app is None:
             raise TypeError("Receiver() needs an app: use app.events.Receiver(...)")
         self._app = app
         self.accept = app.accept if accept is None else {*accept}
+
         self.should_stop = False
         """Set this from any thread to end `capture` within a second. `stop` ends it immediately."""
         self.connection_errors: tuple[type[BaseException], ...] = (CeleriacError, OSError)
@@ -127,12 +129,14 @@ class Receiver:
         last_event_at = time.monotonic()
         backoff = Backoff(_PAUSE_FIRST_S, _PAUSE_MAX_S)
         asked = not wakeup
+
         try:
             while not self.should_stop and (limit is None or count < limit):
                 self.on_iteration()
                 left_s = _POLL_S if timeout is None else min(_POLL_S, last_event_at + timeout - time.monotonic())
                 if left_s <= 0:
                     raise TimeoutError(f"no event for {timeout} s")
+
                 try:
                     subscription = self._listen()
                     if not asked:
@@ -146,6 +150,7 @@ class Receiver:
                     self.close()
                     time.sleep(min(backoff.next_delay(), max(0.0, left_s)))
                     continue
+
                 backoff.reset()
                 for event in self._events(messages):
                     last_event_at = time.monotonic()

@@ -104,7 +104,10 @@ class Polaroid:
 
 
 def _seconds_between(maxrate: float | str | None) -> float:
-    """Return the minimum number of seconds between snapshots. Raises ValueError for an invalid rate."""
+    """Return the minimum number of seconds between snapshots, such as 6 for ``"10/m"``.
+
+    Raises ValueError for an invalid rate.
+    """
     if not maxrate:
         return 0.0
     count, _, unit = str(maxrate).partition("/")

@@ -50,11 +50,13 @@ class State:
         self.max_tasks_in_memory = max_tasks_in_memory
         self.on_node_join = on_node_join
         self.on_node_leave = on_node_leave
+
         self.workers: OrderedDict[str, Worker] = OrderedDict()
         self.tasks: OrderedDict[str, Task] = OrderedDict()
         self.event_count = 0
         self.task_count = 0
         """The number of tasks seen, including evicted ones."""
+
         self._lock = threading.RLock()
         self._drifting: set[str] = set()
         self._orphans: dict[str, set[str]] = {}
@@ -77,17 +79,20 @@ class State:
 
     def _event(self, event: Mapping[str, Any]) -> tuple[tuple[Worker | Task | None, bool], str] | None:
         self.event_count += 1
-        group, _, kind = str(event.get("type", "")).partition("-")
+        group, _, kind = str(event.get("type", "")).partition("-")  # as in "task-succeeded"
         if group not in {"worker", "task"} or not kind:
             return None
+
         name = str(event.get("hostname") or "")
         timestamp = float(event.get("timestamp") or 0.0)
         received_at = float(event.get("local_received") or timestamp)
         self._check_drift(name, received_at, timestamp, group, kind)
+
         fields = {key: value for key, value in event.items() if key not in _ENVELOPE_FIELDS}
         clock = event.get("clock") or 0
         if group == "worker":
             return self._worker_event(kind, name, received_at, {**fields, "pid": event.get("pid"), "clock": clock})
+
         uuid = fields.pop("uuid", None)
         if uuid is None:
             return (None, False), kind
@@ -115,6 +120,7 @@ class State:
         task, is_new = self.get_or_create_task(uuid)
         name = str(event.get("hostname") or "")
         clock = event.get("clock") or 0
+
         if kind == "sent":
             fields["client"] = name
         else:
@@ -125,6 +131,7 @@ class State:
                 worker.event("heartbeat", received_at, {"pid": event.get("pid"), "clock": clock})
                 if self.on_node_join is not None:
                     self.on_node_join(worker)
+
         task.clock = max(task.clock, clock)
         task.event(kind, float(event.get("timestamp") or 0.0), fields)
         self._relate(task)
@@ -134,12 +141,14 @@ class State:
         """Link a task to its root, parent and children, as far as they are known."""
         if task.root is None and task.root_id is not None:
             task.root = self.tasks.get(task.root_id)
+
         if task.parent is None and task.parent_id is not None:
             task.parent = self.tasks.get(task.parent_id)
             if task.parent is not None:
                 task.parent.children.add(task)
             else:
                 self._orphans.setdefault(task.parent_id, set()).add(str(task.uuid))
+
         if self._orphans and task.uuid in self._orphans:
             for uuid in self._orphans.pop(task.uuid):
                 child = self.tasks.get(uuid)

@@ -129,6 +129,7 @@ class Task:
         fields = {name: value for name, value in fields.items() if name not in _OWN and not name.startswith("_")}
         if kind in _FIELDS:
             known[kind] = timestamp
+
         is_late = RETRY not in (state, self.state) and precedence(state) > precedence(self.state)
         if is_late and state == RECEIVED:
             known.update({name: fields[name] for name in _CONSTANT_FIELDS if name in fields})

@@ -119,6 +119,7 @@ def wait_for_change(
     logging.getLogger("watchfiles").setLevel(logging.WARNING)
     loaded = _loaded_files() | _not_installed(files)
     folders = {path.parent for path in loaded} | set(_source_folders(Path(folder or ".").resolve()))
+
     batches = watchfiles.watch(
         *filter(Path.is_dir, folders),
         watch_filter=lambda _change, name: name.endswith(".py") and not Path(name).name.startswith("."),
@@ -128,6 +129,7 @@ def wait_for_change(
         yield_on_timeout=True,
         ignore_permission_denied=True,
     )
+
     pending: set[Path] = set()
     for number, batch in enumerate(batches):
         changed = {Path(name) for _, name in batch}
@@ -136,11 +138,13 @@ def wait_for_change(
         if not changed:
             continue
         pending |= changed
+
         # An older error matters only in a file that the restart is sure to import.
         errors = list(filter(None, map(_syntax_error, changed | (pending & loaded))))
         if errors:
             log.error("not reloading, because of a syntax error: %s", errors[0], extra={"action": "autoreload_refused"})
             continue
+
         log.warning("%s has changed; reloading", min(changed), extra={"action": "autoreload"})
         _remove_bytecode(pending)
         return True

@@ -85,6 +85,7 @@ class PoolSize:
         pool = self._pool
         held = len(pool.backlog) + sum(len(child.in_flight) - child.waits for child in tuple(pool.hosts))
         held += pool.limited_ready + len(pool.limited_behind)
+
         queues = self._queues()
         if queues and self._broker.admin is not None:
             # More slots do not raise a worker's own rate limit, whatever other workers are doing.
@@ -93,6 +94,7 @@ class PoolSize:
                 return held + self._counter.count_ready(queues, max(_READY_MAX, 2 * self.num_processes), [this_worker])
             except CeleriacError:
                 return held  # the node logs the outage, and more slots would get no work
+
         # This broker cannot count its messages, so try one more slot whenever all are busy.
         return held + (0 < self.num_processes <= held)
 

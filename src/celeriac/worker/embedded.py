@@ -161,10 +161,12 @@ class ThreadSpawner:
         status = "left"
         thread.guard = ThreadGuard()
         shield.mine = thread.guard
+
         env = make_env(self._config, self._tasks, self.slot_table.is_stopping)
         slot_ref = SlotRef(self.slot_table, record)
         start_inspector(env, sockets, slot_ref, os.getpid(), owns_process=False)
         capture_logs()
+
         job_slot = JobSlot(self._tasks, env, thread.guard)
         thread.job_slot = job_slot
         config = self._config
@@ -179,6 +181,7 @@ class ThreadSpawner:
         host = PreforkHost(sockets, slot_ref, perform, job_slot.break_in, limits)
         env.on_started = host.keep
         job_slot.waiting = host.waiting
+
         try:
             host.serve(soft_signal=False)
             job_slot.close()
@@ -206,6 +209,7 @@ class EmbeddedWorker:
         self.controller = worker
         self.app: WorkerApp = worker.app
         self.hostname = config.hostname
+
         pool = PoolPolicy("solo", children=concurrency, kills=False)
         tasks = self.app._celeriac.load_tasks()
         policy = replace(config.policy, pools=(pool,))
@@ -213,10 +217,12 @@ class EmbeddedWorker:
         self.config = config
         warn_of_single_items(task._celeriac.policy for task in tasks.values())
         worker.create_steps(config, tasks)
+
         records = records_needed([pool])
         slot_table = SlotTable(mmap.mmap(-1, records * RECORD_BYTES), records)
         self._spawner = ThreadSpawner(config, tasks, worker.hub)
         self._spawner.slot_table = slot_table
+
         host = NodeHost(
             make_pool=lambda _broker: HostedPool(self._spawner, slot_table, selectors.DefaultSelector(), [pool]),
             policies=LivePolicies(tasks),
@@ -224,11 +230,13 @@ class EmbeddedWorker:
             give_up=lambda: log.critical("the embedded worker has given up"),
             on_pools_ready=lambda: None,  # its threads start at once
         )
+
         with ExitStack() as resources:
             resources.callback(preloads.unload)
             resources.callback(self._spawner.close)
             self._node = resources.enter_context(build_node(worker, tasks, host))
             self._resources = resources.pop_all()
+
         self._thread = threading.Thread(target=self._run, name="node", daemon=True)
         self.error: BaseException | None = None
         """The exception that ended the node, if any."""

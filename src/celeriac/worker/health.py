@@ -62,9 +62,11 @@ class StallDetector:
         if consumer.wants_messages and consumer.is_connected:
             waiting = [depth.queue for depth in depths if depth.ready and not depth.paused]
             problems += [f"queue {queue!r} has messages and a slot is free, but none has arrived" for queue in waiting]
+
         if consumer.delivered_at != self._delivered_at or status.engine.stopping:
             self._delivered_at = consumer.delivered_at
             problems = []
+
         self._since = {problem: self._since.get(problem, now) for problem in problems}
         self._observed_at = now
 

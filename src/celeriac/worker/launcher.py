@@ -92,15 +92,18 @@ def fork_launcher(green_pool: str | None) -> None:
         client_fd, server_fd = descriptor_pair()
         lifeline_fd, writer_fd = os.pipe()
         rendezvous = Rendezvous(0, client_fd, server_fd, os.getpid(), lifeline_fd)
+
         # Blocked until the launcher has its handlers.
         blocked = block(*_FORWARDED)
         if pid := unpatched_fork():
             with patch_suspended(green_pool):
                 os.close(server_fd)
                 _Launcher(msgspec.structs.replace(rendezvous, server_fd=-1), pid).run()
+
         os.close(writer_fd)
         unblock(*blocked)
         rendezvous = msgspec.structs.replace(rendezvous, pid=os.getpid())
+
     if rendezvous.launcher_pid:
         die_with_parent(rendezvous.launcher_pid)
     keep_rendezvous(rendezvous)
@@ -120,20 +123,24 @@ class _Launcher:
     def run(self) -> NoReturn:
         name_process("celeriac-launch")
         adopt_orphans()  # the supervisor outlives the process that forked it
+
         set_handler(Signals.SIGCHLD, lambda *_: self._wakeup.notify())
         for signum in _FORWARDED:
             set_handler(signum, lambda signum, _frame: self._on_signal(signum))
         unblock(*_FORWARDED)
+
         while True:
             self._wakeup.drain()
             is_supervised = bool(self._supervisor_pid) and is_running(self._supervisor_pid)
             self._read()  # after that check, so that a supervisor's last message is not missed
             self._reap()
+
             if not self._main_pid and (self._ended is not None or not self._supervisor_pid):
                 self._exit()
             if self._supervisor_pid and self._ended is None and not (is_supervised or is_running(self._supervisor_pid)):
                 send_signal(self._main_pid, Signals.SIGKILL)
                 exit_now(1)
+
             wait_readable(self._watched, _POLL_S)
 
     def _on_signal(self, signum: int) -> None:
@@ -185,6 +192,7 @@ class _Launcher:
                 unblock(*blocked - {Signals.SIGHUP})
                 keep_rendezvous(msgspec.structs.replace(self._rendezvous, pid=os.getpid()))
                 restart_process()
+
         unblock(*blocked)
 
     def _reap(self) -> None:

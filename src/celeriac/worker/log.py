@@ -79,16 +79,19 @@ def log_pool_warnings(config: WorkerConfig, tasks: Sequence[TaskPolicy]) -> None
             default,
             extra={"action": "child_limits_ignored"},
         )
+
     names = {pool.name for pool in policy.pools}
     if "threads" in names or default == "asyncio":
         _log_thread_limits(policy, tasks, default)
     if default == "solo":
         warn_of_single_items(tasks)
         return
+
     unserved: dict[str, list[str]] = {}
     for task in tasks:
         if task.pool is not None and task.pool not in names:
             unserved.setdefault(task.pool, []).append(task.name)
+
     for pool, wanting in sorted(unserved.items()):
         log.info(
             "tasks that request the pool %s run in %s because this worker has no such pool: %s",
@@ -149,6 +152,7 @@ def _log_thread_limits(policy: EnginePolicy, tasks: Sequence[TaskPolicy], defaul
         and (task.pool == "threads" or (task.pool is None and default != "prefork"))
     ]
     is_limited = bool(limited) or policy.soft_time_limit_s is not None
+
     log.log(
         logging.WARNING if is_limited else logging.INFO,
         "a soft time limit cannot interrupt a blocking C call on a thread and is raised only when the call "

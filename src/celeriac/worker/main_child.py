@@ -84,6 +84,7 @@ class MainChild:
         self._public_pid = rendezvous.launcher_pid or rendezvous.pid
         self._rendezvous = ProcessChannel[FromRendezvous](rendezvous.server_fd)
         self._channel: ProcessChannel[FromMain] | None = None
+
         self.pid = 0
         """The main process, or 0 until one has attached."""
         self._is_expected = True
@@ -92,14 +93,17 @@ class MainChild:
         self._is_ending = False
         self._is_replacing = False
         self._kill_at = inf
+
         self._serving: SpawnRequest | None = None
         self._requests: deque[SpawnRequest] = deque()
+
         self._is_stopping = False
         self._is_abandoned = False
         self._is_lost = False
         self._seen_signals: set[int] = set()
         self.exit_code: int | None = None
         """The code with which user code in the main process has asked the worker to exit."""
+
         owner.selector.register(self._rendezvous, selectors.EVENT_READ, self._read_rendezvous)
         if self._has_launcher:
             self._rendezvous.send(Supervising(os.getpid(), *own_ids(), own_groups()), [0, 1, 2])
@@ -121,11 +125,13 @@ class MainChild:
         for request in [request for request in self._requests if request.child == child and kills]:
             self._requests.remove(request)
             self._owner.notify_node(ChildExited(child, 0, "was not needed"))
+
         if self._serving is None or self._serving.child != child:
             return
         if kills:
             self._end_process()
             return
+
         if self._pool == "solo" and self._owner.slot_table is not None:
             # The signal itself would end the process, or be taken for a shutdown.
             self._owner.slot_table.name_signal(self._serving.record, signum)
@@ -196,10 +202,12 @@ class MainChild:
                 self._is_expected = True
                 self._rendezvous.send(ReplaceMain())
             return
+
         request = self._requests.popleft()
         self._serving = request
         table = self._owner.slot_table_file
         assert table is not None  # the node shares it before it requests a child
+
         node_data, main_data = descriptor_pair()
         node_control, main_control = descriptor_pair()
         self._owner.notify_node(ChildSpawned(request.child, self.pid), [node_data, node_control])
@@ -212,9 +220,11 @@ class MainChild:
         if self._is_ending:
             return
         self._is_ending = True
+
         if self._has_launcher and not self._is_stopping:
             send_signal(self.pid, Signals.SIGKILL)
             return
+
         if self._channel is not None:
             self._channel.send(QuitMain())
         if self._is_stopping and not self._has_launcher:
@@ -238,6 +248,7 @@ class MainChild:
                 text = "no new main process could start in %d attempts; restarting the whole worker"
                 log.error(text, _FAILED_STARTS_MAX, extra={"action": "main_cannot_start"})
                 self._owner.on_signal(Signals.SIGHUP, "supervisor")
+
         self._report_exit(status)
         self.pid = 0
         self._kill_at = inf

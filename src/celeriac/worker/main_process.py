@@ -104,10 +104,12 @@ class _MainProcess:
         self._tasks = tasks
         self._signals = signals
         self._rendezvous = rendezvous
+
         ours, self._theirs = descriptor_pair()
         self._channel = ProcessChannel[ToMain](ours)
         self._to_main: queue.Queue[tuple[ServePool | WorkerEnded, list[int]]] = queue.Queue()
         self._sockets: Sockets | None = None
+
         self._is_serving = False
         self._is_busy: Callable[[], bool] = lambda: False
         self._is_ready = False
@@ -122,17 +124,21 @@ class _MainProcess:
     def run(self) -> int:
         """Serve the pool whenever the node asks for a child, until the worker has ended."""
         self._set_up_process()
+
         self._hub.clear()  # what steps have scheduled so far runs in the node
         self._hub.add_reader(self._channel, self._read)
         self._hub.start(self._request_stop)
         if adopts_orphans():
             self._hub.call_repeatedly(_POLL_S, self._reap_orphans)
+
         node = RemoteNode(lambda fd: self._channel.send(NodeCall(), [fd]), self._request_stop)
         self._worker.node = cast("NodeAccess", node)
+
         rendezvous = ProcessChannel[None](os.dup(self._rendezvous.client_fd))
         rendezvous.send(AttachMain(os.getpid()), [self._theirs])
         rendezvous.close()
         os.close(self._theirs)
+
         while True:
             try:
                 # With a timeout, so that a signal that the kernel gave to another thread is handled too.
@@ -146,11 +152,13 @@ class _MainProcess:
     def _set_up_process(self) -> None:
         raise_descriptor_limit()
         prefer_for_oom()
+
         for signum in self._signals.handled:
             set_handler(signum, self._forward)
         set_handler(Signals.SIGUSR1, log_stacks)
         self._signals.unblock()
         reset_signals_in_forks()
+
         if self._rendezvous.launcher_pid:
             die_with_parent(self._rendezvous.launcher_pid)  # changing the user has cancelled this
             # As for any child, the programs that tasks start end with this process.
@@ -166,6 +174,7 @@ class _MainProcess:
     def _serve(self, message: ServePool, descriptors: list[int]) -> None:
         config = self._worker.config
         record = message.request.record
+
         for sock in self._sockets or ():  # only now is it certain that no thread of the last host uses them
             sock.close()
         data_fd, control_fd, table_fd = descriptors
@@ -173,10 +182,12 @@ class _MainProcess:
         self._sockets = sockets
         for sock in sockets:
             sock.setblocking(True)  # the app may have set a default timeout
+
         slot_table = map_slot_table(table_fd, message.slot_table.offset, message.slot_table.size)
         os.close(table_fd)
         records = len(slot_table.assigned(record))
         self._is_busy = lambda: any(slot_table.all_running(record, records))
+
         self._is_serving = True
         try:
             with restored_on_reset(self._signals.handled):
@@ -190,6 +201,7 @@ class _MainProcess:
             if not isinstance(exc, ConnectionError):  # else the node is gone
                 log_fatal_error(exc)
                 self._quit()
+
         if self._is_busy():  # the node is gone, and with it the leases of these tasks
             self._quit()
         else:
@@ -242,6 +254,7 @@ class _MainProcess:
         if self._is_quitting:
             return
         self._is_quitting = True
+
         if self._rendezvous.launcher_pid and self._is_stopping:
             self._send_shutdown()
             exit_with_handlers(0)

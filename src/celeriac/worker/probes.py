@@ -57,17 +57,20 @@ class ProbeServer:
         """None if prometheus-client is not installed."""
         self._interval_s = min(_SAMPLE_MAX_S, options.stall_s / _SAMPLES_PER_STALL)
         self._detector = StallDetector(options.stall_s)
+
         self._status: Callable[[], NodeStatus | None] = lambda: None
         self._queues: Sequence[tuple[QueueCounts, ReadyAge | None]] = ()
         self._is_broker_down = False
         self._report = LogOnce(log_server_error)
         self._rendering = threading.Lock()
+
         self._stopping = threading.Event()
         self._wakeup = threading.Event()
         """Set to make the sampler count the queues, or stop."""
         self._counted = threading.Event()
         self._count_at = 0.0
         self._sampler: threading.Thread | None = None
+
         try:
             self._server = _Server(options, self.respond)
         except (OSError, OverflowError) as exc:
@@ -102,16 +105,19 @@ class ProbeServer:
         if path in {"/healthz", "/readyz"}:
             problem = self._unready(status) if path == "/readyz" else status and self._detector.stall(status)
             return (503 if problem else 200), _TEXT, f"{problem or 'ok'}\n".encode()
+
         if path != "/metrics":
             return 404, _TEXT, b"path: expected /healthz, /readyz or /metrics\n"
         if self.metrics is None:
             return 501, _TEXT, f"metrics need prometheus-client; run: {install_command('web')}\n".encode()
+
         with self._rendering:
             if status is not None and time.monotonic() >= self._count_at:
                 self._counted.clear()
                 self._wakeup.set()
                 self._counted.wait(_COUNT_WAIT_S)
                 self._count_at = time.monotonic() + self._interval_s
+
             engine = None if status is None else status.engine
             is_ready = self._unready(status) is None
             return 200, self.metrics.content_type, self.metrics.render(engine, self._queues, is_ready=is_ready)
@@ -142,6 +148,7 @@ class ProbeServer:
                     self._counted.set()
                 is_idle = status.consumer.wants_messages and not claimable and not self._is_broker_down
                 pause_s = _IDLE_INTERVALS * self._interval_s if is_idle else self._interval_s
+
             is_scraped = self._wakeup.wait(pause_s)
             if is_scraped:
                 self._wakeup.clear()

@@ -34,6 +34,7 @@ def adopt_multiprocessing(name: str, index: int | None = None) -> None:
                 current.index = index
                 current._identity = (index + 1,)  # noqa: SLF001 - read by applications
             process._children = set()  # noqa: SLF001 - those of the main process
+
         if util is not None:
             util._finalizer_registry.clear()  # noqa: SLF001 - as above
             util._run_after_forkers()  # noqa: SLF001 - there is no public equivalent

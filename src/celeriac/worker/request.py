@@ -47,6 +47,7 @@ class Request:
         self.task = cast("Task[Any, Any]", task)
         self.app = self.task.app
         self.hostname = config.hostname
+
         self.id = self.task_id = self.correlation_id = head.id
         self.type = head.task
         """The registered name of the task."""
@@ -56,12 +57,14 @@ class Request:
         self.group = head.group
         self.argsrepr = head.argsrepr
         self.kwargsrepr = head.kwargsrepr
+
         self.time_limits = (head.time_limit_s, head.soft_time_limit_s)
         """The message's hard and soft limits in seconds."""
         self.eta = _moment(message.message.eta_at)
         self.expires = _moment(head.expires_at)
         self.reply_to = message.message.reply_to
         self.delivery_info = self.message.delivery_info
+
         self.time_start: float | None = None
         """The POSIX time at which the task started, once that is known."""
         self.worker_pid: int | None = None

@@ -58,6 +58,7 @@ class SingleProcessWorker(ThreadSpawner):
         self._worker = worker
         self._signals = signals
         self._restart_if_asked = restart_if_asked
+
         self._selector = InlineSelector(self._events.wake)
         self._main_thread = threading.get_ident()
         self._main_child: int | None = None
@@ -65,6 +66,7 @@ class SingleProcessWorker(ThreadSpawner):
         self._main_record: Future[int] = Future()
         self._node_control, self._main_control = socket_pair()
         self._exit_lock = threading.Lock()
+
         self._is_connected = False
         self._is_ready = False
         self._was_signalled = False
@@ -85,6 +87,7 @@ class SingleProcessWorker(ThreadSpawner):
         raise_descriptor_limit()
         set_handler(Signals.SIGUSR1, log_stacks)
         reset_signals_in_forks()
+
         host = NodeHost(
             make_pool=partial(make_pool, self._config, self, self._selector),
             policies={name: task._celeriac.policy for name, task in self._tasks.items()},
@@ -93,14 +96,17 @@ class SingleProcessWorker(ThreadSpawner):
             on_pools_ready=partial(announce_ready, self._config),
             notify_main=self._on_shutting_down,
         )
+
         resources = ExitStack()
         try:
             node = resources.enter_context(build_node(self._worker, self._tasks, host))
         except (ImproperlyConfigured, OperationalError) as exc:
             return log_failed_start(exc)
+
         self._is_connected = True
         self._signals.unblock()
         announce_start(self._config)
+
         node_thread = threading.Thread(target=self._run_node, args=(node, resources), name="node", daemon=True)
         node_thread.start()
         self._serve()
@@ -134,6 +140,7 @@ class SingleProcessWorker(ThreadSpawner):
         sockets = Sockets(self._selector.child_end, self._main_control)
         self._main_control.setblocking(True)  # the app may have set a default timeout
         slot_ref = SlotRef(self.slot_table, self._main_record.result())
+
         status = "exit code 0"
         try:
             self._has_ended_cleanly = serve_in_main(
@@ -145,6 +152,7 @@ class SingleProcessWorker(ThreadSpawner):
                 self._hub.on_exit(exc)
             elif self._main_child is not None:
                 log_fatal_error(exc)
+
         self._report_exit(status)
 
     def _on_serving(self) -> None:

@@ -68,6 +68,7 @@ class ProcessStarter:
         main_module = _main_module() if is_own_program else {}
         if app_path.startswith("__main__:") and not main_module:
             raise _not_importable()
+
         self._worker = worker
         self._known_servers_fd = known_servers_fd
         self._launch = Launch(

@@ -27,6 +27,7 @@ STACKS_MAX = 10
 _FRAMES_MAX = 100
 _SOURCE_CHARS_MAX = 200
 _DUMPED_FRAME = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
+"""A line of `faulthandler`, such as ``File "/srv/shop/tasks.py", line 12 in pay`` after two spaces."""
 _RUN_FILES = tuple(f"{PACKAGE_DIR}{name}" for name in ("_core/execution/body.py", "_core/execution/coroutines.py"))
 
 
@@ -69,15 +70,18 @@ def _from_dump(dump: str, is_alone: bool) -> TaskStack:
         [StackFrame(file, int(line), function) for file, line, function in reversed(_DUMPED_FRAME.findall(part))]
         for part in dump.split("\n\n")
     ]
+
     title = "The task" if is_alone else "A task of this process"
     stacks = [
         make_stack(title, frames[starts[-1] :])
         for frames in threads
         if (starts := [index for index, frame in enumerate(frames) if frame.file in _RUN_FILES])
     ]
+
     note = "A call into compiled code holds the GIL, so no other Python code of this process can run."
     if not (is_alone and stacks):
         note += " These are the threads that are running; the task may be one of them, or be waiting for them."
+
     stacks = stacks or [make_stack("A thread of this process", frames) for frames in threads if frames]
     # Many threads usually wait at the same place, and the one that holds the GIL is elsewhere.
     return TaskStack(tuple(sorted(dict.fromkeys(stacks), key=stacks.count))[:STACKS_MAX], note)

@@ -81,20 +81,25 @@ def run_worker(
     signals = MainSignals(prints_stages=not (config.quiet or config.log_json))
     install_debugger_signal()
     require_descriptors(sum(pool.children for pool in config.policy.pools))
+
     setup_logs(config.log_options("MainProcess"))
     if after_logging is not None:
         config = after_logging()
+
     name_process("celeriac-main")
     patch_late(config.green_pool)
     _check_psutil(config)  # after the patch, because psutil keeps the `time.sleep` that it finds at import
+
     worker.main_pid = os.getpid()
     worker.reloader = reloader = Reloader(config.workdir, config.loaded_at or time.time())
     if config.pool_restarts:
         reloader.allow_requests()
+
     tasks = worker.app._celeriac.load_tasks()
     policies = [task._celeriac.policy for task in tasks.values()]
     config = with_preloads(with_pools_of(config, policies), tasks)
     log_pool_warnings(config, policies)
+
     known_servers_fd = create_known_servers()
     if config.policy.single_process:
         from celeriac.worker.single_process import SingleProcessWorker  # imported lazily: most workers fork
@@ -122,6 +127,7 @@ def run_worker(
             return run_in_main(worker, tasks, signals, supervise, listening)
         with patch_suspended(config.green_pool), beside:
             code = Supervisor(worker, tasks, signals, starter=starter).run()
+
     _restart_if_asked(signals, reloader)
     return code
 
@@ -194,6 +200,7 @@ def _run_embedded(worker: WorkController, config: WorkerConfig, signals: MainSig
         set_handler(signum, on_signal)
     signals.unblock()
     reset_signals_in_forks()
+
     try:
         announce_start(config)
         embedded.preload()

@@ -121,6 +121,7 @@ def starts_by_exec(config: WorkerConfig) -> bool:
     wants_exec = config.start == "exec" or (config.start == "auto" and bool(names))
     has_children = not all(pool.in_main for pool in config.policy.pools)
     execs = wants_exec and (has_children or bool(config.app_path))  # else the app need not be importable
+
     if names and config.start != "exec" and has_children:
         log.warning(
             "importing the app started threads (%s); %s",
@@ -157,25 +158,30 @@ class Supervisor:
         self._config = worker.config
         self._tasks = tasks
         self._pid = os.getpid()
+
         self.selector: selectors.BaseSelector = selectors.DefaultSelector()
         self._children: dict[int, int] = {}
         self.slot_table: SlotTable | None = None
         self.slot_table_file: SlotTableRegion | None = None
         self._starter = starter
+
         self._node_pid = 0
         self._node_exit: int | None = None
         self._channel: ProcessChannel[FromNode] | None = None
+
         self._stopping_at = inf
         self._stops = 0
         self._stop_code = 0
         """The exit code after a stop signal, if no node supplies one."""
         self._is_cold_stop = False
+
         self._node_ready = False
         self._backoff = Backoff(_RESPAWN_FIRST_S, _RESPAWN_MAX_S)
         self._announced = False
         """Whether any node has been ready."""
         self._has_announced_pools = False
         self._is_exit_chosen = False
+
         self._adopts_orphans = adopts_orphans()
         self._lifeline, self._lifeline_writer = os.pipe()
         """A pipe whose writing end only this process holds, so that it closes when this process dies."""
@@ -187,6 +193,7 @@ class Supervisor:
         gc.collect()
         freeze_objects()
         self._install_signals()
+
         try:
             if self.main is not None:
                 self.main.await_attachment()
@@ -219,6 +226,7 @@ class Supervisor:
         """Start a node. If that fails, log the error and return False."""
         self._node_exit = None
         self._node_ready = False
+
         try:
             if self._config.spawns_all:
                 assert self._starter is not None
@@ -228,6 +236,7 @@ class Supervisor:
         except OSError as exc:
             log.critical("cannot start the node: %s", describe_error(exc), extra={"action": "node_not_started"})
             return False
+
         self.selector.register(self._channel, selectors.EVENT_READ, self._read_requests)
         return True
 
@@ -244,6 +253,7 @@ class Supervisor:
         """Start a child. A failure is reported to the node as an exit, and the node retries with backoff."""
         if self.slot_table is None or (self.main is not None and self.main.start(message)):
             return
+
         child = message.child
         position = ChildPosition(child, message.pool, message.record, self._node_pid)
         worker_before_create_process.send(message.pool)
@@ -259,6 +269,7 @@ class Supervisor:
                     pid, node_ends = self._starter.start_child(position, self.slot_table_file, self._lifeline)
                     stack.enter_context(node_ends.data)
                     stack.enter_context(node_ends.control)
+
                 self._children[child] = pid
                 self.notify_node(ChildSpawned(child, pid), [node_ends.data.fileno(), node_ends.control.fileno()])
         except OSError as exc:
@@ -301,12 +312,14 @@ class Supervisor:
             for signum in () if is_node else self._signals.handled:
                 set_handler(signum, signal.SIG_DFL)
             set_handler(Signals.SIGCHLD, signal.SIG_DFL)
+
             os.close(self._lifeline_writer)
             self.selector.close()
             if self._channel is not None:
                 self._channel.close()
             if self.main is not None:
                 self.main.close()
+
             return body()
 
         run_and_exit(run)
@@ -369,6 +382,7 @@ class Supervisor:
             self._on_pools_ready()
         else:
             self._on_node_ready()
+
         for fd in descriptors:
             os.close(fd)
 
@@ -410,13 +424,17 @@ class Supervisor:
                 continue
             del self._children[child]
             if status:
+                # A child that has failed or was killed may have left the programs that its tasks started.
                 kill_group(pid)
             self.notify_node(ChildExited(child, pid, exit_status(status)))
+
         if self._adopts_orphans:
             reap_orphans({self._node_pid, *self._children.values()})
+
         status = try_reap(self._node_pid)
         if status is None:
             return
+
         node_pid = self._node_pid
         self._node_pid = 0
         # Do this first: children must not keep running without their node.
@@ -425,6 +443,7 @@ class Supervisor:
         if code in _GIVEN_UP and self._stops:
             self._read_exit_chosen()
         self._disconnect()
+
         # During a shutdown, user code may have chosen the code.
         is_deliberate = code in _DELIBERATE_EXITS or self._is_exit_chosen or (self._stops > 0 and code not in _GIVEN_UP)
         if code >= 0 and (is_deliberate or not self._announced):

@@ -144,6 +144,7 @@ class QueueCounter:
         self._formats = formats
         self._without_spent_timers = without_spent_timers
         self._clock = clock
+
         self._spent_shares: dict[str, tuple[float, float]] = {}
         """By queue, the monotonic time of the last sample of its delayed messages, and the share of spent timers."""
         self._splits: dict[str, tuple[float, _LaneSplit]] = {}
@@ -169,16 +170,20 @@ class QueueCounter:
         backlog = self._broker().backlog
         if backlog is None or not depth.delayed or not any(task.is_durable for task in self._policies().values()):
             return counts
+
+        # A few delayed messages are all read. Of more, a sample gives the share of spent timers.
         if depth.delayed <= DELAYED_SAMPLE_SIZE:
             admin = self._broker().admin
             assert admin is not None
             spent_count = self._count_spent(admin.peek(depth.queue, depth.delayed, "delayed"))
             return replace(counts, delayed=max(0, counts.delayed - spent_count))
+
         read_at, share = self._spent_shares.get(depth.queue, (-inf, 0.0))
         if time.monotonic() > read_at + max(_SAMPLE_REUSE_S, periodic_reuse_s(depth.delayed)):
             views = backlog.sample(depth.queue, "delayed", DELAYED_SAMPLE_SIZE, depth.delayed)
             share = self._count_spent(views) / max(1, len(views))
             self._spent_shares[depth.queue] = (time.monotonic(), share)
+
         delayed = max(0, counts.delayed - round(depth.delayed * share))
         return replace(counts, delayed=delayed, is_estimate=counts.is_estimate or share > 0)
 
@@ -209,6 +214,7 @@ class QueueCounter:
             is_reused = depth.is_estimate and self._ready.get(depth.queue) == depth.ready
             self._ready[depth.queue] = depth.ready
             split = self._split_of(depth.queue, workers, may_reuse=is_reused)
+
         # The figures are from different moments, so none may take more than the broker has counted.
         blocked = min(split.blocked, depth.ready)
         claimed = depth.claimed
@@ -218,6 +224,7 @@ class QueueCounter:
         deferred = sum(each.deferred for each in holdings)
         if self._broker().facts.admin_sees_all:
             deferred = min(deferred, depth.delayed)
+
         return QueueCounts(
             depth.queue,
             ready=depth.ready - blocked,
@@ -249,12 +256,15 @@ class QueueCounter:
             self._seen_at.pop(queue, None)
             self._oldest_at.pop(queue, None)
             return ReadyAge(0.0)
+
         fronts = fronts_of(self._broker(), queue)
         if fronts is None:
             return None
+
         _, split = self._splits.get(queue, (-inf, _LaneSplit()))  # that of `counts`
         firsts = [_OpenLane(1, view) for view in fronts if _is_open(view.message.lane, split)]
         firsts += split.open_lanes.values()
+
         idle_at = self._idle_at.get(queue, 0.0)
         now = time.time()
         seen_before = self._seen_at.get(queue, {})
@@ -265,8 +275,10 @@ class QueueCounter:
             if at is None:
                 at = seen_at[view.message.id] = seen_before.get(view.message.id, now)
             oldest_at = min(oldest_at, max(at, opened_at, idle_at))
+
         if not (fronts or firsts):  # a worker that skips tasks holds all of them at this moment
             oldest_at = max(self._oldest_at.get(queue, now), idle_at)
+
         self._oldest_at[queue] = oldest_at
         self._seen_at[queue] = seen_at
         return ReadyAge(now - oldest_at, is_lower_bound=bool(seen_at))
@@ -288,10 +300,12 @@ class QueueCounter:
         part = self._broker().lanes
         if part is None:
             return _LaneSplit()
+
         examined_at = time.time()
         total, lanes = part.count_lanes(queue, LANES_MAX)
         if not total:
             return _LaneSplit()
+
         paused = part.paused_lanes(queue)
         # A plain rate limit holds for each worker. It is what tasks wait for unless all workers lack a slot.
         is_paced = any(queue in each.queues and not each.awaits_slot for each in workers)
@@ -302,6 +316,7 @@ class QueueCounter:
         def blocked_in(some: Iterable[LaneCount]) -> int:
             return sum(lane.due - (opened[lane.name].starts if lane.name in opened else 0) for lane in some)
 
+        # The lanes that were not listed are taken to be blocked in the same proportion as the shortest listed ones.
         rest = total - sum(lane.due for lane in lanes)
         shortest = lanes[-_SHORTEST_LANES:]
         return _LaneSplit(
@@ -322,17 +337,20 @@ class QueueCounter:
         for message in messages:
             if is_kept_lane(message.lane) and message.task not in paused:
                 continue
+
             policy = policies.get(message.task)
             limits = (None if policy is None else policy.limits) or TaskLimits()
             if message.task in paused or (is_paced and _has_worker_rate(message, limits)):
                 paced.add(message.lane)
             keys = (keys_of_message(message, limits, self._formats()) if limits.key_groups else None) or {}
             wanted[message.lane] = [(one, keys.get(key_label(one.by), NO_KEY).digest) for one in limits.shared]
+
         distinct = {bucket_id(one.name, digest): (one, digest) for each in wanted.values() for one, digest in each}
         buckets: dict[str, StoredBucket] = {}
         with suppress(ImproperlyConfigured, BackendError):  # as in `_live_workers`
             if distinct:
                 buckets = {each.id: each for each in LimitTable(self._store()).observe_buckets([*distinct.values()])}
+
         by_lane = {
             lane: [buckets[bucket_id(one.name, digest)] for one, digest in each if buckets]
             for lane, each in wanted.items()

@@ -63,9 +63,11 @@ class DepthCache:
         }
         if not usable:
             return self._count(names)
+
         if not admin.bounds_counts:
             last_names, depths = self._last
             return [replace(each, is_estimate=True) for each in depths] if names == last_names else self._count(names)
+
         depths = admin.depth_up_to(names, CountLimits.each(_CHECKED_MAX))
         return [self._complete(each, usable.get(each.queue, {})) if each.is_lower_bound else each for each in depths]
 

@@ -49,6 +49,7 @@ def watching_scope(owner: StateOwner, broker: Broker | None = None) -> Iterator[
     else:
         if watch.check(broker):
             threading.Thread(target=watch.repeat, args=(stopping,), name="identity", daemon=True).start()
+
     try:
         yield
     finally:

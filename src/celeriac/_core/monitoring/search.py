@@ -19,6 +19,7 @@ from celeriac._core.monitoring.shown_calls import ShownCall, field_of, is_plain,
 from celeriac._core.rules.argument_names import ArgumentNames
 
 _WORD = re.compile(r'(?:([^\W\d]\w*(?:\.\w+)*)=)?(?:"([^"]*)"(?!\S)|(\S*))')
+"""One word of a search: ``timeout``, ``"card declined"``, ``order.id=7`` or ``name="Ada L"``."""
 _SIMPLE_TYPES = frozenset({str, int, float, bool, type(None)})
 
 
@@ -87,6 +88,7 @@ class Search:
         self._words: list[str] = []
         self.values: list[tuple[str, str]] = []
         """The name and the value in each ``name=value``."""
+
         for word in _WORD.finditer(text or ""):
             key, quoted, plain = word.groups()
             if key and plain == "":

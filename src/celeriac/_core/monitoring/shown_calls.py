@@ -153,7 +153,10 @@ def text_of(shown: str) -> str:
 
 
 def items_of(text: str, *, with_cut_off: bool = False) -> Iterator[tuple[str, str]]:
-    """Yield the key, if any, and the value of each complete item in the `repr` of a tuple, a list or a dict."""
+    """Yield the key, if any, and the value of each complete item in the `repr` of a tuple, a list or a dict.
+
+    ``{'a': 1, 'b': [2, 3]}`` gives ``("'a'", "1")`` and ``("'b'", "[2, 3]")``.
+    """
     depth = 0
     start = 1
     key = ""
@@ -167,7 +170,9 @@ def items_of(text: str, *, with_cut_off: bool = False) -> Iterator[tuple[str, st
                 yield key, value
             key = ""
             start = token.end()
+
         depth += (mark in {"(", "[", "{"}) - (mark in {")", "]", "}"})
+
     if with_cut_off and (rest := text[start:].strip()):
         yield key, rest
 

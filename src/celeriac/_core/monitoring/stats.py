@@ -56,16 +56,20 @@ class Summary(Struct, array_like=True):
         self.retries += other.retries
         self.run_total_s += other.run_total_s
         self.run_max_s = max(self.run_max_s, other.run_max_s)
+
         _add_counts(self.discarded, other.discarded)
         _add_counts(self.run_times, other.run_times)
         _add_counts(self.waits, other.waits)
+
         self.cpu_runs += other.cpu_runs
         self.cpu_s += other.cpu_s
         self.loop_blocked_s += other.loop_blocked_s
+
         self.memory_runs += other.memory_runs
         self.growth_bytes += other.growth_bytes
         self.warmup_bytes += other.warmup_bytes
         self.grown_runs += other.grown_runs
+
         self.split_by = other.split_by or self.split_by
 
     def add_run_times(self, durations_s: list[float]) -> None:

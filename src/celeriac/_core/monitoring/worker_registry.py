@@ -171,6 +171,7 @@ def _decode_record(value: bytes | None) -> WorkerRecord | None:
 
 
 def _key(name: str) -> str:
+    """Return the key of a worker's record, such as ``workers:record:celery@web1``."""
     return f"workers:record:{name}"
 
 

@@ -133,7 +133,7 @@ def built_in_name(step: Any) -> str | None:
     dotted = step if isinstance(step, str) else getattr(step, "name", "")
     if not isinstance(dotted, str) or not dotted.startswith(_BUILT_IN_PACKAGES):
         return None
-    name = dotted.replace(":", ".").rpartition(".")[2]
+    name = dotted.replace(":", ".").rpartition(".")[2]  # "Pool" for "celery.worker.components:Pool"
     name = "Autoscaler" if name == "WorkerComponent" else name
     return name if any(name in names for names in BUILT_IN.values()) else None
 
@@ -159,6 +159,8 @@ def resolve_steps(given: Iterable[Any], where: str) -> dict[type[Step], list[typ
         if step not in needs:
             needs[step] = _load_all(requirements_of(step), f"requires of the step {step.name}")
             todo += needs[step]
+
+    # A step with `last` comes after all steps that do not have it.
     by_name = sorted(needs, key=lambda step: step.name)
     others = [step for step in by_name if not step.last]
     graph = {step: [*needs[step], *(others if step.last else ())] for step in by_name}

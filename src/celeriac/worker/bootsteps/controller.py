@@ -89,12 +89,14 @@ class WorkController(MissingAttributeHints):
         self.options: dict[str, Any] = {**(options or {}), "hostname": hostname}
         self.hostname = hostname
         self.created_at = time.time()
+
         self.hub = Hub()
         self.timer = self.hub.timer
         self.steps: list[Any] = []
         """The steps that are started and stopped, in starting order."""
         self.blueprint = Blueprint()
         self.consumer = WorkerConsumer(self)
+
         self.reloader: Reloader | None = None
         """Restarts the worker. None for a worker that is embedded in another program."""
         self.node: NodeAccess | None = None

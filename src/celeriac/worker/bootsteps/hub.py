@@ -140,6 +140,7 @@ class WorkerTimer:
         now = time.monotonic()
         while self._added:
             heapq.heappush(heap, self._added.popleft())
+
         while heap and heap[0][0] <= now:
             due_at, number, entry = heapq.heappop(heap)
             if entry.canceled:
@@ -147,7 +148,9 @@ class WorkerTimer:
             run(entry.call)
             if entry.interval_s is not None:
                 due_at += entry.interval_s
+                # Intervals that were missed are skipped, and are not made up for in a burst.
                 heapq.heappush(heap, (due_at if due_at > now else now + entry.interval_s, number, entry))
+
         return min(_WAIT_MAX_S, max(0.0, heap[0][0] - time.monotonic())) if heap else _WAIT_MAX_S
 
 
@@ -163,9 +166,11 @@ class Hub:
         """The name of the function that is running, or an empty string."""
         self.exit_code: int | None = None
         """The code of the first `SystemExit` that user code has raised."""
+
         self._calls: deque[Callable[[], object]] = deque()
         self._watched: dict[tuple[int, int], Callable[[], object]] = {}
         """Callbacks by descriptor and selector event."""
+
         self._wakeup: Wakeup | None = None
         self._is_woken = False
         self._is_stopping = False
@@ -274,14 +279,17 @@ class Hub:
         for fd, event in list(self._watched):
             if fd >= 0:  # a socket that was closed before it was added
                 masks[fd] = masks.get(fd, 0) | event
+
         # Unlike epoll, poll needs no descriptor of its own and accepts one that was closed meanwhile.
         with getattr(selectors, "PollSelector", selectors.SelectSelector)() as selector:
             for fd, mask in masks.items():
                 selector.register(fd, mask)
             ready = selector.select(wait_s)
+
         # In this order: a call that is added after the flag is cleared must find its notification still pending.
         wakeup.drain()
         self._is_woken = False
+
         for key, mask in ready:
             for event in (selectors.EVENT_READ, selectors.EVENT_WRITE):
                 callback = self._watched.get((key.fd, event)) if mask & event else None
@@ -293,6 +301,7 @@ class Hub:
         """Run user code, log what it raises, and return whether it succeeded."""
         if self._is_stopping:
             return True
+
         self.running = name_of(call)
         try:
             call()

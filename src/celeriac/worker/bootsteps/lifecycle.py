@@ -65,18 +65,22 @@ class UserComponents(NodeObserver):
         self._hub = worker.hub
         self._mailbox = context.mailbox
         self._state = context.state
+
         self._prefetch_extra: int | None = None
         """The latest change that was posted, which the engine may not have seen yet."""
         self._rate_limited: set[str] = set()
         """The tasks for which a rate was posted."""
+
         self._commands = commands
         self._emitter = emitter
+
         self._end_worker = end_worker
         self._ending = threading.Lock()
         """Acquired once the worker is ending. A second request would turn a warm shutdown into a cold one."""
         self._is_cold = False
         self._deadline_at: float | None = None
         """The monotonic time by which user code must have stopped. None until a shutdown begins."""
+
         self.snapshot: Callable[[], NodeSnapshot] = context.snapshot
         self.scaling = scaling
 

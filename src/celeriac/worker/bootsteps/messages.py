@@ -59,6 +59,7 @@ class ReceivedMessage:
         self._message: Message = message
         self._accept = accept
         self._settle = settle
+
         self.body = message.body
         self.content_type = message.content_type
         self.content_encoding = message.content_encoding
@@ -206,10 +207,12 @@ class _QueueReader(threading.Thread):
         self._consumer = consumer
         self._lease_s: float = config.lease_s
         self._accept = frozenset(consumer.accept or config.results.accept)
+
         self._queues = [queue_of(queue) for queue in consumer.queues]
         shared = {queue.name for queue in self._queues} & set(config.queues)
         if shared:
             raise ValueError(f"the worker takes tasks from the queue {min(shared)!r}; use another queue for messages")
+
         self._broker: Broker = parent.app._celeriac.make_broker()
         self._unsettled: set[Receipt] = set()
         self._uncommitted: deque[Settlement] = deque()
@@ -241,6 +244,7 @@ class _QueueReader(threading.Thread):
         names = [queue.name for queue in self._queues]
         wait_s = min(_WAIT_S, self._lease_s / _RENEWALS_PER_LEASE)
         renew_at = 0.0
+
         while not self._is_stopping:
             try:
                 if not self._is_declared:
@@ -248,15 +252,18 @@ class _QueueReader(threading.Thread):
                 if time.monotonic() >= renew_at:
                     self._unsettled.difference_update(self._broker.extend(tuple(self._unsettled), self._lease_s))
                     renew_at = time.monotonic() + self._lease_s / _RENEWALS_PER_LEASE
+
                 while self._uncommitted:
                     self._broker.settle([self._uncommitted[0]])
                     self._uncommitted.popleft()
+
                 if self._is_idle.wait(wait_s) and not self._is_stopping:
                     self._take(names, wait_s)
                 self._report.clear("consumer_failed")
             except Exception as exc:  # noqa: BLE001 - if this thread ended, nothing would be consumed
                 self._report("consumer_failed", f"cannot consume from {', '.join(names)}, trying again: {exc}")
                 time.sleep(wait_s)
+
         self._broker.stop_consuming(names)
         with suppress(CeleriacError):  # the messages return when their lease ends
             released = [Settlement(receipt, Release()) for receipt in tuple(self._unsettled)]
@@ -270,6 +277,7 @@ class _QueueReader(threading.Thread):
         if capacity <= 0:
             self._has_settled.wait(wait_s)
             return
+
         deliveries = self._broker.take(names, capacity, wait_s)
         if deliveries:
             self._unsettled.update(delivery.receipt for delivery in deliveries)
@@ -300,6 +308,7 @@ class _QueueReader(threading.Thread):
         if consumer.on_message:
             consumer.on_message(message)
             return
+
         try:
             body = message.decode()
         except DecodeError as exc:

@@ -44,6 +44,7 @@ def request_classes(tasks: Mapping[str, Runnable]) -> dict[str, type[Request]]:
         given = getattr(task, "Request", None)
         if given is None or given is Request or given in _DEFAULT_REQUEST:
             continue
+
         try:
             cls = pkgutil.resolve_name(given) if isinstance(given, str) else given
         except (ImportError, AttributeError, ValueError) as exc:
@@ -144,11 +145,13 @@ class TaskNotifier:
             error = exception_of(final)
             request.on_failure(ExceptionInfo(error, f"{type(error).__name__}: {error}\n"))
             return
+
         terminated = "terminated" in final.args
         name = self._terminated_by.pop(head.id, "SIGTERM")
         signum = Signals.SIGTERM
         with suppress(ValueError):  # an unknown signal from another client falls back to SIGTERM
             signum = Signals(signal_number(name))
+
         task_revoked.send(
             request.task,
             request=request.context,

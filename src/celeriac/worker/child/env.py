@@ -70,11 +70,13 @@ class ProcessEnv:
         self.clock: Clock = SystemClock() if clock is None else clock
         self.accept = frozenset(results.accept)
         self.serializer = accepted_serializer(results.serializer, results.accept)
+
         self.counter: ChordCounter | None = None
         """The chord counter, or None to use the result store of the task's app."""
         self.deferred: DeferredParts | None = None
         """The results of chord members that this child has left to its node to count, or None if it leaves none."""
         self.header_values: dict[str, object] | None = None
+
         self.propagates: tuple[type[BaseException], ...] = ()
         """`Run.propagates` of every run."""
         self.on_record: OnRecord | None = None
@@ -82,9 +84,11 @@ class ProcessEnv:
         """In a sandbox, returns whether the process is to be killed before it reports the outcome of its job."""
         self.preload: Callable[[], None] | None = None
         """Calls the preloads of the process's pool, if it has any."""
+
         self.has_blocked_thread = False
         """Whether an interrupted task has left a blocked thread, so that the process must be replaced."""
         self.slots: list[ExecutionSlot] = []
+
         self.log_lines_max = 0
         """The number of log lines that are kept of each run."""
         self.measures = False
@@ -150,6 +154,7 @@ class ExecutionSlot:
         self.guard = guard
         self.waiting = waiting
         self.run_coroutine = CoroutineRunner(guard)
+
         self.early: BaseException | None = None
         """An interrupt that arrived before the current job had a run."""
         self.job: JobFrame | None = None
@@ -164,10 +169,12 @@ class ExecutionSlot:
         """See `JobFrame.may_stay`."""
         self.is_store_down = False
         """See `JobFrame.is_store_down`."""
+
         self.run: Run | None = None
         """The run of the current job, from before its first hook until its outcome is encoded."""
         self.on_loop: InterruptibleCoroutine | None = None
         """For a slot on an event loop, the coroutine of its latest job."""
+
         self.log = env.make_log()
         env.slots.append(self)
 

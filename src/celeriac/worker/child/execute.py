@@ -174,12 +174,15 @@ def _carry_out(
     run = builder.run
     if RUN_WRAPPERS and not is_wrapped and ended is None:
         return RUN_WRAPPERS[0](run, partial(_carry_out, tasks, message, slot, builder, guards, is_wrapped=True))
+
     request = builder.source.request
     run.guard = slot.guard
     slot.run = run
+    # An interrupt that arrived before the job had a run is raised as soon as the body starts.
     if slot.early is not None:
         run.broken_by = slot.early
         slot.early = None
+
     try:
         if builder.signals is not None:
             builder.signals.prerun()
@@ -196,10 +199,12 @@ def _carry_out(
             )
         else:
             outcome = _finalize_late(builder, ended)
+
         if run.inherited_arguments:
             _warn_of_changed_arguments(message, builder)
         if builder.workflow is not None or run.retry_calls or outcome.state in _HANDED_OVER:
             outcome = builder.end_workflow(outcome)
+
         result = builder.performed(outcome)
         for guard in guards:
             guard.record_outcome(outcome, result)
@@ -216,8 +221,10 @@ def _carry_out(
             guard.stop()
         if UNFINISHED_LINES:
             flush_unfinished_lines()
+
     if builder.signals is not None:
         _send_last_signals(builder, outcome)
+
     run.is_over = True
     if run.thread_calls and run.interrupted_by:
         result = _after_thread_calls(slot.env, run, result)
@@ -287,10 +294,12 @@ async def perform_async(
     task = tasks.get(message.task)
     has_blocking_guards = task is not None and cast("GuardSource", task._celeriac).has_blocking_guards()
     may_have_ended_member = history and _is_linked(message, slot.env)
+
     if message.content_type == BLOB or has_blocking_guards or is_watched(message) or may_have_ended_member:
         admitted = await run_in_thread(begin, message)
     else:
         admitted = begin(message)
+
     if isinstance(admitted, JobResult):
         return admitted
     return await _carry_out_async(tasks, message, slot, admitted.builder, admitted.guards)
@@ -312,12 +321,14 @@ async def _carry_out_async(
     """Like `_carry_out`, on the running loop."""
     slot.run = builder.run
     builder.run.is_on_loop = True
+
     try:
         if builder.signals is not None:
             set_current_run(builder.run)
             builder.signals.prerun()
             await _call_deferred(builder.run)
             _store_start(builder)
+
         outcome = await execute_async(
             builder.run,
             builder.fields.args,
@@ -327,12 +338,14 @@ async def _carry_out_async(
             hook_failed=builder.hook_failed,
             translate=unwrap_interrupt,
         )
+
         if builder.run.inherited_arguments:
             _warn_of_changed_arguments(message, builder)
         if builder.calls_in_place(outcome):  # may block, so keep it off the loop
             outcome = await run_in_thread(builder.end_workflow, outcome)
         elif builder.workflow is not None or builder.run.retry_calls or outcome.state in _HANDED_OVER:
             outcome = builder.end_workflow(outcome)
+
         if builder.has_large_payloads():
             result = await run_in_thread(builder.performed, outcome)
         else:
@@ -352,11 +365,13 @@ async def _carry_out_async(
             guard.stop()
         if UNFINISHED_LINES:
             flush_unfinished_lines()
+
     if builder.signals is not None:
         builder.send_postrun(outcome)
         await _call_deferred(builder.run)
         if outcome.raised is not None:
             release(outcome.raised)
+
     builder.run.is_over = True
     if builder.run.thread_calls and builder.run.interrupted_by:
         result = await run_in_thread(partial(_after_thread_calls, slot.env, builder.run), result)
@@ -412,6 +427,7 @@ class JobSlot(ExecutionSlot):
     def perform(self, job: JobFrame) -> JobResult:
         """Run one job. Raises only exceptions that must end the process."""
         final_state = None if job.final_state is None else FinalState(*job.final_state)
+
         self.job = job
         self.wants_summary = job.wants_summary
         self.is_cancelled = job.is_cancelled
@@ -419,6 +435,7 @@ class JobSlot(ExecutionSlot):
         self.may_stay = job.may_stay
         self.is_store_down = job.is_store_down
         self.log.seq = job.seq
+
         try:
             if job.is_plain and final_state is None and (builder := self._begin_plain(job)):
                 return _carry_out(self._tasks, job.message, self, builder)
@@ -441,20 +458,24 @@ class JobSlot(ExecutionSlot):
         task = self._tasks.get(message.task)
         if task is None:
             return None
+
         policy = task._celeriac.policy
         if self._plain_policies.get(message.task) is not policy:
             if not is_plain_task(policy):
                 return None
             self._plain_policies[message.task] = policy
+
         request = decode_lazily(message, self.env.accept)
         if request is None:
             return None
         source = RequestSource(request, policy, self.env.run_environment)
         builder = _builder_of(task, source, self, message, job.ignore_result)
+
         if has_run_receivers():
             builder.signals = RunSignals(builder.run, source.fields)
         if builder.signals is not None or task._celeriac.own_hooks:
             builder.run.hooks = RunHooks(self.run_coroutine.run_hook)
+
         if not builder.ignored:
             _report_start(builder, history=0)
         return builder
@@ -464,6 +485,7 @@ class JobSlot(ExecutionSlot):
         task = self._tasks.get(name)
         policy = self._plain_policies.get(name)
         env = self.env
+
         if (
             task is None
             or policy is None
@@ -474,6 +496,7 @@ class JobSlot(ExecutionSlot):
             return self.perform
         if policy.track_started or env.results.track_started:
             return self.perform
+
         return self._series_performer(task, policy)
 
     def _series_performer(self, task: Runnable, policy: TaskPolicy) -> SeriesPerformer:
@@ -486,10 +509,12 @@ class JobSlot(ExecutionSlot):
             request = None if has_run_receivers() else decode_lazily(message, env.accept)
             if request is None:
                 return self.perform(job)
+
             self.job = job
             self.log.seq = job.seq
             source = RequestSource(request, policy, env.run_environment)
             run = Run(task, source.context(message.id), collects, self.log, self.waiting, env.propagates, self.guard)
+
             ignores_result = policy.ignore_result if job.ignore_result is None else job.ignore_result
             ignored = ignores_result or (env.results.is_disabled and not policy.has_own_backend)
             try:
@@ -519,14 +544,17 @@ class JobSlot(ExecutionSlot):
         self.run = run
         if self.early is not None:
             return None
+
         try:
             outcome = execute(run, request.args, request.kwargs, self.env.clock, run_coroutine=self.run_coroutine)
         except BaseException as error:  # noqa: BLE001 - raised again in `_carry_out`
             return error
+
         if outcome.state != states.SUCCESS or run.is_copy or run.retry_calls or run.interrupted_by or UNFINISHED_LINES:
             return outcome
         if not LINKS.isdisjoint(run.context.__dict__):
             return outcome
+
         self.run = None
         run.is_over = True
         return outcome.runtime_s
@@ -601,6 +629,7 @@ def _begin(
     env = slot.env
     if final_state is not None and final_state.unsent:
         return _fail_unsent(tasks, slot, final_state)
+
     try:
         whole_message = message
         if message.content_type == BLOB:
@@ -610,13 +639,16 @@ def _begin(
         return _postpone(tasks, message, env, error, final_state)
     except DecodeError as error:
         return _unreadable(tasks, message, env, error, final_state)
+
     if fields.task == UNLOCK_TASK and slot.revoked_owners:
         fields = _as_step_before_body(fields)
+
     task = tasks.get(fields.task)
     if task is not None:
         builder = _new_builder(task, fields, slot, history)
         prepared = _prepare_run(DeliveredCall(tasks, message, slot, builder, history), final_state)
         return _end_members(builder.env, builder.workflow, prepared) if isinstance(prepared, JobResult) else prepared
+
     if final_state is None:
         return JobResult(states.REJECTED, Bury(f"task {fields.task!r} is not registered here", parked=True))
     if hides_all(fields):
@@ -637,10 +669,12 @@ def _new_builder(task: Runnable, fields: RequestFields, slot: ExecutionSlot, his
     policy = task._celeriac.policy
     if policy.hidden is not None:  # its sender may not have hidden them
         fields = policy.hidden.in_fields(fields)
+
     redelivered = history > 0
     attempt = _attempt_number(policy, history) if history else 1
     source = RequestSource(fields, policy, slot.env.run_environment, redelivered, attempt)
     builder = _builder_of(task, source, slot, fields, fields.ignore_result)
+
     if slot.is_store_down:
         builder.run.context.update(_is_store_down=True)
     if not fields.kwargsrepr and hides_all(fields):
@@ -683,15 +717,18 @@ def _prepare_run(delivery: DeliveredCall, final_state: FinalState | None) -> _Ad
                 each.record_answer(decision)
             return decision
         final_state = decision
+
     _attach_hooks(builder, delivery.slot)
     if builder.fields.is_linked:
         refused = _open_workflow(delivery.tasks, delivery.message, builder, delivery.slot, final_state)
         if refused is not None:
             return refused
+
     if final_state is not None:
         if builder.workflow is not None:
             builder.workflow.revoked_owners = delivery.slot.revoked_owners
         return _run_failure_path(builder, guards, final_state)
+
     _report_start(builder, delivery.history)
     for guard in guards:
         guard.start()
@@ -739,6 +776,7 @@ def _open_workflow(
     """Read what follows a linked task. Return the job's result instead if that fails and the task must not run."""
     env = builder.env
     can_postpone = final_state is None and builder.policy.acks_late is not False
+
     try:
         builder.workflow = read_workflow(env, tasks, builder.run, builder.fields)
         # The members of a chord must agree on the ids in its body.
@@ -768,6 +806,7 @@ def _fail_after_body(
 ) -> JobResult:
     """Fail a task whose body has ended but whose outcome could not be processed. The body is not run again."""
     builder.workflow = None  # the failure path ends the workflow instead
+
     if isinstance(error, INTERRUPT_ERRORS):  # a second time limit, raised while the first was being handled
         builder.run.in_body = False
         if slot.guard is not None:
@@ -781,6 +820,7 @@ def _fail_after_body(
                 f"the task ran, but processing its outcome raised {format_exception(shown_error(builder.fields, error))}",
             ),
         )
+
     try:
         return perform(tasks, message, slot, final_state=final)
     except BaseException as again:  # noqa: BLE001 - give up on hooks and workflow, and keep the message as a dead letter
@@ -822,6 +862,7 @@ def _postpone(
 def _run_failure_path(builder: OutcomeBuilder, guards: Sequence[RunGuard], final: FinalState) -> JobResult:
     """End a task in a final state without running its body: call its hooks, and build its record and follow-ups."""
     outcome = _outcome_of(final)
+
     token = enter_run(builder.run)
     try:
         builder.store_error(outcome, final.state)
@@ -830,8 +871,10 @@ def _run_failure_path(builder: OutcomeBuilder, guards: Sequence[RunGuard], final
     finally:
         leave_run(token)
         builder.run.is_over = True
+
     if builder.requeue_after_s:  # nothing of this outcome is committed yet
         return JobResult(states.REJECTED, Release(builder.requeue_after_s))
+
     for guard in guards:
         guard.record_final_state(outcome)
     verdict = builder.failure_verdict(outcome.error) if final.state == states.FAILURE else ACK
@@ -877,12 +920,14 @@ def _fail_unknown(
     sender = next(iter(tasks.values()), None)
     if sender is None or not fields.is_linked:
         return JobResult(final.state, ACK, 0.0, records)
+
     run = Run(sender, context_of(fields, TaskPolicy(fields.task), env.run_environment), collects=True)
     try:
         workflow = read_workflow(env, tasks, run, fields)
     except (DecodeError, BackendError, NotImplementedError):
         workflow = fallback_workflow(env, tasks, run, fields)
     workflow.revoked_owners = revoked_owners
+
     outcome = _outcome_of(final)
     try:
         workflow.end(outcome)
@@ -891,6 +936,7 @@ def _fail_unknown(
         log_tasks.chord_update_failed(fields, error)
         if isinstance(error, BackendUnavailable):
             return JobResult(states.REJECTED, Release(UNAVAILABLE_DELAY_S))
+
     result = JobResult(
         final.state,
         ACK,
@@ -906,6 +952,7 @@ def _refuse(builder: OutcomeBuilder, error: Exception) -> JobResult:
     refused = CeleriacError(f"not run: {error}")
     outcome = raised_outcome(refused)
     builder.store_error(outcome, states.FAILURE)
+
     if builder.workflow is not None:
         try:
             builder.workflow.end(outcome)
@@ -913,6 +960,7 @@ def _refuse(builder: OutcomeBuilder, error: Exception) -> JobResult:
                 builder.workflow.count_in_chord(outcome)
         except BackendError as backend_error:
             log_tasks.chord_update_failed(builder.fields, backend_error)
+
     log_tasks.message_refused(builder.fields, refused)
     verdict = Bury(reason_of(refused), error=builder.error_summary(refused))
     return JobResult(states.FAILURE, verdict, runtime_s=0.0, records=builder.records(), follow_ups=builder.messages())
@@ -939,11 +987,13 @@ def _bare_records(
         head = decode_head(message, env.accept)
     except DecodeError:
         head = Head(message.id, message.task)
+
     ignored = head.ignore_result
     if ignored is None:
         ignored = policy is not None and policy.ignore_result
     if ignored and not (policy is not None and policy.store_errors_even_if_ignored):
         return ()
+
     record_head = RecordHead(
         head.id,
         head.group,

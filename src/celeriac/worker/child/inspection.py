@@ -48,6 +48,7 @@ def _stacks(env: ProcessEnv, slot: ExecutionSlot) -> Iterator[Stack]:
     performing = dict(filter(None, map(_performer, threads)))
     run = slot.run
     body = slot.on_loop or slot.run_coroutine.interruptible
+
     if of_batch := _batch_stacks(run, performing, threads):
         yield from of_batch
     elif body is not None and body.task is not None:
@@ -60,9 +61,11 @@ def _stacks(env: ProcessEnv, slot: ExecutionSlot) -> Iterator[Stack]:
         yield _stack("The task's greenlet", frames)
     else:
         return
+
     for call in tuple((run and run.thread_calls) or ()):
         if id(call) in performing:
             yield _stack("Its call on another thread", performing[id(call)])
+
     # A task that waits cannot go on while another one occupies their thread.
     for other in tuple(env.slots):
         if other is slot or (other_run := other.run) is None:
@@ -110,6 +113,7 @@ def _coroutine_stacks(title: str, task: Any, threads: list[list[FrameType]]) -> 
     awaited = None if task is None else task.get_coro()
     if isinstance(awaited, InterruptibleCoroutine):
         awaited = awaited.coroutine
+
     frames: list[FrameType] = []
     while (frame := _attribute(awaited, "frame")) is not None:
         # A coroutine that runs is in the stack of its thread, with the plain functions that it has called.
@@ -118,6 +122,7 @@ def _coroutine_stacks(title: str, task: Any, threads: list[list[FrameType]]) -> 
             return
         frames.append(frame)
         awaited = None if _attribute(awaited, "running") else _attribute(awaited, "await")
+
     if not frames:
         return
     yield _stack(f"{title} (waiting)", frames)

@@ -98,6 +98,7 @@ def make_env(
         virtual_clock=clock,
         parks_unfit_calls=config.policy.unfit_wait_s > 0,
     )
+
     env = ProcessEnv(run_environment, config.results, tasks=tasks, clock=clock)
     env.log_lines_max = config.log_lines_max
     env.measures = config.task_stats is not False
@@ -146,15 +147,19 @@ def run_child(
     name_process(f"celeriac-{position.index + 1}")
     prefer_for_oom()
     set_handler(Signals.SIGCHLD, signal.SIG_DFL)
+
     set_handler(CHILD_STACKS_SIGNAL, log_stacks)
     reset_signals_in_forks()
     adopt_multiprocessing(name, position.index)
+
     limits = ChildLimits(config.tasks_per_child_max, config.memory_per_child_max_kib)
     env = make_env(config, tasks, slot_table.is_stopping)
     slot_ref = SlotRef(slot_table, position.record)
     start_inspector(env, sockets, slot_ref, position.node_pid)
+
     policy = next(pool for pool in config.policy.pools if pool.name == position.pool)
     env.preload = preload_of(config, tasks, policy.name)
+
     if facts_of(policy).by_signal:
         with _custom_pool(policy, tasks) as custom:
             _serve_prefork(sockets, slot_ref, tasks, env, limits=limits, custom=custom)
@@ -165,6 +170,7 @@ def run_child(
             set_handler(signum, ignore_signal)
         with restored_on_reset(_ENDING_SIGNALS):
             _serve_slots(sockets, slot_ref, tasks, env, limits=limits, policy=policy)
+
     if env.has_blocked_thread:
         # Its executor would wait for it. After this exit code, the supervisor kills the process group.
         raise SystemExit(EXIT_SOFTWARE)
@@ -190,6 +196,7 @@ def serve_in_main(
     if not config.is_solo:
         _serve_slots(sockets, slot_ref, tasks, env, limits=ChildLimits(), policy=policy, on_start=on_start)
         return not env.has_blocked_thread
+
     slot = JobSlot(tasks, env, waiting=_no_waiting)
     host = PreforkHost(sockets, slot_ref, slot.perform, slot.break_in, ChildLimits())
     host.plan_series = slot.plan_series
@@ -204,6 +211,7 @@ def serve_in_main(
 
     set_handler(SOFT_SIGNAL, on_signal)
     host.wait_for_jobs = wait_for_jobs or host.wait_for_jobs
+
     with _process_signals(config.hostname, env.preload):
         on_start()
         capture_logs(lambda: slot.run)
@@ -224,12 +232,14 @@ def _process_signals(hostname: str, preload: Callable[[], None] | None) -> Itera
             worker_process_init.send(hostname)
             if preload is not None:
                 preload()
+
         if "asyncio" in sys.modules and not has_green_threads():
             from celeriac._core.execution.thread_calls import (
                 track_thread_calls_of_all_loops,  # lazily: it loads asyncio
             )
 
             track_thread_calls_of_all_loops()
+
         yield
         exitcode = 0
     finally:
@@ -272,12 +282,14 @@ def _serve_slots(
     if policy.is_for_batches:
         set_gc_threshold(_BATCH_GC_THRESHOLD)
     slot_range = SlotRange(*first, facts.slots_per_child)
+
     with _custom_pool(policy, tasks) as custom:
         make_runner: MakeRunner = partial(JobSlot, tasks, env)
         if custom is not None:
             make_runner = partial(PoolRunner, custom, make_runner)
         elif env.measures and policy.name not in GREEN_POOLS:  # greenlets share the clock of one thread
             make_runner = partial(MeteredSlot, tasks, env)
+
         if policy.has_loop:
             from celeriac._core.pools.asyncio import AsyncioHost, RunnerFactory
 
@@ -289,6 +301,7 @@ def _serve_slots(
             host = GreenHost(sockets, slot_range, make_runner, limits, policy.name)
         else:
             host = ThreadsHost(sockets, slot_range, make_runner, limits)
+
         env.on_started = host.keep
         with _process_signals(env.run_environment.hostname, env.preload):
             on_start()
@@ -334,6 +347,7 @@ def _serve_prefork(
         host.plan_series = slot.plan_series
     env.on_started = host.keep
     slot.waiting = host.waiting
+
     if len({id(getattr(task, "app", None)) for task in tasks.values()}) == 1:  # so the node has the same result store
         env.deferred = DeferredParts(host.defer_count)
 
@@ -348,6 +362,7 @@ def _serve_prefork(
 
     for signum in _ENDING_SIGNALS:
         set_handler(signum, on_end)
+
     try:
         with restored_on_reset(_ENDING_SIGNALS), _process_signals(env.run_environment.hostname, env.preload):
             capture_logs(lambda: slot.run)

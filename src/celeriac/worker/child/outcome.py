@@ -145,21 +145,25 @@ class OutcomeBuilder(Struct, eq=False):
         run = self.run
         if run.is_copy:
             exit_forked_task(outcome.raised)  # before its hooks run twice, and its end is logged twice
+
         if outcome.state != states.SUCCESS:
             outcome = self._after_interrupt(outcome)
             if unfit := as_unfit(run, outcome.raised):
                 release(outcome.raised)
                 return raised_outcome(unfit, outcome.runtime_s)
+
         if run.retry_calls:
             outcome = self._encode_retries(outcome)
         if not LINKS.isdisjoint(run.context.__dict__):
             outcome = self._relinked(outcome)
+
         workflow = self.workflow
         if workflow is not None and outcome.state == states.SUCCESS:
             try:  # first, because successors are recorded as children and may fail the run
                 workflow.succeed(tuple_if_handle(outcome.value))
             except Exception as error:  # noqa: BLE001 - becomes the failure of the run
                 outcome = raised_outcome(error, outcome.runtime_s)
+
         state = outcome.state
         if state == states.SUCCESS:
             if self.ignored:
@@ -179,10 +183,12 @@ class OutcomeBuilder(Struct, eq=False):
                 run.ended_by = None
             else:
                 run.ended_by = outcome.raised
+
         if run.ended_by is None:
             return outcome
         if isinstance(run.ended_by, run.propagates):  # another error has replaced it, but the process must still end
             raise run.ended_by
+
         run.retry_calls.clear()  # discard any retry that the body has requested while unwinding
         return interrupted_outcome(outcome, run.ended_by)
 
@@ -192,6 +198,7 @@ class OutcomeBuilder(Struct, eq=False):
         value = outcome.value
         if isinstance(value, ResultHandle):
             value = value.as_tuple()
+
         try:
             if self.run.dump_result is not None:
                 value = self.run.dump_result(value, env.serializer)
@@ -204,6 +211,7 @@ class OutcomeBuilder(Struct, eq=False):
                 self.workflow.discard_success()
             self.store_error(failure, states.FAILURE)
             return failure
+
         may_write = env.results.written_by_task or self.policy.has_own_backend or self.run.hooks is not None
         is_written = may_write and self._is_writer(states.SUCCESS) and self._write(record)
         self.run.record = None if is_written else record
@@ -231,11 +239,13 @@ class OutcomeBuilder(Struct, eq=False):
         if outcome.state == states.SUSPENDED and isinstance(outcome.raised, Suspended):
             self.follow_ups[:] = outcome.raised.messages  # the continuation takes the workflow over
             return outcome
+
         if len(self.run.retry_calls) > len(self.follow_ups):
             refused = self._encode_retries(outcome)
             if refused is not outcome:
                 self.store_error(refused, states.FAILURE)
                 outcome = refused
+
         goes_back = outcome.state == states.REJECTED and not self._is_final_reject(outcome)
         if self.workflow is not None and not goes_back:
             outcome = self._end_all(self.workflow, outcome)
@@ -264,6 +274,7 @@ class OutcomeBuilder(Struct, eq=False):
                 return self._end_all(self.workflow, failed)
             finally:
                 leave_run(token)
+
         self.follow_ups += replaced.messages
         return outcome
 
@@ -280,6 +291,7 @@ class OutcomeBuilder(Struct, eq=False):
             workflow.count_in_chord(passed_on)
         except BackendError as error:
             log_tasks.chord_update_failed(self.fields, error)
+
             # A permanent error would recur, and requeueing would rerun the body forever.
             if not isinstance(error, BackendUnavailable):
                 if outcome.state == states.SUCCESS and workflow.position is None:
@@ -301,9 +313,11 @@ class OutcomeBuilder(Struct, eq=False):
         """
         if self.run.context.attempt == 1 or self.ignored or self.run.retry_calls or not self._is_writer(states.SUCCESS):
             return ignored
+
         state, value = self.run.task._celeriac.read_state(self.fields.id)
         if state != states.SUCCESS:
             return ignored
+
         token = enter_run(self.run)
         try:
             workflow.succeed(value)
@@ -345,9 +359,11 @@ class OutcomeBuilder(Struct, eq=False):
         error = outcome.error
         if error is None or (self.ignored and not self.policy.store_errors_even_if_ignored):
             return
+
         bytes_max = self.env.results.body_bytes_max
         now = self.env.clock.wall()
         record = failure_record(self._head(), error, outcome.traceback, now, state, bytes_max)
+
         writes = self._is_writer(state) and self.run.ended_by is None  # otherwise the node decides
         if writes and self._write(record):
             self.run.record = None
@@ -378,6 +394,7 @@ class OutcomeBuilder(Struct, eq=False):
         labels = self.source.labels()
         env = self.env
         children = self.run.context.__dict__.get("children", ())
+
         return RecordHead(
             labels.id,
             labels.group,
@@ -434,6 +451,7 @@ class OutcomeBuilder(Struct, eq=False):
                 state = states.FAILURE
             if outcome.raised is not None and self.signals is None:
                 release(outcome.raised)
+
         records = self.records()
         messages = self.messages()
         if self.env.results.blob_bytes_min is not None:
@@ -515,10 +533,12 @@ class OutcomeBuilder(Struct, eq=False):
         steps = self._new_steps()
         if outcome.state in (states.SUSPENDED, states.REVOKED):
             return OutcomeSummary(str(outcome.raised), log=log, durable_steps=steps)
+
         error = outcome.raised if outcome.error is None else outcome.error
         text = None if error is None else writable(self._error_text(error))
         traceback = shown_outcome(self.fields, outcome).traceback
         traceback = None if traceback is None else writable(traceback[-_TRACEBACK_CHARS_MAX:])
+
         record = None
         if error is not None and (getattr(self.run.task, "Request", None) is not None or has_replaced_hooks()):
             record = failure_record(
@@ -529,6 +549,7 @@ class OutcomeBuilder(Struct, eq=False):
                 state=states.FAILURE,
                 bytes_max=_ERROR_BYTES_MAX,
             )
+
         return OutcomeSummary(
             text,
             traceback,
@@ -580,16 +601,19 @@ class OutcomeBuilder(Struct, eq=False):
         policy = self.policy
         if state in (states.SUCCESS, states.RETRY, states.IGNORED, states.SUSPENDED, states.REVOKED):
             return ACK
+
         raised = outcome.raised
         error = outcome.error
         if policy.acks_late is False:
             return self.failure_verdict(error or raised) if policy.keep_failures else ACK
+
         if state == states.REJECTED:
             if isinstance(raised, Reject) and raised.requeue:
                 control = self.run.durable or self.run.atomic
                 after_s = max(self.requeue_after_s, control.release_after_s if control else 0.0)
                 return Release(after_s, cause=Cause.NOT_STORED if after_s else Cause.REQUEUED)
             return Bury(f"rejected: {self._reason(raised)}", by_task=True, error=self.error_summary(raised))
+
         if self.unsendable is not None:
             return Bury(
                 f"its retry could not be sent: {self._reason(self.unsendable)}", error=self.error_summary(error)
@@ -662,12 +686,14 @@ def _split_of(stats_by: tuple[KeyArgument, ...], fields: RequestFields) -> str |
     """Return the value of a task's `stats_by` in a call, or None if it is not text or its sender has hidden it."""
     if hides_all(fields):
         return None
+
     arguments_text = fields.argsrepr + fields.kwargsrepr
     is_complete = 0 < max(len(fields.argsrepr), len(fields.kwargsrepr)) < _REPR_CUT_CHARS
     try:
         values = argument_values(stats_by, fields.args, fields.kwargs)
     except TypeError:  # an argument lacks the field
         return None
+
     texts = []
     for argument, value in zip(stats_by, values, strict=True):
         text = text_of(value)
@@ -681,6 +707,7 @@ def _split_of(stats_by: tuple[KeyArgument, ...], fields: RequestFields) -> str |
         ):
             return None  # the sender has replaced `argsrepr` or `kwargsrepr`
         texts.append(text)
+
     return writable(",".join(texts)[:_SPLIT_CHARS_MAX])
 
 

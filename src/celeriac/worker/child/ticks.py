@@ -41,7 +41,10 @@ class OverlapLock(NamedTuple):
 
     key: str
     value: bytes
-    """The id of the run, and which attempt at it this is."""
+    """The id of the run, and which attempt at it this is.
+
+    In ``b"<run id> <copy> 0 2 1"``, the numbers are the round, the retries and the delivery attempt.
+    """
 
 
 def overlap_lock(job: JobFrame) -> OverlapLock | None:
@@ -79,6 +82,7 @@ class TickGuard:
             return final_state
         if COPY_BYTES in message.properties:  # a continuation; the journal decides, and `release` renews its mark
             return final_state
+
         can_wait = self._task._celeriac.policy.acks_late is not False
         try:
             kv = self._task._celeriac.open_state_store("periodic tasks")
@@ -91,13 +95,16 @@ class TickGuard:
             if final_state is not None:
                 return final_state
             return self._without_store(error, can_wait=can_wait)
+
         if may_run or final_state is not None:
             return final_state
+
         has_begun = self._was_started or self._headers.retries or not is_first
         if (has_begun or mark.must_run) and can_wait:
             if message.ordered:  # the rest of the previous run may be behind it in its lane
                 return None
             return JobResult(states.REJECTED, Release(_WAIT_S))
+
         log_tasks.tick_left_out(message, "its previous run has not finished")
         return _OVERLAPPED
 
@@ -139,6 +146,7 @@ class TickGuard:
         mark = self._headers.mark
         if lock is None or mark is None or self._task is None:
             return
+
         if result is not None:
             wait_s = self._wait_s(self._task, result)
             has_ended = result.state in states.READY_STATES or result.state == states.IGNORED
@@ -155,6 +163,7 @@ class TickGuard:
                         replaced = ContinuedRun(mark.id, self._message.id)
                         kv.set(continued_key(lock.key), replaced.encode(), _RETRY_WAIT_MAX_S)
                     kv.compare_and_set(waiting_key(lock.key), mark.id.encode(), None, None)
+
         if self._held_in is not None:  # last, so that a run which goes on always has one of its keys
             with suppress(BackendError), best_effort_writes():  # the node tries again
                 self._held_in.compare_and_set(lock.key, lock.value, None, None)

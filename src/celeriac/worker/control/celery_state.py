@@ -59,6 +59,7 @@ def import_revoked(name: str, store: Callable[[Sequence[str]], bool]) -> None:
             f"--statedb (worker_state_db) {name}: cannot read Celery's revoked ids: {error}; use the Python that wrote "
             "the file, or move it away and revoke those tasks again"
         ) from error
+
     if store(ids):
         receipt.write_bytes(digest)
 

@@ -122,6 +122,7 @@ class CommandHandlers:
         self._tasks = tasks
         self._broker = broker
         self._backend = backend
+
         self._began_at = time.monotonic()
         self._revoked = RecentSet[str](REVOKED_MAX)
         self._memory = MemoryUse()
@@ -129,12 +130,14 @@ class CommandHandlers:
         """The queues that the node was last asked to consume from."""
         self._defers_queues = False
         """Whether the node must take no task yet, because the receivers of `worker_ready` are running."""
+
         self._post = targets.post
         self._emitter = targets.events
         self._scaling = targets.scaling
         self._reloader = targets.reloader
         self._state_file = targets.state_file
         self._inspected = targets.inspected
+
         self._handlers: dict[str, Callable[[Arguments, NodeSnapshot], Any]] = {
             "ping": lambda _, __: {"ok": "pong"},
             "active": lambda arguments, snapshot: self._infos(arguments, snapshot, snapshot.running),
@@ -205,10 +208,12 @@ class CommandHandlers:
             if held.head.id in found:
                 _, request = found[held.head.id]
                 request.update(self._values(held.delivery.message))
+
         for held in snapshot.running:
             if held.head.id in found:
                 _, request = found[held.head.id]
                 request.update(self._log_of(held))
+
         if missing := set(arguments["ids"]) - found.keys():
             for entry in self._scheduled({"safe": False}, snapshot):
                 if entry["request"]["id"] in missing:
@@ -248,6 +253,7 @@ class CommandHandlers:
         admin = self._broker.admin
         if admin is None:
             return []
+
         shown: list[dict[str, Any]] = []
         accept = self._config.results.accept
         for queue in self.queues:
@@ -261,6 +267,7 @@ class CommandHandlers:
                 if not arguments["safe"]:
                     info["request"].update(self._values(waiting.message))
                 shown.append(info)
+
             if len(shown) >= SHOWN_MAX:
                 break
         return shown
@@ -289,6 +296,7 @@ class CommandHandlers:
                 for pid, name in snapshot.processes.items()
             ],
         }
+
         if self._scaling is not None:
             stats["pool"]["max-concurrency"] += self._scaling.growth
             if (autoscaler := self._scaling.autoscaler) is not None:
@@ -299,7 +307,9 @@ class CommandHandlers:
 
     def _revoke(self, arguments: Arguments, snapshot: NodeSnapshot) -> dict[str, str]:
         ids: list[str] = arguments["task_id"]
+        # It raises for an unknown signal, before anything is changed.
         signal_number(arguments["signal"])
+
         revoke_journals = partial(self._revoke_journals, terminate=arguments["terminate"], snapshot=snapshot)
         if not arguments["stored"]:  # in the order of `TaskOperations.revoke`
             begun = revoke_journals(untold=ids, revoked=())
@@ -307,10 +317,12 @@ class CommandHandlers:
                 self._cancel_in_store(ids, begun, snapshot)
             finally:  # this node obeys also while the store is down
                 self._post(TasksCancelled(tuple(ids), arguments["terminate"], arguments["signal"]))
+
         revoke_journals(untold=(), revoked=ids)
         self._note_revoked(ids)
         if not arguments["terminate"]:
             return {"ok": f"tasks {set(ids)} flagged as revoked"}
+
         wanted = set(ids)
         running_ids = revocable_ids(*(held.delivery.message for held in snapshot.running))
         here = [task_id for task_id in dict.fromkeys(running_ids) if task_id in wanted]
@@ -319,6 +331,7 @@ class CommandHandlers:
     def _terminate_and_keep(self, arguments: Arguments, snapshot: NodeSnapshot) -> dict[str, str]:
         wanted = set(arguments["task_id"])
         here = [held for held in snapshot.running if held.head.id in wanted]
+        # All tasks are checked first, so that a refusal terminates none of them.
         for held in here:
             can_store_anew = (
                 self._broker.failures is not None and self._tasks[held.head.task]._celeriac.policy.keep_failures
@@ -328,6 +341,7 @@ class CommandHandlers:
                     "error": f"task {held.head.id} cannot be kept, because it was acknowledged before it ran and its "
                     "failures are not kept (acks_late, keep_failures); nothing was terminated on this worker"
                 }
+
         ids = tuple(held.head.id for held in here)
         self._post(TasksTerminatedToKeep(ids))
         return {"ok": f"terminate: {', '.join(ids) or 'tasks unknown'}"}
@@ -339,13 +353,16 @@ class CommandHandlers:
         """
         if arguments["from_node"] == self._config.hostname:
             return None
+
         received = arguments["revoked"]
         new_ids = [task_id for task_id in received or () if isinstance(task_id, str) and task_id not in self._revoked]
         self.store_revoked(new_ids[-REVOKED_MAX:])
+
         known = RecentSet[str](REVOKED_MAX)
         if not arguments["stored"]:
             known.update(self._list_cancelled())
         known.update(self._revoked)
+
         at = time.monotonic()
         revoked = {task_id: [at, task_id] for task_id in known} if isinstance(received, Mapping) else list(known)
         reply = {"revoked": revoked, "clock": self._worker_app.clock.forward()}
@@ -393,10 +410,12 @@ class CommandHandlers:
             interval_s = rate_interval_s(rate)
         except ValueError as exc:
             return {"error": f"Invalid rate limit string: {exc!r}"}
+
         if name not in self._tasks:
             return {"error": "unknown task"}
         if self._worker_app.conf.table(with_defaults=True).get("worker_disable_rate_limits"):
             return {"error": _CANNOT + "worker_disable_rate_limits is set"}
+
         self._tasks[name].rate_limit = rate or 0  # `registered` shows it
         self._post(RateLimitChanged(name, rate or 0))
         return {"ok": "new rate limit set successfully" if interval_s else "rate limit disabled successfully"}
@@ -431,17 +450,20 @@ class CommandHandlers:
         queue = self._worker_app._celeriac.router().name_of(arguments["queue"])
         if not queue or len(queue) > _QUEUE_CHARS_MAX or not queue.isprintable():
             raise BadArguments(f"add_consumer: queue={queue[:80]!r} is not a valid queue name")
+
         bound = any(
             arguments[name] not in {None, "", queue, arguments["queue"]} for name in ("exchange", "routing_key")
         )
         if queue in self.queues and not bound:
             return {"ok": f"already consuming from {queue}"}
+
         topology = self._broker.topology
         if bound and topology is None:
             given = arguments["exchange"] or arguments["routing_key"]
             return {"error": f"{_CANNOT}its broker does not support exchange bindings; leave out {given[:80]!r}"}
         if queue not in self.queues and len(self.queues) >= _QUEUES_MAX:
             return {"error": f"{_CANNOT}it consumes from {_QUEUES_MAX} queues already"}
+
         if bound and topology is not None:
             exchange = Exchange(arguments["exchange"] or queue, arguments["exchange_type"] or "direct")
             topology.bind_queue(queue, exchange, arguments["routing_key"] or queue)
@@ -501,9 +523,11 @@ class CommandHandlers:
         """Adopt revoked ids and record them in the store. If that fails, log the error and return False."""
         if not ids:
             return True
+
         # Celery counts an expired call as revoked, so one late tick would stop all later ones.
         periodic_ids = self._worker_app._celeriac.periodic_task_ids()
         ids = [task_id for task_id in ids if task_id not in periodic_ids]
+
         try:
             if ids and self._broker.admin is not None:
                 self._broker.admin.cancel(ids)
@@ -541,12 +565,15 @@ class CommandHandlers:
         if admin is None:
             return
         admin.cancel(ids)
+
         if not can_revoke_waiting(self._broker):
             return
+
         backend = self._backend
         make_revoked_due(self._broker, [task_id for task_id in ids if task_id not in begun])
         if backend is None:
             return
+
         held_ids = revocable_ids(*(held.delivery.message for held in (*snapshot.running, *snapshot.waiting)))
         busy_ids = {*held_ids, *begun}
         wall = time.time()

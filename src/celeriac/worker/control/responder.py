@@ -90,6 +90,7 @@ class ControlResponder(threading.Thread):
         self._channel = channel
         self._shut_down = shut_down
         self._wall = wall
+
         self._requests: queue.Queue[tuple[ControlRequest, NodeSnapshot] | None] = queue.Queue(_REQUESTS_MAX)
         """A None item wakes the thread so that it can stop."""
         self._stopping = threading.Event()
@@ -119,12 +120,14 @@ class ControlResponder(threading.Thread):
                 continue
             if taken is None:
                 continue
+
             asked, snapshot = taken
             try:
                 self._serve(asked, snapshot)
             except Exception as exc:  # noqa: BLE001 - the next request may fare better
                 text = f"the remote command {_name(asked.request)} could not be answered: {_error(exc)}"
                 log.warning(text, extra={"action": "control_unanswered"})
+
         self._log_suppressed()
 
     def stop(self) -> None:
@@ -144,10 +147,12 @@ class ControlResponder(threading.Thread):
         if request.is_late(self._wall()):
             # The request expired in the queue during a store outage.
             return
+
         custom = CUSTOM_COMMANDS.get(request.command)
         if custom is not None and self._user_code is not None and not asked.refused:
             self._user_code.run_custom(custom, partial(self._serve_custom, request))
             return
+
         ends = False
         try:
             if asked.refused:
@@ -163,6 +168,7 @@ class ControlResponder(threading.Thread):
         except Exception as exc:  # noqa: BLE001 - the thread goes on
             answer = {"error": _error(exc)}
             self._log_failure(request, exc)
+
         try:
             self._reply(request, answer)
         finally:
@@ -199,12 +205,14 @@ class ControlResponder(threading.Thread):
     def _reply(self, request: Request, answer: Any) -> None:
         if not request.reply_to:
             return
+
         reply = Reply(request.ticket, self._node, answer, self._channel.clock.forward())
         try:
             payload = encode_reply(reply, request.reply_to, self._channel.accept)
         except Exception as exc:  # noqa: BLE001 - the encoder meets values of the user's
             error = {"error": f"the answer cannot be sent: {_error(exc)}"}
             payload = encode_reply(replace(reply, answer=error), request.reply_to, self._channel.accept)
+
         try:
             self._channel.bus.publish_topic(request.reply_to, payload)
         except CeleriacError as exc:

@@ -50,15 +50,18 @@ class ControlService:
         self._context = context
         self._channel = channel
         self._commands = commands
+
         name = context.config.hostname
         clock = context.clock
         subscription = None
         with suppress(*UNAVAILABLE_ERRORS, OSError):
             subscription = channel.bus.subscribe([control_topic(channel.name)])
         self._has_subscribed = subscription is not None
+
         self._listener = ControlListener(
             channel, node=name, mailbox=context.mailbox, clock=clock, report=log_server_error, subscription=subscription
         )
+
         self._responder = ControlResponder(
             name, commands, channel, shut_down=shut_down, wall=clock.wall, user_code=user_code
         )
@@ -75,12 +78,14 @@ class ControlService:
         arguments: dict[str, object] = {"from_node": self._context.config.hostname, "revoked": []}
         if self._context.broker.facts.cancels:
             arguments["stored"] = True
+
         try:
             request = Request("hello", arguments)
             replies = request_replies(self._channel, request, _MINGLE_S, is_listening=self._has_subscribed).replies
         except CeleriacError as exc:
             log.warning("could not ask other nodes for their revoked tasks: %s", exc, extra={"action": "mingle_failed"})
             return
+
         answers = [reply.answer for reply in replies if isinstance(reply.answer, dict)]
         # To store an id again at every start would keep it from ever expiring.
         self._commands.adopt_revoked(_revoked_in([answer for answer in answers if answer.get("stored")]))

@@ -100,8 +100,10 @@ def take_snapshot(state: EngineState, pids: Mapping[int, int], totals: Mapping[s
                     running.append(_held(job, pid, child.id))
                 else:
                     waiting.append(_held(job, None))
+
     waiting_count += len(state.backlog)
     waiting += [_held(job, None) for job in islice(state.backlog, SHOWN_MAX)]
+
     return NodeSnapshot(
         now=now,
         running=tuple(running[:SHOWN_MAX]),
@@ -212,12 +214,17 @@ _NULL_BROKER_FIELDS = (
 
 
 def broker_facts(name: str, store_id: str) -> dict[str, Any]:
-    """Format the broker for `stats`, without its password. Fields that do not apply are None."""
+    """Format the broker for `stats`, without its password. Fields that do not apply are None.
+
+    In the store id ``redis://localhost:6379/0#shop``, the server is ``localhost:6379`` and the path is ``0``. What
+    follows ``#``, here a key prefix, is not shown.
+    """
     address = store_id.partition("#")[0]
     location = address.partition("://")[2]
     # The path of a store id is not percent-encoded, so only the server is parsed.
     server, _, path = location.partition("/")
     url = parse_url(f"store://{'' if os.path.isabs(location) else server}")  # noqa: PTH117 - it may begin with a drive
+
     return {
         "transport": name,
         "hostname": url.host or None,

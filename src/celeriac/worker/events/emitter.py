@@ -84,19 +84,23 @@ class EventEmitter:
         """The number of events dropped so far."""
         self._has_subscribers = True
         """False if the broker reported that the last message had no subscribers."""
+
         self._options = options
         self._bus = bus
         self._time = time_of
         self._origin = Origin(hostname, os.getpid())
         self._software = {"sw_ident": "celeriac", "sw_ver": options.version, "sw_sys": SYSTEM_NAME}
+
         self._notes: deque[PendingEvent] = deque()
         self._outbox: deque[tuple[str, bytes, int]] = deque()
         """The (topic, payload, event count) of messages that are not yet published."""
         self._wakeup = threading.Event()
         self._immediate: deque[tuple[str, Mapping[str, Any]]] = deque(maxlen=IMMEDIATE_MAX)
         """The (type, fields) of events to send at once, each in its own message."""
+
         self._stopping = threading.Event()
         self._thread: threading.Thread | None = None
+
         self._log_once = LogOnce(log_server_error)
         self._dropped_logged = 0
         """The value of `dropped` at the last warning."""
@@ -154,17 +158,21 @@ class EventEmitter:
         options = self._options
         sends_worker_events = options.heartbeat_s is not None or options.task_events
         beat_s = options.heartbeat_s or 0.0
+
         if sends_worker_events:
             self._enqueue_worker_event("worker-online")
         self._send_pending()
         if beat_s:
             self._on_heartbeat()
+
         beat_at = time.monotonic() + beat_s
         skipped = 0
         while not self._stopping.is_set():
             self._wakeup.wait(self._next_wait_s(beat_at if beat_s else None))
+
             while self._immediate:
                 self._enqueue_single(*self._immediate.popleft())
+
             if beat_s and time.monotonic() >= beat_at:
                 beat_at = max(beat_at + beat_s, time.monotonic())
                 skipped = 0 if self._has_subscribers else (skipped + 1) % _IDLE_HEARTBEAT_STRIDE
@@ -172,10 +180,12 @@ class EventEmitter:
                     self._on_heartbeat()
                 if not self._outbox and not skipped:  # in an outage, only the next heartbeat matters
                     self._enqueue_worker_event("worker-heartbeat")
+
             if self._notes and not self._stopping.is_set():
                 self._stopping.wait(_GATHER_S)
             self._wakeup.clear()
             self._send_pending()
+
         self._send_pending()
         if sends_worker_events:
             self._enqueue_worker_event("worker-offline")
@@ -222,6 +232,7 @@ class EventEmitter:
             if not batch:
                 break
             self._enqueue(origin.events(batch, clock.forward(len(batch))), len(batch))
+
         if self.dropped > self._dropped_logged and time.monotonic() >= self._next_log_at:
             self._log_dropped()
 
@@ -248,5 +259,6 @@ class EventEmitter:
                 self.dropped += count
                 self._log_once("event_refused", f"the broker refused an event, which was dropped: {exc}")
             outbox.popleft()
+
         self._log_once.clear("events_not_sent")
         return True

@@ -70,6 +70,7 @@ class WakeupAdapter(Wakeups):
             self._state.notify_all()
         if len(deliveries) == limit:
             return deliveries
+
         try:
             return [*deliveries, *self._broker.take(queues, limit - len(deliveries), wait_s)]
         except UNAVAILABLE_ERRORS:
@@ -125,12 +126,14 @@ class WakeupAdapter(Wakeups):
             if not queues:
                 self._hand_back()
                 continue
+
             try:
                 deliveries = self._broker.take(queues, 1, _TAKE_S)
             except Exception:  # noqa: BLE001 - if this thread died, nothing would be consumed
                 self._wakeup.notify()  # the node polls, gets the same error and logs it
                 time.sleep(_RETRY_S)
                 continue
+
             if deliveries:
                 with self._state:
                     self._buffer += deliveries
@@ -146,6 +149,7 @@ class WakeupAdapter(Wakeups):
             while not self._closed:
                 if self._queues and self._has_demand and not self._buffer:
                     return self._queues
+
                 left_s = kept_until - time.monotonic()
                 if self._has_demand or not self._buffer:
                     kept_until = time.monotonic() + _BUFFER_S
@@ -162,6 +166,7 @@ class WakeupAdapter(Wakeups):
             self._buffer = []
         if not unwanted:
             return
+
         try:
             self._broker.settle([Settlement(delivery.receipt, Release()) for delivery in unwanted])
         except UNAVAILABLE_ERRORS:

@@ -109,20 +109,25 @@ def build_node(worker: WorkController, tasks: Mapping[str, Runnable], host: Node
     app = worker.app
     config = worker.config
     attempt: Callable[[Callable[[], Any]], Any] = partial(retry_until_available, config.startup_outage_max_s)
+
     broker = make_broker_for(app, tasks)
     CLIENT_BROKERS.pop(id(broker), None)  # the worker of a test session outlives the sandboxes of its tests
     backend = app._celeriac.make_backend()
     if not (broker.facts.shared or config.is_solo):
         raise ImproperlyConfigured(f"{UNREACHABLE}. {UNREACHABLE_HINT}")
+
     with ExitStack() as user_code, ExitStack() as stores:
         probes = None if config.probes is None else user_code.enter_context(_serve_probes(config.probes, tasks))
+
         if backend is not None:
             stores.callback(backend.close)
         stores.callback(broker.close)
         broker.advertise_work_at_close(app._celeriac.needs_worker)
+
         attempt(lambda: open_stores(broker, backend))
         refuse_moved_stores(app, broker, backend)
         pool: HostedPool = attempt(lambda: host.make_pool(broker))
+
         attempt(lambda: log_broker_notices(broker, config.queues))
         attempt(lambda: require_readable_queue(broker, config.queues))
         log_store_notices(app, broker, backend, tasks)
@@ -130,6 +135,7 @@ def build_node(worker: WorkController, tasks: Mapping[str, Runnable], host: Node
         log_shared_queues(config.policy, broker.facts)
         with suppress(AccessDenied):  # the lease renewer tries again, and logs it
             attempt(lambda: revive_known(broker, tasks))
+
         context = _make_context(config, tasks, host, broker, backend, pool)
         yield _assemble(worker, context, host, probes, stores, user_code)
 
@@ -193,43 +199,52 @@ def _assemble(
     config = context.config
     broker = context.broker
     post = context.mailbox.post
+
     refusals = RefusedOutcomes(context)
     trimmer = None
     if broker.failures is not None:
         trimmer = FailureTrimmer(broker.failures, config.results.failure_limits, context.clock)
         stores.callback(trimmer.close)
     consumer = _make_consumer(context, refusals, trimmer)
+
     counter = _make_counter(worker, context, stores)
     size = PoolSize(context.state.default_pool, post, broker, counter, lambda: consumer.status().queues)
     scaling = PoolScaling(size, context.state.default_pool.policy, config.autoscaler)
+
     emitter, gossip, channel = _make_broadcasts(worker, context)
     events = None if emitter is None else EventObserver(context, emitter)
+
     state_file = open_state_file(config)
     targets = ControlTargets(post, events, scaling, worker.reloader, state_file, context.pool.inspected.get)
     pauses = _make_pause_watch(worker, context, stores)
     if pauses is not None:
         targets = replace(targets, read_pauses=pauses.read)
     commands = CommandHandlers(config, app, context.tasks, broker, context.backend, targets)
+
     components = UserComponents(worker, context, scaling, commands, emitter, host.end_worker, host.notify_main)
     worker.node = components
     if state_file is not None:
         load_state(state_file, commands)
+
     control = None
     if channel is not None:
         control = ControlService(context, channel, commands, components, host.end_worker)
         if config.events.mingle:
             control.mingle()
+
     presence = None
     if broker.facts.shared:
         presence = make_presence(
             app, lambda: context.record(consumer.status().queues, consumer.outage), is_listening=control is not None
         )
+
     observers: list[NodeObserver] = []
     for observer in filter(
         None, chain([components], make_observers(worker, context, events, probes), [gossip, presence])
     ):
         stores.callback(observer.close)
         observers.append(observer)
+
     permits = PermitService(
         app._celeriac.make_state_store, config.lease_s, context.clock, post, is_stopping=lambda: context.state.stopping
     )
@@ -238,6 +253,7 @@ def _assemble(
     reporter = _make_reporter(context)
     renewer = _make_renewer(context, host, trimmer, reporter)
     revoked_calls = RevokedCallFinisher(app._celeriac.finish_revoked)
+
     services = NodeServices(
         consumer, refusals, renewer, reporter, permits, kept_places, overlaps, revoked_calls, control, pauses
     )
@@ -248,18 +264,21 @@ def _assemble(
             probes.metrics.processes = context.processes
         probes.watch(node.status, broker, counter)
         stores.callback(probes.stop_watching)
+
     stopping = threading.Event()
     stores.callback(stopping.set)
     if pauses is not None:
         pauses.read()  # after subscribing to remote commands, so that no change is missed
         watch = partial(pauses.watch, lambda: consumer.status().delivered_at, stopping)
         threading.Thread(target=watch, name="pauses", daemon=True).start()
+
     _start_lookahead(context, consumer, stores)
     scaling.start(worker, stopping)
     if config.announces_warnings:
         stores.enter_context(app._celeriac.monitor_warnings())
     if config.autoreload and worker.reloader is not None:
         threading.Thread(target=worker.reloader.watch, args=(stopping,), name="autoreload", daemon=True).start()
+
     user_code.callback(components.stop)
     components.start()
     return node
@@ -309,6 +328,7 @@ def _make_renewer(
     if server_clock is not None:
         skew = SkewWatch(server_clock, log_server_error)
         skew.check()  # before the first task, which may be retried
+
     node = LeaseOwner(
         receipts=lambda: list(context.claimed_deliveries),
         turn_started_at=lambda: context.turn_started_at,
@@ -328,17 +348,20 @@ def _make_broadcasts(
     bus = context.broker.bus
     if bus is None:
         return None, None, None
+
     config = context.config
     clock = worker.app.clock
     consumer = worker.consumer
     emitter = EventEmitter(
         config.hostname, config.events, bus, clock, context.clock, context.count_tasks, consumer.notify_heartbeat
     )
+
     gossip = None
     channel = None
     if config.events.gossip:
         gossip = Gossip(config, bus, clock, emitter, consumer.notify_gossip)
         consumer.gossip.state = gossip.state
+
     if config.control_name is not None:
         channel = ControlChannel(bus, clock, config.control_name, frozenset(config.results.accept))
     return emitter, gossip, channel

@@ -171,13 +171,16 @@ class Committer:
         self._report = report
         self._refusals = refusals
         self._trimmer = trimmer
+
         facts = broker.facts
         self._one_step = facts.atomic_commit and (backend is None or backend.facts.store_id == facts.store_id)
         self._sends_with_ack = facts.atomic_commit or facts.atomic_follow_ups
+
         self.chords: PendingHeaderResults | None = None
         """The header results that children leave to the node, if the store counts them in batches."""
         if backend is not None and backend.chords is not None and backend.chords.counts_in_batches:
             self.chords = PendingHeaderResults(backend.chords, report)
+
         self.tasks_with_backend: Mapping[str, Runnable] = {}
         """By name, the tasks whose records go to a backend of their own before a commit."""
         self._published: dict[int, tuple[Settlement, list[Message]]] = {}
@@ -203,14 +206,17 @@ class Committer:
             if any(map(self._unpublished, settlements)):
                 return self._commit_around_full_queues(settlements, claim, exc)
             return self._commit_around_refusal(settlements, claim, exc)
+
         if settled.stale:
             stale_settlements = [settlement for settlement in settlements if settlement.receipt in settled.stale]
             log_dropped(stale_settlements, tasks.LEASE_LOST)
+
         failures = [
             settlement for settlement in settlements if type(settlement.verdict) is Bury and settlement.verdict.failed
         ]
         if failures and self._trimmer is not None:
             self._trimmer.trim()
+
         return Commit(settled)
 
     def full_queues(self, settlements: Sequence[Settlement]) -> set[str]:
@@ -253,6 +259,7 @@ class Committer:
                 waiting.append(settlement)
             else:
                 ready.append(settlement)
+
         commit = self.commit(ready, claim)
         if not waiting:
             return commit
@@ -269,20 +276,24 @@ class Committer:
             except UNAVAILABLE_ERRORS as exc:
                 # Report the progress so far. A committed settlement would look stale if it were retried.
                 return Commit(SettleResult(tuple(stale)), (*refused, *settlements[position:]), exc, is_unavailable=True)
+
             if commit.is_unavailable:
                 return replace(
                     commit,
                     settled=SettleResult(tuple(stale)),
                     left=(*refused, *commit.left, *settlements[position + 1 :]),
                 )
+
             stale.extend(commit.settled.stale)
             refused.extend(commit.left)
             if commit.error is not None:
                 errors.append(commit.error)
+
         try:
             deliveries = () if claim is None else self._broker.settle((), claim).deliveries
         except UNAVAILABLE_ERRORS as exc:
             return Commit(SettleResult(tuple(stale)), tuple(refused), exc, is_unavailable=True)
+
         error = errors.pop() if errors else None
         return Commit(SettleResult(tuple(stale), deliveries), tuple(refused), error, other_errors=tuple(errors))
 
@@ -290,6 +301,7 @@ class Committer:
         """Commit in several steps, of which the acknowledgement is the last."""
         if _are_bare_acks(settlements):
             return self._broker.settle(settlements, claim)
+
         lost = self._lost(settlements)
         if lost:
             # Another worker owns these messages now, so none of their effects may be written.
@@ -297,11 +309,14 @@ class Committer:
                 if settlement.receipt in lost:
                     self._published.pop(id(settlement), None)
             settlements = [settlement for settlement in settlements if settlement.receipt not in lost]
+
+        # Follow-ups and records come first, so that a message whose commit is cut short is delivered again.
         if not self._sends_with_ack:
             self._publish_follow_ups(settlements)
         failures = self._broker.failures
         remaining = settlements if failures is None else failures.keep(settlements)
         self._write([record for settlement in settlements for record in settlement.records])
+
         if self._sends_with_ack:
             bare = [
                 Settlement(settlement.receipt, settlement.verdict, (), settlement.follow_ups)
@@ -315,6 +330,7 @@ class Committer:
                 if settlement.receipt is not None
             ]
         settled = self._broker.settle(bare, claim)
+
         for settlement in settlements:
             self._published.pop(id(settlement), None)
         return SettleResult((*lost, *settled.stale), settled.deliveries) if lost else settled
@@ -328,10 +344,12 @@ class Committer:
             _, messages = self._published.setdefault(id(settlement), (settlement, list(settlement.follow_ups)))
             if not messages:
                 continue
+
             if settlement.receipt is None:
                 publish_and_clear(self._broker, messages)
             else:
                 of_deliveries.append((settlement.receipt, messages))
+
         if of_deliveries:
             self._broker.publish_follow_ups(of_deliveries)
 
@@ -351,15 +369,18 @@ class Committer:
         has_payload = bool(settlement.records or settlement.follow_ups)
         if not has_payload and (isinstance(exc, AccessDenied) or _is_full(exc)):
             return Commit(SettleResult(), left=(settlement,), error=exc)  # the message is not at fault
+
         refusal = self._commit_parts(settlement) if has_payload else _Refusal(_not_stored(exc))
         self._published.pop(id(settlement), None)
         if refusal is not None and has_payload:
             head = settlement.head
             label = "A task" if head is None else f"Task {head.task}[{head.id}]"
             self._report("settlement_refused", f"{label}: {refusal.failure.args[0]}")
+
         verdict = settlement.verdict if refusal is None else self._fail_task(settlement, refusal)
         if verdict is None or settlement.receipt is None:
             return Commit(SettleResult())
+
         verdict_only = Settlement(settlement.receipt, verdict, head=settlement.head)
         try:
             return Commit(self._broker.settle([verdict_only]))
@@ -398,10 +419,12 @@ class Committer:
             except BackendRejected as exc:
                 if record.state not in READY_STATES:
                     continue
+
                 failure = _not_stored(exc)
                 # A workflow whose next step has been sent goes on without this result.
                 if record.state == SUCCESS and not has_sent_follow_up:
                     return _Refusal(failure, needs_child=True)
+
                 refusal = _Refusal(failure)
                 if self._refusals is not None:
                     with suppress(BackendRejected):  # the store may refuse every record of this task
@@ -415,6 +438,7 @@ class Committer:
         refused: list[Message] = []
         reason = ""
         are_denied = True
+
         for position, message in enumerate(messages):
             try:
                 # The refused attempt may have stored it. Alone, it would pass for a copy of another with the same id.
@@ -431,6 +455,7 @@ class Committer:
                 reason = f"the next task {message.task} cannot be sent: queue {message.queue}: {exc}"
         if not refused:
             return None
+
         self._published[id(settlement)] = settlement, refused
         are_kept = are_denied and self._keep_denied(settlement, refused, reason)
         failure = FinalState(FAILURE, "BrokerRejected", (reason,), unsent=tuple(refused), are_unsent_kept=are_kept)
@@ -443,9 +468,11 @@ class Committer:
         head = settlement.head
         if failures is None or head is None or self._refusals is None or not isinstance(settlement.verdict, Ack):
             return False
+
         # A failure returns directly to a queue, and a task's own retry is represented by its dead letter.
         if any(step.exchange or step.id == head.id for step in steps) or not self._refusals.keeps_failures(settlement):
             return False
+
         verdict = failure_of(ErrorSummary("BrokerRejected", reason))
         with suppress(BrokerRejected):  # the lookup shows it
             self._broker.settle([Settlement(None, replace(verdict, message=step)) for step in steps])

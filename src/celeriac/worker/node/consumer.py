@@ -261,6 +261,7 @@ class BrokerConsumer:
         if blocked_queues != self._blocked_queues:
             self._blocked_queues = blocked_queues
             self._switch_queues(self._usable_queues())
+
         self._open_request = limit
         if limit == 0:
             self._stop_listening()
@@ -335,10 +336,12 @@ class BrokerConsumer:
         """Commit the remaining outcomes at shutdown, retrying briefly so that finished tasks do not run again."""
         self.drop_confirmable()
         deadline = self._clock.monotonic() + _LAST_COMMIT_S
+
         self.step()
         while self.pending and self._clock.monotonic() < deadline:
             time.sleep(_LAST_COMMIT_PAUSE_S)
             self.step()
+
         uncommitted = [*self._rejected, *self._deferred.settlements, *self._pending]
         log_dropped(uncommitted, "the worker stopped before the outcome could be stored")
 
@@ -348,6 +351,7 @@ class BrokerConsumer:
         if not self.wakeups.drain_wakeups():
             self.due_at = max(self._retry_at, min(self.due_at, self._poll_at))
             return
+
         self._state = QueueState.WOKEN if self._may_claim_selectively() else QueueState.BUSY
         self._step_soon()
         if not self._open_request:
@@ -361,6 +365,7 @@ class BrokerConsumer:
         self.wakeups.rearm(has_demand=self._open_request > 0)
         if not self.wakeups.knows_next_check:
             return
+
         now = self._clock.monotonic()
         if not self._open_request:
             if self.wakeups.keeps_timers:
@@ -390,10 +395,12 @@ class BrokerConsumer:
         events: list[ConsumerEvent] = []
         if now < self.due_at:
             return events
+
         if now >= self._rejected_retry_at:
             self._retry_rejected()
         if self._optional_state is not None:
             self._defer_or_resume(self._optional_state)
+
         try:
             if self._state is not QueueState.BUSY and now >= self._poll_at:
                 self._poll(now)
@@ -407,10 +414,12 @@ class BrokerConsumer:
                 self._state = QueueState.BUSY  # the next step goes on without it
             else:
                 self._back_off(now, exc)
+
         if self._rejected or self._is_deferring or self._queues is not self._all_queues:
             usable = self._usable_queues()
             if usable != self._queues:
                 self._switch_queues(usable)
+
         self._schedule()
         return events
 
@@ -423,10 +432,12 @@ class BrokerConsumer:
             if commits:
                 self._commit(None, events)
             deliveries = () if claim is None else self._take(claim)
+
         if commits:
             self._commit_times_s.append(self._clock.monotonic() - now)
         if self._retry_at:
             self._end_outage()
+
         if deliveries:
             self._open_request = 0  # even a partial delivery answers it; the engine then requests what it still wants
             self._delivered_at = now
@@ -461,9 +472,11 @@ class BrokerConsumer:
             self.chords.before_commit(self._pending)
         if self._committer.tasks_with_backend:
             _write_to_task_backends(self._committer.tasks_with_backend, self._pending)
+
         commit = self._committer.commit(self._pending, claim)
         if self._confirm or commit.settled.stale:
             events.append(self._confirmed(commit))
+
         self._pending = []
         if commit.error is not None:
             if commit.is_unavailable:
@@ -517,6 +530,7 @@ class BrokerConsumer:
         """Return what this step claims, or None if it has no reason to."""
         if not self._open_request or not self._queues:
             return None
+
         limit = min(self._open_request, self._take_max)
         if self._state is QueueState.BUSY:
             return Claim(self._queues, limit)
@@ -564,11 +578,13 @@ class BrokerConsumer:
         """Conclude from the number of deliveries whether the queues are drained."""
         if deliveries:
             self._size_next_take(deliveries)
+
         if len(deliveries) >= min(claim.limit, self._take_max):  # a broker may end a take early for its size
             self._state = QueueState.BUSY
             return
         if not isinstance(claim, _SelectiveClaim):  # a claim from all queues is as good as a poll
             self._poll_at = self._clock.monotonic() + _POLL_S  # from its end, or a distant store is polled at once
+
         if self._is_listening:
             self._state = QueueState.DRAINED
         else:
@@ -655,6 +671,7 @@ class BrokerConsumer:
             self.too_new = exc
         if self.lost_at is None and isinstance(exc, (BrokerUnavailable, BrokerMisconfigured)):
             self.lost_at = now
+
         text = str(exc)
         if text != self.outage:
             self.outage = text
@@ -664,6 +681,7 @@ class BrokerConsumer:
                 self._report("broker_unavailable", f"the server denies access, trying again: {text}")
             else:
                 self._report("broker_unavailable", f"the broker does not answer, trying again: {text}")
+
         self._state = QueueState.BUSY  # the failed request may have used up a wakeup
         self._retry_at = now + self._backoff.next_delay()
 
@@ -684,9 +702,11 @@ def _write_to_task_backends(tasks: Mapping[str, Runnable], settlements: list[Set
         own_records = [record for record in settlement.records if record.id == head.id]
         if not own_records:
             continue
+
         try:
             tasks[head.task]._celeriac.write_record(own_records[-1])
         except BackendRejected as exc:
             log_server_error("settlement_refused", f"Task {head.task}[{head.id}]: its outcome cannot be stored: {exc}")
+
         other_records = tuple(record for record in settlement.records if record.id != head.id)
         settlements[position] = replace(settlement, records=other_records)

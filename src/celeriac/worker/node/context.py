@@ -58,12 +58,14 @@ class NodeContext:
         self.pool = pool
         self.state = state
         self.clock = clock
+
         self.mailbox = EventQueue()
         self.claimed_deliveries: dict[Receipt, Delivery] = {}
         """The deliveries whose leases the node renews."""
         self.totals = dict.fromkeys(tasks, 0)
         """The number of finished jobs, by task name."""
         self.runs = RunCounter(self.totals)
+
         self.turn_started_at = clock.monotonic()
         """The monotonic time at which the event loop last began a turn, which is when its wait ended."""
         self.is_running = False
@@ -97,16 +99,20 @@ class NodeContext:
         state = self.state
         now = self.clock.monotonic()
         claimed = Counter(delivery.message.queue for delivery in list(self.claimed_deliveries.values()))
+
         # A task that was acknowledged before it started has no lease.
         jobs = [job for child in list(state.children.values()) for job in list(child.in_flight.values())]
         claimed.update(job.arrival.delivery.message.queue for job in jobs if job.acked)
+
         limited = Counter(job.arrival.delivery.message.queue for job in list(state.limited))
         limiters = list(state.limits.limiters.values())
         deferrals = (deferral for limiter in limiters for deferral in list(limiter.deferred.values()))
         deferred = Counter(deferral.queue for deferral in deferrals if deferral.due_at > now)
+
         skipped = skipped_counts(state, now)
         waiting = (job.arrival.delivery.message.queue for pool in state.pools.values() for job in list(pool.backlog))
         claimed -= Counter(queue for queue in waiting if queue in skipped)
+
         return {
             queue: Holding(claimed[queue], limited[queue], deferred[queue], skipped[queue])
             for queue in claimed | deferred | skipped

@@ -38,6 +38,7 @@ class FailureTrimmer:
         """Apply the limits now. What is left over, also after an error, is for `trim_if_due`."""
         now = self._clock.monotonic()
         self._check_at = now
+
         try:
             for _ in range(_STEPS_MAX):
                 expired, dropped = self._store.trim(self._limits)
@@ -76,6 +77,7 @@ class FailureTrimmer:
                 return
             count = self._unlogged
             self._unlogged = 0
+
         log.warning(
             "Dropped the %d oldest kept failures, which can no longer be retried. The limits are task_failure_count_max=%d and "
             "task_failure_bytes_max=%d and, on Redis, a share of maxmemory.",

@@ -52,6 +52,7 @@ class Gathering:
         """
         longest_s = PAUSE_MIN_S if is_congested else min(self._last_s * _GROWTH, PAUSE_MAX_S)
         pause_s = 0.0
+
         for pool in self._pools:
             has_idle = False
             has_busy = False
@@ -65,8 +66,10 @@ class Gathering:
                     return 0.0
                 elif child.up:
                     has_idle = True
+
             if has_idle and has_busy:
                 return 0.0
+
         if not pause_s:
             return 0.0
         self._last_s = pause_s

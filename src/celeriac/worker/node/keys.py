@@ -64,9 +64,11 @@ class MessageKeys:
             with suppress(Exception):
                 fields = decode_request(message, self._accept)
                 return limit_costs(limits, fields.args, fields.kwargs)
+
         with suppress(Exception):
             costs = json.loads(message.headers)[LIMIT_COSTS_HEADER]
             return {name: checked_cost(costs[name], name) for name in names}
+
         text = "its cost is invalid or cannot be read, so it is not counted; send it through the task object"
         self._warn(message, "limit_cost_unknown", text)
         return dict.fromkeys(names, 0.0)
@@ -77,14 +79,17 @@ class MessageKeys:
         if message.lane.startswith(ORDER):
             text = f"its order_key is not that of ordered_by, so it takes its place only now; send it with {example}"
             self._warn(message, "order_key_differs", text)
+
         if message.content_type != BLOB:
             with suppress(Exception):
                 fields = decode_request(message, self._accept)
                 return rule_lane(rule, fields.args, fields.kwargs)
+
         with suppress(Exception):
             lane: str = json.loads(message.headers)[LANE_HEADER]
             if is_lane_of(rule, lane) and len(lane) <= LANE_CHARS_MAX and all("!" <= char <= "~" for char in lane):
                 return lane
+
         text = f"ordered_by cannot read its key, so all such messages count as one key; send it with {example}"
         self._warn(message, "order_key_unknown", text)
         return rule_lane(replace(rule, read_secret=bytes), (), dict.fromkeys(rule.names))

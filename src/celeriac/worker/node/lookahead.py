@@ -52,9 +52,11 @@ class Lookahead(threading.Thread):
             claimed_count = self._state.next_seq - last_seq
             last_seq += claimed_count
             depth = look_depth(self._state)
+
             # A node that claims this fast reaches those messages before a search would.
             if claimed_count < depth // 2 and (names := self._look(depth)):
                 self._post(TasksSeen(names))
+
             look_s = time.monotonic() - started_at
             pause_s = min(_CHECK_S + look_s * _PAUSE_PER_LOOK, _PAUSE_MAX_S)
 

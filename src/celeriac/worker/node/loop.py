@@ -143,23 +143,27 @@ class Node:
         self._pool = context.pool
         self._claimed_deliveries = context.claimed_deliveries
         self._consumer = services.consumer
+
         runs_during_pause = not context.config.policy.single_process
         self._gathering = Gathering(tuple(context.state.pools.values()) if runs_during_pause else ())
         self._gathered = 0
         """The number of frames that the last wait has brought."""
         self._busy_s = 0.0
         """The seconds between the last two waits."""
+
         self._records: list[Record] = []
         self._stops = _StopSignals(context.config.grace_s, context.config.soft_grace_s)
         self._start_failures = _StartFailures()
         self._on_pools_ready = on_pools_ready
         self._is_starting = True
+
         self._blocked_warnings: dict[str, LogThrottle] = defaultdict(
             lambda: LogThrottle(1, _BLOCKED_WARNING_INTERVAL_S)
         )
         self._memory_warnings: dict[str | None, LogThrottle] = defaultdict(
             lambda: LogThrottle(1, _MEMORY_WARNING_INTERVAL_S)
         )
+
         self._control_requests: list[ControlRequest] = []
         self._revoked = RevokedTasks(keeps_ids=not context.broker.facts.cancels, store=context.broker.optional_state())
 
@@ -175,18 +179,21 @@ class Node:
         selector = self._pool.selector
         selector.register(self._pool.spawner.fileno(), selectors.EVENT_READ, ("spawner", 0))
         selector.register(context.mailbox.fileno(), selectors.EVENT_READ, ("mailbox", 0))
+
         context.turn_started_at = self._clock.monotonic()  # bootsteps may have taken long to start
         context.is_running = True
         self._observers.tell(self._observers.all, "on_node_start")
         services.renewer.start()
         if services.control is not None:
             services.control.start()
+
         try:
             self._apply(start(self._state, context.now()))
             drive(self._turns())
             self._consumer.commit_last()
         finally:
             context.is_running = False
+            # A thread that has asked for a snapshot still waits for it.
             for event in context.mailbox.collect():
                 if isinstance(event, Future):
                     event.set_result(context.take_snapshot())
@@ -194,6 +201,7 @@ class Node:
             if services.control is not None:
                 services.control.stop()
             self._observers.tell(self._observers.all[::-1], "on_node_stop")
+
         self._close()
         return context.exit_code or 0
 
@@ -203,12 +211,14 @@ class Node:
         services.renewer.join(timeout=5.0)
         if services.control is not None:
             services.control.close()
+
         services.revoked_calls.close()
         services.kept_places.close()
         services.permits.close()
         self._consumer.close()
         self._pool.close()
         services.overlaps.close()
+
         self._pool.selector.unregister(mailbox.fileno())
         self._pool.selector.unregister(self._pool.spawner.fileno())
         mailbox.close()
@@ -219,12 +229,15 @@ class Node:
         while True:
             ready = self._wait(has_events=bool(events))
             self._collect_events(ready, events)
+
             if self._records:
                 # Write these before the next commit, so that STARTED cannot overwrite a task's final state.
                 self._write_records(events)
+
             events = self._process(events)
             if self._context.exit_code is not None:
                 return
+
             if self._is_starting and not (self._state.stopping or pools_without_child(self._state)):
                 self._is_starting = False
                 self._on_pools_ready()
@@ -238,14 +251,18 @@ class Node:
         """Wait for a child, a wakeup, the mailbox or the next due time, and return the descriptors that are ready."""
         context = self._context
         self._consumer.prepare_wait()
+
+        # A busy node first lets outcomes accumulate, so that one commit serves many tasks.
         busy_s = self._clock.monotonic() - context.turn_started_at
         pause_s = self._gathering.pause_s(self._gathered, self._pool.is_congested, busy_s)
         if pause_s:
             self._pool.is_congested = False
             time.sleep(pause_s)
+
         now = self._clock.monotonic()
         due_at = min(self._consumer.due_at, self._state.wake_at or inf, now + _WAIT_MAX_S)
         ready = self._pool.selector.select(0.0 if has_events else max(0.0, due_at - now))
+
         self._busy_s = now - context.turn_started_at
         context.turn_started_at = self._clock.monotonic()
         return ready
@@ -253,14 +270,18 @@ class Node:
     def _collect_events(self, ready: Sequence[tuple[selectors.SelectorKey, int]], events: list[ev.Event]) -> None:
         """Add the events of the ready descriptors, the engine's timer and an outage of the broker."""
         now = self._context.turn_started_at
+        # An observer may begin or cease to watch tasks at any time.
         watching = [observer for observer in self._observers.all if observer.watches_tasks]
         if watching != self._observers.watching:
             self._observers.set_watching(watching)
+
         self._gathered = 0
         self._gather(ready, events)
+
         if self._state.wake_at is not None and self._state.wake_at <= now:
             events += self._poll_started(events)
             events.append(ev.Tick())
+
         if self._consumer.too_new is not None:
             events += self._stop(str(self._consumer.too_new), "misconfigured")
         elif self._consumer.lost_at is not None:
@@ -273,10 +294,12 @@ class Node:
             if events:
                 now = ev.Now(self._clock.monotonic(), self._clock.wall(), self._busy_s)
                 self._apply(step(self._state, events, now))
+
             # New settlements and requests are due at once. A poll or retry that falls due later waits for the next turn.
             is_consumer_due = self._consumer.due_at <= self._context.turn_started_at
             if self._context.exit_code is not None or not is_consumer_due:
                 return []
+
             events = self._step_consumer()
             if not events:
                 break
@@ -291,9 +314,11 @@ class Node:
             if self._services.reporter is not None:
                 self._services.reporter.report_starts(starts.done)
             results.append(starts)
+
         refusals = self._services.refusals
         events: list[ev.Event] = [*refusals.events]
         refusals.events.clear()
+
         for result in results:
             if isinstance(result, Arrived):
                 if self._services.control is None and self._services.pauses and self._services.pauses.read_if_stale():
@@ -335,21 +360,25 @@ class Node:
     def _poll_started(self, events: Sequence[ev.Event]) -> list[ev.Event]:
         """Poll the slot table for starts, which children do not report, and for successes that wait behind a slow job."""
         starts = self._pool.newly_started()
+
         successes: list[ev.Event] = []
         for child, frames in self._pool.newly_succeeded():
             self._from_child(child, frames, successes)
+
         if self._observers.watching:
             # A child clears its slot after it has sent the outcome, which the engine may not have seen yet.
             finished = {outcome.seq for outcome in _outcomes_in([*events, *successes])}
             self._observers.started(
                 [(child, seq, started_at) for child, seq, started_at in starts if seq not in finished]
             )
+
         return [*successes, *(ev.JobStarted(child, seq, started_at) for child, seq, started_at in starts)]
 
     def _gather(self, ready: Sequence[tuple[selectors.SelectorKey, int]], events: list[ev.Event]) -> None:
         uncommitted = self._services.refusals.uncommitted
         if uncommitted and not self._consumer.has_outcomes:
             uncommitted.clear()
+
         for key, mask in ready:
             kind, child = key.data
             if kind == "child":
@@ -384,6 +413,7 @@ class Node:
             elif isinstance(event, SetQueues):
                 self._consumer.take_from(event.queues)
                 continue
+
             if isinstance(event, (ev.TasksCancelled, StampsRevoked)):
                 event = self._revoked.note(event, self._state)  # noqa: PLW2901 - resolved to this node's tasks
             events.append(event)
@@ -392,6 +422,7 @@ class Node:
         child_state = self._state.children.get(child)
         in_flight = {} if child_state is None else child_state.in_flight
         self._gathered += len(frames)
+
         successes: list[DoneFrame] = []
         successes_by_task: dict[str, list[DoneFrame]] = defaultdict(list)
         other_frames: list[FromChild] = []
@@ -402,13 +433,17 @@ class Node:
                     successes.append(frame)
                     successes_by_task[job.task.name].append(frame)
                     continue
+
+            # The engine gets the events in the order of the frames, so any other frame ends a batch of successes.
             if successes:
                 events.append(self._succeeded(child, in_flight, successes))
                 successes = []
             other_frames.append(frame)
             self._on_frame(child, in_flight, frame, events)
+
         if successes:
             events.append(self._succeeded(child, in_flight, successes))
+
         for task, task_successes in successes_by_task.items():
             self._count_finished(task, len(task_successes))
             self._observers.tell(self._observers.reading, "on_successes", task, task_successes, in_flight)
@@ -464,16 +499,20 @@ class Node:
         if job is not None:
             self._services.refusals.uncommitted.append(job)
             self._count_finished(job.head.task, 1)
+
             if frame.state != SUCCESS:
                 self._context.runs.add_unsuccessful(job, frame)
             if frame.state != SUCCESS or frame.summary is not None:  # a duplicate succeeds without a run
                 self._observers.maybe_discarded(job, frame)
+
             if frame.header_result is not None and self._consumer.chords is not None:
                 self._consumer.chords.add(job.receipt, frame.header_result)
             if revoked_owners := job.arrival.delivery.revoked_owners:
                 self._services.revoked_calls.add(revoked_owners)
+
             if self._observers.watching:
                 self._observers.finished(child, job, frame)
+
         return ev.JobFinished(
             child=child,
             seq=frame.seq,
@@ -494,6 +533,7 @@ class Node:
             self._context.exit_code = 1
             events += self._poll_started(events)  # the last successes of a solo pool
             return
+
         for item in received:
             if isinstance(item, Spawned):
                 self._pool.adopt(item)
@@ -505,6 +545,7 @@ class Node:
                     [last_frame for last_frame in child_exit.unread_frames if not isinstance(last_frame, ReadyFrame)],
                     events,
                 )
+
                 self._observers.child_lost(child_exit, finished={outcome.seq for outcome in _outcomes_in(events)})
                 self._consumer.count_chords()  # before its other jobs can be counted by another child
                 events.append(ev.ChildDied(child_exit.child, child_exit.running, child_exit.status, child_exit.garbled))
@@ -522,8 +563,10 @@ class Node:
                 arrivals.append(self._arrival_of(delivery))
             else:
                 arrivals.append(ev.Arrival(delivery, delivery.head))
+
         if self._consumer.is_store_down:
             arrivals = self._withhold_for_store(arrivals)
+
         if self._observers.watching:
             self._observers.received(arrivals)
         return ev.Delivered(tuple(arrivals), refill_s)
@@ -574,6 +617,7 @@ class Node:
             delivery = job.arrival.delivery
             receipt = delivery.receipt
             key = receipt.key if type(receipt.key) is int else 0
+
             # A retry may be the last one, and then has to know whether it can ask the state store for more.
             if job.is_plain and not (job.head.retries and self._consumer.is_store_down):
                 # In the order of the fields, because keywords would double the cost of this loop.
@@ -582,6 +626,7 @@ class Node:
             else:
                 frame = self._frame_of(effect.child, job, key)
             frames.append(frame)
+
         self._pool.submit(effect.child, frames)
 
     def _frame_of(self, child: int, job: fx.Job, key: int) -> JobFrame:
@@ -591,6 +636,7 @@ class Node:
         is_first_run = not (delivery.redelivered or delivery.history)
         # A repeated run may be the one that has completed its chord, which only a child can find out.
         may_defer_count = self._consumer.chords is not None and is_first_run
+
         frame = JobFrame(
             seq=job.seq,
             key=key,
@@ -605,6 +651,7 @@ class Node:
             is_store_down=self._consumer.is_store_down,
             may_stay=job.task.is_durable and job.task.limits is None and not any(limits_of(self._state, job)),
         )
+
         if delivery.message.headers.find(TICK_BYTES) >= 0:
             self._services.overlaps.add(child, frame)
         return frame
@@ -646,6 +693,7 @@ class Node:
         claimed_deliveries = self._claimed_deliveries
         if self._observers.watching:
             self._observers.settled(effect.items)
+
         for item in effect.items:
             if item.receipt is not None:
                 claimed_deliveries.pop(item.receipt, None)
@@ -653,16 +701,19 @@ class Node:
                     confirm.append(item.receipt)
             is_complete = item.ended is None and type(item.verdict) is not Bury
             settlements.append(item if is_complete else self._completed(item))
+
         self._consumer.settle(settlements, confirm)
 
     def _completed(self, item: fx.SettleItem) -> Settlement:
         """Report and record a final state that the engine has decided, and fit the verdict to the broker."""
         if item.ended is not None and item.head is not None:
             self._observers.decided(item.head.task, item.ended)
+
         records = item.records
         if item.final is not None and item.head is not None:
             record = final_record(item.final, item.head, item.reply_to, self._config.results, self._clock.wall())
             records = (*records, record)
+
         verdict = item.verdict
         if type(verdict) is Bury:
             verdict = self._burial(verdict, item.head)
@@ -672,8 +723,10 @@ class Node:
         """Return a verdict with this worker's name, or what replaces it on a broker that keeps no failures."""
         if verdict.error is not None:
             verdict = replace(verdict, error=replace(verdict.error, worker=self._config.hostname))
+
         if not verdict.failed or self._context.broker.failures is not None:
             return verdict
+
         policy = None if head is None else self._state.tasks.get(head.task)
         if policy is not None and policy.is_durable:
             # A dead letter of our own, because it has to be resumed where it has failed.
@@ -693,6 +746,7 @@ class Node:
         ended = {record.id for outcome in _outcomes_in(events) for record in outcome.records}
         records = [record for record in self._records if record.id not in ended or record.state != STARTED]
         self._records = []
+
         if self._context.backend is None or not records or self._consumer.is_store_down:
             return
         try:
@@ -737,9 +791,11 @@ class _StopSignals:
         self._count += 1
         self.is_cold = self._count > 1 or signalled.name == "SIGQUIT"
         code = 0 if signalled.name == "SIGTERM" else 1
+
         log.info(
             "%s shutdown", "cold" if self.is_cold else "warm", extra={"action": "shutdown", "signal": signalled.name}
         )
+
         if not self.is_cold:
             return StopRequested(self._grace_s, code)
         grace_s = self._soft_grace_s

@@ -48,15 +48,18 @@ def node_main(worker: WorkController, tasks: Mapping[str, Runnable], fd: int, pa
     die_with_parent(parent_pid)
     name_process("celeriac-node")
     raise_descriptor_limit()
+
     config = worker.config
     setup_logs(config.log_options("Node"))
     set_handler(Signals.SIGUSR1, log_stacks)
     reset_signals_in_forks()
     adopt_multiprocessing("Node")
     set_gc_threshold(_GC_THRESHOLD)
+
     spawner = SupervisorSpawner(fd, parent_pid, lambda call_fd: worker.hub.call_soon(answer_call, worker.node, call_fd))
     for signum in STOP_SIGNALS:  # receivers and steps run here, and take this process for the worker
         set_handler(signum, spawner.forward_signal)
+
     host = NodeHost(
         partial(make_pool, config, spawner, selectors.DefaultSelector()),
         {name: task._celeriac.policy for name, task in tasks.items()},
@@ -65,6 +68,7 @@ def node_main(worker: WorkController, tasks: Mapping[str, Runnable], fd: int, pa
         on_pools_ready=spawner.pools_ready,
         notify_main=spawner.shutting_down if config.runs_in_main else None,
     )
+
     with ExitStack() as stack:
         try:
             node = stack.enter_context(build_node(worker, tasks, host))
@@ -72,6 +76,7 @@ def node_main(worker: WorkController, tasks: Mapping[str, Runnable], fd: int, pa
             return log_failed_start(exc)
         spawner.ready()
         code = node.run()
+
     if worker.hub.exit_code is None:
         return code
     spawner.exit_chosen()
@@ -109,10 +114,12 @@ def _share_slot_table(broker: Broker, spawner: Spawner, records: int) -> SlotTab
         os.ftruncate(fd, size)
     else:
         fd, offset = shared
+
     spawner.share_slot_table(fd, offset, size)
     slot_table = map_slot_table(fd, offset, size)
     slot_table.set_stopping(False)  # the broker's file may have served an earlier node
     if shared is None:
         os.close(fd)
+
     assert slot_table.records >= records
     return slot_table

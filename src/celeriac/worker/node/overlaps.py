@@ -66,8 +66,10 @@ class OverlapRenewer:
                 is_closing = change is None
                 if change is not None:
                     self._holds.update([change])
+
             if not is_closing and not self._changes.empty():
                 continue
+
             for lock, hold in list(self._holds.items()):
                 child = self._state.children.get(hold.child)
                 has_left = is_closing or child is None or hold.seq not in child.in_flight
@@ -80,6 +82,7 @@ class OverlapRenewer:
                         self._renew(*lock, hold)
                 except (BackendError, ImproperlyConfigured):  # the child and the scheduler report these
                     hold.may_have_lapsed = hold.is_owner
+
         if self._store is not None:
             self._store.close()
 

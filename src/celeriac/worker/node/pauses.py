@@ -50,11 +50,13 @@ class PauseWatch:
                 self._report("pauses_not_read", f"cannot read which tasks are paused, trying again: {exc}")
                 self._has_failed = True
                 return False
+
             self._report.clear("pauses_not_read")
             self._has_failed = False
             if paused != self._paused:
                 self._paused = paused
                 self._post(PausesChanged(paused))
+
             if self._optional_state is not None:
                 self._optional_state.tolerate_outages()
             return True

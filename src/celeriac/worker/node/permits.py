@@ -61,24 +61,29 @@ class PermitStore:
         self._lease_s = lease_s
         self._clock = clock
         self._node = new_id()
+
         self._places: Counter[str] = Counter()
         """The number of places that this node holds, by bucket."""
         self._unwritten: set[str] = set()
         """The buckets for which the store may have another count than `_held`."""
         self._gather_until: dict[str, float] = {}
         """For each bucket that has just granted a reserve, the monotonic time until which `flush` does not write it."""
+
         self._checked_buckets: set[str] = set()
         """The buckets that need no search for dead nodes before `_recheck_at`, unless their places are short."""
         self._recheck_at = -inf
         self._renew_at = -inf
         self._grace_until = -inf
+
         self._asked_at = -inf
         self._was_slow = False
         self._latency_s = 0.0
         """The time that the last request took."""
+
         self._changes_seen: int | None = None
         self._watch_until = -inf
         """The monotonic time until which the engine may wait for a bucket without asking for it."""
+
         self._used_keys: defaultdict[str, dict[str, str]] = defaultdict(dict)
         """By limit, the texts of the keys that were requested since the last announcement, by digest."""
         self._announce_at = -inf
@@ -92,6 +97,7 @@ class PermitStore:
         if self._changes_seen is None:
             self._changes_seen = self._table.changes().count
         self._note_keys(request.buckets)
+
         # Other nodes are most likely to change a bucket without a key, and a conflict in the first costs no undo.
         bucket_requests = sorted(request.buckets, key=lambda bucket: bool(bucket.key.digest))
         for _ in range(_SWAPS_MAX):
@@ -102,6 +108,7 @@ class PermitStore:
                 closed_s = max(bucket.retry_at or -inf for bucket in answer.buckets) - self._clock.wall()
                 self._watch_until = max(self._watch_until, self._clock.monotonic() + closed_s - _WATCH_S)
                 return answer
+
         return refusal(request, self._clock.wall() + rules.POLL_MIN_S)
 
     def _try_request(self, request: RequestPermits, bucket_requests: Sequence[BucketRequest]) -> PermitsAnswered | None:
@@ -111,9 +118,11 @@ class PermitStore:
         )
         if any(bucket.limit.concurrency_max for bucket in stored):
             self._renew()
+
         limits = [bucket.limit for bucket in stored]
         current = {bucket.id: self._current_bucket(bucket, request) for bucket in stored}
         before = [current[bucket.id].record for bucket in stored]
+
         asker = Asker(
             node=self._node,
             line=f"{request.queue}:{request.limiter}",
@@ -122,6 +131,7 @@ class PermitStore:
             catch_up_s=min(_CATCH_UP_S, request.held_s),
             costs={bucket.limit.name: bucket.costs for bucket in bucket_requests if bucket.costs},
         )
+
         spare = min(rules.spare_places(limit, record, asker.now) for limit, record in zip(limits, before, strict=True))
         reserve = int(max(0, min(request.reserve, spare - request.count)))
         decision = rules.decide(
@@ -131,9 +141,11 @@ class PermitStore:
             request.count + reserve,
             [bucket_request.waited_s for bucket_request in bucket_requests],
         )
+
         self._unwritten.update(bucket.id for bucket in stored)  # `flush` corrects the places after a partial write
         if not self._table.write_buckets(stored, before, decision.records):
             return None
+
         answers: list[BucketAnswer] = []
         for bucket, bucket_request, record, has_refused in zip(
             stored, bucket_requests, decision.records, decision.refusals, strict=True
@@ -145,6 +157,7 @@ class PermitStore:
                 self._gather_until[bucket.id] = self._clock.monotonic() + _GATHER_S
             else:
                 self._gather_until.pop(bucket.id, None)
+
             answer = BucketAnswer(
                 bucket.id,
                 bucket.limit,
@@ -156,6 +169,7 @@ class PermitStore:
                 waited_s = bucket_request.waited_s if has_refused else 0.0
                 answer = replace(answer, retry_at=rules.retry_at(bucket.limit, record, asker, waited_s))
             answers.append(answer)
+
         rare_turns = _rare_turns(bucket_requests, decision.records) if decision.starts else ()
         return PermitsAnswered(request.limiter, tuple(answers), decision.starts, rare_turns)
 
@@ -164,6 +178,7 @@ class PermitStore:
         record = rules.with_places(bucket.record, self._node, self._places[bucket.id])
         other_nodes = record.running.keys() - {self._node}
         is_short = rules.free_places(bucket.limit, record) < request.count + len(record.waiters)
+
         if other_nodes and (is_short or self._should_check_nodes(bucket.id, request)):
             live = self._table.live_nodes(other_nodes)
             bucket = replace(bucket, kept=tuple(places for places in live.values() if places is not None))
@@ -201,17 +216,20 @@ class PermitStore:
         """Renew the lease if that is due and write what has changed. Return the seconds until the next call, if any."""
         if self._places:
             self._renew()
+
         now = self._clock.monotonic()
         self._gather_until = {name: until for name, until in self._gather_until.items() if until > now}
         for name in self._unwritten.difference(self._gather_until):
             # The count is absolute, so a write with an unknown outcome can be repeated.
             if self._table.change_bucket(name, partial(rules.with_places, node=self._node, count=self._places[name])):
                 self._unwritten.discard(name)
+
         now = self._clock.monotonic()
         if self._used_keys and now >= self._announce_at:
             self._announce_at = now + _ANNOUNCE_S
             for name in tuple(self._used_keys):
                 self._table.add_recent_keys(name, self._used_keys.pop(name))
+
         due_at = min(
             min((self._gather_until.get(name, now) for name in self._unwritten), default=inf),
             self._renew_at if self._places else inf,
@@ -312,11 +330,13 @@ class PermitService:
         self._post = post
         self._is_stopping = is_stopping
         self._report = LogOnce(log_server_error)
+
         self._effects: queue.SimpleQueue[_Effect | None] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
         self._store: StateBackend | None = None
         self._permits: PermitStore | None = None
         self._watched_at = -inf
+
         self.outage_at = -inf
         """The monotonic time at which the store or the broker, which is usually the same server, last failed."""
 
@@ -341,6 +361,7 @@ class PermitService:
                 if effect is None:
                     break
                 self._carry_out(effect)
+
             # A release is usually followed by a request for the same limit, and then one write serves both.
             if self._permits is not None and (self._effects.empty() or wait_s is None or wait_s <= 0):
                 try:
@@ -351,6 +372,7 @@ class PermitService:
                     wait_s = _RETRY_S
             elif wait_s is not None:
                 wait_s = 0.0
+
         if self._permits is not None:
             with suppress(Exception), best_effort_writes():  # the lease ends by itself
                 self._permits.flush()
@@ -396,6 +418,8 @@ class PermitService:
         except Exception as exc:  # noqa: BLE001 - without this thread, limited tasks would wait forever
             self._note_failure(exc)
             answer = refusal(effect, self._clock.wall() + _RETRY_S)
+
+        # A node that is stopping may exit before it reads the answer, so it must not be left with a turn.
         if answer.rare_turns and self._is_stopping():
             self._return_turns(ReturnTurns(answer.rare_turns))
             answer = replace(answer, rare_turns=())
@@ -414,6 +438,7 @@ def require_state_store(app: WorkerApp, tasks: Mapping[str, Runnable]) -> None:
         )  # with their annotations
     except ValueError as exc:
         raise ImproperlyConfigured(str(exc)) from None
+
     for name, task in tasks.items():
         if option := _option_with_state(task._celeriac.policy):
             app._celeriac.make_state_store(f"option {option} of task {name}")

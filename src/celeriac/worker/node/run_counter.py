@@ -41,9 +41,11 @@ class RunCounter:
         task = job.head.task
         if task not in self._totals:
             return
+
         state = FAILURE if done is None else done.state
         is_expected = done is not None and done.summary is not None and done.summary.is_expected
         is_postponed = done is not None and type(done.verdict) is Release and not done.verdict.interruption
+
         with self._lock:
             if done is None:
                 self._adjustments[task] += 1
@@ -54,6 +56,7 @@ class RunCounter:
                 self._runs_before_error.setdefault(task, runs - 1 - self._runs_at_last_reading[task])
                 self._errors[task] += 1
                 self._first_error_at.setdefault(task, time.time())
+
                 if done is not None and state != FAILURE:
                     self._retries[task] += 1
                     self._runs_at_last_retry[task] = runs
@@ -80,4 +83,5 @@ class RunCounter:
                         retry_due_at=self._retry_due_at.pop(task, 0.0),
                         completed_at=now if has_completed else 0.0,
                     )
+
             return self._recent.advance(new_counts, now)

@@ -27,6 +27,7 @@ class SkewWatch:
         """Measure the offset if that is due."""
         with suppress(*UNAVAILABLE_ERRORS):  # the last offset stays, and other requests report the outage
             self._clock.measure_if_due()
+
         ahead_s = -self._clock.offset_s
         if abs(ahead_s) < _WARN_S:
             self._reported_s = 0.0

@@ -46,6 +46,7 @@ def retry_until_available(timeout_s: float | None, act: Callable[[], T]) -> T:
     started_at = time.monotonic()
     backoff = Backoff(_RETRY_FIRST_S, _RETRY_MAX_S)
     logged = ""
+
     while True:
         try:
             return act()
@@ -147,11 +148,13 @@ def log_store_notices(app: WorkerApp, broker: Broker, backend: Backend | None, t
     A store that cannot be reached is skipped, because a notice is no reason to fail the start.
     """
     _log_unkept_failures(broker, tasks)
+
     reported = {broker.facts.store_id}
     if backend is not None and backend.facts.store_id not in reported:
         reported.add(backend.facts.store_id)
         with suppress(OperationalError):
             _log_notices("result store", backend)
+
     if not any(task._celeriac.policy.is_durable for task in tasks.values()):
         return
     with (

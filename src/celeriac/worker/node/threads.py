@@ -160,6 +160,7 @@ class LeaseRenewer(threading.Thread):
         report_s = min(renewal_s, self._broker.facts.report_s)
         renew_at = 0.0
         report_at = 0.0
+
         while not self._stopping.is_set():
             now = self._clock.monotonic()
             if now + _EARLY_S >= renew_at:
@@ -168,6 +169,7 @@ class LeaseRenewer(threading.Thread):
                 report_at = now + report_s
                 if self._node.reporter is not None:
                     self._node.reporter.report_running(age_s=report_s / 2)
+
             self._sweep(now)
             due_in_s = min(renew_at, report_at) - self._clock.monotonic()
             self._stopping.wait(max(_PAUSE_MIN_S, min(due_in_s, self._broker.next_sweep_s())))
@@ -182,18 +184,21 @@ class LeaseRenewer(threading.Thread):
                 "node_stalled", "the node's main thread is stuck; ending the node so that its tasks are redelivered"
             )
             self._node.give_up()
+
         if not self._broker.is_registered():
             self._report(
                 "node_displaced",
                 "the file that marks this node as alive was removed or replaced; a new node takes over",
             )
             self._node.give_up()
+
         try:
             lost = self._broker.extend(tuple(self._node.receipts()), self._lease_s)
         except UNAVAILABLE_ERRORS as exc:
             self._report("lease_not_renewed", f"the lease could not be renewed, trying again: {exc}")
             return False
         self._report.clear("lease_not_renewed")
+
         if lost:
             self._mailbox.post(LeaseLost(tuple(lost)))
         return True
@@ -205,6 +210,7 @@ class LeaseRenewer(threading.Thread):
                 self._node.skew.check()
             if self._node.trimmer is not None:
                 self._node.trimmer.trim_if_due()
+
             if now >= self._unpark_at:
                 if count := self._unpark():
                     self._unpark_at = now + min(_UNPARK_PAUSE_S + count / _UNPARKS_PER_S, _UNPARK_PAUSE_MAX_S)
@@ -274,6 +280,7 @@ class ControlListener(threading.Thread):
                 self._close(subscription)
                 subscription = None
                 self._stopping.wait(_RESUBSCRIBE_S)
+
         self._close(subscription)
 
     def stop(self) -> None:
@@ -301,6 +308,7 @@ class ControlListener(threading.Thread):
             self._report("control_unreadable", f"a control message cannot be read and is ignored: {exc}")
             return
         self._channel.clock.adjust(request.clock)
+
         refused = ""
         cancelled = None
         try:
@@ -310,6 +318,7 @@ class ControlListener(threading.Thread):
         except MalformedMessage as exc:
             # Reply with the reason. Nodes that the request was not meant for may reply as well.
             refused = str(exc)
+
         timely = self._unless_expired(request)
         if timely is not None:
             self._mailbox.post(ControlRequest(timely, cancelled, refused))
@@ -362,9 +371,11 @@ def cancelled_by(request: Request) -> TasksCancelled | StampsRevoked | None:
     command = find_command(request.command)
     if command is None:
         return None
+
     is_by_stamps = command.name == "revoke_by_stamped_headers"
     if not (is_by_stamps or (command.name in {"revoke", "terminate"} and request.arguments.get("stored"))):
         return None
+
     try:
         arguments = checked_arguments(command, request.arguments)
         if is_by_stamps:
@@ -372,5 +383,6 @@ def cancelled_by(request: Request) -> TasksCancelled | StampsRevoked | None:
             return StampsRevoked(arguments["headers"], arguments["terminate"], arguments["signal"])
     except (BadArguments, ValueError):
         return None
+
     terminate = command.name == "terminate" or arguments["terminate"]
     return TasksCancelled(tuple(arguments["task_id"]), terminate, arguments["signal"])

@@ -204,8 +204,10 @@ class Observers:
         """Report what a child has sent for a job."""
         was_reported = job.seq in self._started
         self._started.discard(job.seq)
+
         if job.message_state == "lost" or job.phase == "confirming" or done.state == SKIPPED:
             return
+
         if job.is_failure_path and done.state != SUCCESS:  # an atomic task may turn out to have committed
             # The child ran only the failure path. If it could not, the message is delivered again.
             if job.final is not None and type(done.verdict) is not Release:
@@ -216,10 +218,12 @@ class Observers:
             return
         if done.state == REVOKED and job.task.is_durable:  # its failure path follows
             return
+
         if not was_reported:
             pid = self._context.pool.pid_of(child)
             at = self._context.clock.monotonic() - done.runtime_s
             self.tell(self.watching, "on_started", job, pid, at)
+
         is_interrupted = job.interrupted and job.final is not None and done.state in (FAILURE, RETRY)
         self.tell(self.watching, "on_interrupted" if is_interrupted else "on_finished", job, done)
 
@@ -228,6 +232,7 @@ class Observers:
         pid = self._context.pool.pid_of(child)
         now = self._context.clock.monotonic()
         runs = [(job, done) for done in frames if (job := in_flight[done.seq]).message_state != "lost"]
+
         for observer in self._watching_with("on_started", "on_finished"):
             for job, done in runs:
                 try:
@@ -239,6 +244,7 @@ class Observers:
                     observer.on_finished(job, done)
                 except Exception as error:  # noqa: BLE001 - it is logged
                     self._log_error(observer, "on_finished", error)
+
         if self._started:
             self._started.difference_update([done.seq for done in frames])
 
@@ -278,6 +284,7 @@ class Observers:
                 self._set_aside.add(delivery.message.id)
             if item.ended is not None and item.head is not None:
                 self.tell(self.watching, "on_ended", item.head, delivery, item.ended)
+
         self._tell_each("on_settled", rows)
 
     def child_lost(self, gone: ChildExit, finished: Collection[int]) -> None:
@@ -285,6 +292,7 @@ class Observers:
         known = self._context.state.children.get(gone.child)
         in_flight = {} if known is None else known.in_flight
         jobs = [in_flight[seq] for seq in gone.running if seq in in_flight and seq not in finished]
+
         for job in jobs:
             if not (job.is_failure_path or job.message_state == "lost"):
                 self._context.runs.add_unsuccessful(job, None)
@@ -292,6 +300,7 @@ class Observers:
                 if at is not None and job.seq not in self._started:
                     self.tell(self.watching, "on_started", job, gone.pid, at)
                 self.tell([*self.watching, *self.reading], "on_killed", job, gone.pid, at, gone.logs.get(job.seq, b""))
+
         self._started.difference_update(in_flight)
         self.tell(self.watching, "on_child_lost", gone.child, gone.status, jobs)
 

@@ -68,6 +68,7 @@ class EventObserver(NodeObserver):
         policy = None if head is None else self._state.tasks.get(head.task)
         if head is None or policy is None or not policy.send_events:
             return
+
         eta_at = delivery.message.eta_at
         fields = {
             "uuid": head.id,
@@ -102,10 +103,12 @@ class EventObserver(NodeObserver):
         """Queue the event for the outcome of a run."""
         if not job.task.send_events:
             return
+
         now = self._clock.wall()
         task_id = job.head.id
         summary = done.summary or OutcomeSummary()
         verdict = done.verdict
+
         if done.state == SUCCESS:
             self._signals.pop(task_id, None)
             self._note("task-succeeded", now, {"uuid": task_id, "result": summary.text, "runtime": done.runtime_s})
@@ -134,6 +137,7 @@ class EventObserver(NodeObserver):
         """Queue ``task-revoked`` or ``task-failed``."""
         if not self._sends_events(head.task):
             return
+
         now = self._clock.wall()
         fields: dict[str, Any] = {"uuid": head.id}
         if final.state == REVOKED:
@@ -142,6 +146,7 @@ class EventObserver(NodeObserver):
             fields.update(terminated=terminated, signum=signum if terminated else None, expired="expired" in final.args)
             self._note("task-revoked", now, fields)
             return
+
         error = exception_of(final)
         fields["exception"] = saferepr(error)
         if final.error != "NotRegistered":

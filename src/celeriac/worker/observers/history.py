@@ -90,6 +90,7 @@ class HistoryRecorder(NodeObserver):
         self._options = options
         self._store = store
         self._writer = HistoryWriter(store)
+
         self._runs: deque[TaskRun] = deque(maxlen=_WAITING_MAX)
         self._linked: deque[tuple[TaskRun, Head, Message | None, Sequence[Message]]] = deque(maxlen=_WAITING_MAX)
         """Runs whose workflow the thread has to read, with their message and the messages that they sent."""
@@ -98,10 +99,12 @@ class HistoryRecorder(NodeObserver):
         self._events: deque[StepEvent] = deque(maxlen=_WAITING_MAX)
         self._places = KnownPlaces()
         self._has_unmerged = False
+
         self._started: dict[str, _Start] = {}
         """The runs that are not recorded yet, by task id."""
         self._is_flushed = True
         self._trim_at = 0.0
+
         self._log_once = LogOnce(log_server_error)
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="history", daemon=True)
@@ -140,10 +143,12 @@ class HistoryRecorder(NodeObserver):
         if type(done.verdict) is Release:
             self._started.pop(job.head.id, None)
             return
+
         if state == FAILURE and summary.text is None and isinstance(done.verdict, Bury):
             summary = OutcomeSummary(done.verdict.reason, log=summary.log)
         elif summary.discard_reason == "expired":  # a child decides that for a durable task
             summary = replace(summary, text=EXPIRED_ERROR)
+
         self._record(
             job.head, delivery, state, summary, runtime_s=done.runtime_s, sent=done.follow_ups, usage=done.usage
         )
@@ -183,6 +188,7 @@ class HistoryRecorder(NodeObserver):
         log = summary.log or start.log
         started_at = None if start.at is None else now - (time.monotonic() - start.at)
         own_usage = usage if usage is not None and usage.runs == 1 else None
+
         run = TaskRun(
             ended_at=now,
             id=head.id,
@@ -209,6 +215,7 @@ class HistoryRecorder(NodeObserver):
             cpu_s=None if own_usage is None else own_usage.cpu_s,
             memory_growth_bytes=None if own_usage is None else own_usage.growth_bytes,
         )
+
         self._queue(run, head, None if delivery is None else delivery.message, sent)
 
     def _queue(self, run: TaskRun, head: Head, message: Message | None, sent: Sequence[Message]) -> None:
@@ -238,6 +245,7 @@ class HistoryRecorder(NodeObserver):
                 self._log_once("history_not_written", f"the task history cannot be written, trying again: {exc}")
             else:
                 self._log_once.clear("history_not_written")
+
         with suppress(CeleriacError):  # the node is exiting
             self._store.close()
 
@@ -247,6 +255,7 @@ class HistoryRecorder(NodeObserver):
                 at, head, held_message = held
                 if place := place_of(head, self._decode(held_message)):
                     self._events.append(StepEvent(at, head.id, head.shadow or head.task, RECEIVED, place))
+
         for _ in range(len(self._linked)):
             run, head, message, sent = self._linked.popleft()
             request = None
@@ -258,6 +267,7 @@ class HistoryRecorder(NodeObserver):
                 place = place_of(head, request, sent)
                 if request is not None and place is not None:
                     self._places.add(head, request, place)
+
             self._runs.append(replace(run, steps=_steps(run, request, sent, planned)) if sent or planned else run)
             if place is not None:
                 self._events.append(_event(run, place))
@@ -289,6 +299,7 @@ class HistoryRecorder(NodeObserver):
                 left = left - count
                 events_left = events_left - len(events)
                 self._is_flushed = False
+
             self._writer.flush()
             self._is_flushed = True
 
@@ -320,6 +331,7 @@ def _steps(
     if request is not None and request.chord is not None and run.group_id and run.state == SUCCESS:
         after = (run.group_id,)
         callbacks = [each.get("task") for each in request.callbacks or ()]
+
     steps = [
         WorkflowStep(each.id, each.task, (run.id,) if each.task in callbacks else after)
         for each in sent[:_STEPS_MAX]
@@ -347,6 +359,7 @@ def start_recorder(config: WorkerConfig, app: WorkerApp, tasks: Mapping[str, Run
     """Return a running recorder, or None if the history is off. A store that cannot hold it causes a warning."""
     if config.history is None:
         return None
+
     try:
         store = app._celeriac.make_state_store("worker_task_history")
         as_history_store(store)
@@ -354,6 +367,7 @@ def start_recorder(config: WorkerConfig, app: WorkerApp, tasks: Mapping[str, Run
         if not config.history.is_default:
             log.warning("No task history is recorded: %s", exc, extra={"action": "history_unavailable"})
         return None
+
     if config.history.is_default and store.facts.name != "sqlite":
         return None
     return HistoryRecorder(config, config.history, store, tasks)

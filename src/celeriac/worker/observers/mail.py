@@ -119,15 +119,18 @@ class FailureMailer(NodeObserver):
         task = self._tasks[head.task] if head.task in self._tasks else None  # noqa: SIM401 - a registry raises its own error
         if task is not None and task._celeriac.option("send_error_emails") is False:
             return
+
         # Unregistered names share one limit, because there can be any number of them.
         name = "" if task is None else head.task
         now = time.monotonic()
         throttle = self._throttles.setdefault(name, LogThrottle(self._options.per_hour_max, _WINDOW_S))
         if not throttle.allow(now):
             return
+
         if self._reports.qsize() >= _QUEUED_MAX:
             _log_not_sent(head, f"{_QUEUED_MAX} mails are already waiting for the server")
             return
+
         self._reports.put(_Report(head, error, traceback, throttle.pop_suppressed(now)))
         if self._thread is None:
             self._thread = threading.Thread(target=self._run, name="mail", daemon=True)

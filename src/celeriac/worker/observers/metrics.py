@@ -37,6 +37,7 @@ class WorkerMetrics(NodeObserver):
         self._tasks = tasks
         registry = CollectorRegistry()
         self._registry = registry
+
         self._outcomes = Counter("celeriac_tasks", "Task runs by outcome.", ("task", "state"), registry=registry)
         self._discarded = Counter(
             "celeriac_tasks_discarded", "Calls that ended without running.", ("task", "reason"), registry=registry
@@ -46,6 +47,7 @@ class WorkerMetrics(NodeObserver):
             self._discarded.labels(task, "expired")
             for state in (SUCCESS, FAILURE, RETRY):
                 self._outcomes.labels(task, state)
+
         self._run_s, self._wait_s = (
             Histogram(name, text, ("task", "queue"), buckets=_BUCKETS_S, registry=registry)
             for name, text in (
@@ -53,6 +55,7 @@ class WorkerMetrics(NodeObserver):
                 ("celeriac_task_wait_seconds", "Time from when a task could run to its start."),
             )
         )
+
         self._slots, self._busy = (
             Gauge(name, text, labels, registry=registry)
             for name, text, labels in (

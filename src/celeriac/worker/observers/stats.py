@@ -120,11 +120,13 @@ class StatsRecorder(NodeObserver):
                     if type(frame) is LoopBlockedFrame:
                         collected[frame.task][None].summary.loop_blocked_s += frame.blocked_s
                     continue
+
                 job = in_flight.get(frame.seq)
                 if job is None or job.is_failure_path or frame.state == SKIPPED:
                     continue
                 if frame.summary is not None and frame.summary.discard_reason:
                     continue
+
                 runs = collected[job.head.task][frame.split]
                 runs.run_times_s.append(frame.runtime_s)
                 if frame.state != SUCCESS:
@@ -132,6 +134,7 @@ class StatsRecorder(NodeObserver):
                     runs.summary.retries += frame.state == RETRY
                 if frame.usage is not None:
                     runs.add_usage(frame.usage)
+
                 count = len(runs.run_times_s)
                 if count <= _EXACT_WAITS_MAX or not count % _WAIT_SAMPLE_RUNS:
                     runs.add_wait(job, now - frame.runtime_s)
@@ -141,14 +144,17 @@ class StatsRecorder(NodeObserver):
         now = time.time()
         with self._lock:
             runs = self._collected[task][None]
+            # The first waits are all measured. After those, the wait of every `_WAIT_SAMPLE_RUNS`-th run is.
             exact_count = max(0, _EXACT_WAITS_MAX - len(runs.run_times_s))
             for frame in frames[:exact_count]:
                 runs.add_wait(in_flight[frame.seq], now - frame.runtime_s)
+
             runs_since_sample = (len(runs.run_times_s) + exact_count) % _WAIT_SAMPLE_RUNS
             first_sampled = exact_count + _WAIT_SAMPLE_RUNS - runs_since_sample - 1
             runs.run_times_s += [frame.runtime_s for frame in frames]
             for frame in frames[first_sampled::_WAIT_SAMPLE_RUNS]:
                 runs.add_wait(in_flight[frame.seq], now - frame.runtime_s)
+
             for frame in frames:
                 if frame.usage is not None:
                     runs.add_usage(frame.usage)
@@ -183,6 +189,7 @@ class StatsRecorder(NodeObserver):
                 self._log_once("stats_not_written", f"the task statistics cannot be written, trying again: {exc}")
             else:
                 self._log_once.clear("stats_not_written")
+
         with suppress(CeleriacError):  # the node is exiting
             self._store.close()
 
@@ -192,14 +199,17 @@ class StatsRecorder(NodeObserver):
             self._collected = _new_collected()
             discarded = self._discarded
             self._discarded = SummaryTable()
+
         now = time.time()
         if discarded.rows:
             self._writer.add_discarded(now, discarded)
+
         totals = SummaryTable()
         for name in collected.keys() & self._tasks.keys():
             by_value = {value: runs.summarize() for value, runs in collected[name].items()}
             total = total_of(by_value.values())
             totals.rows[name] = total
+
             rest = by_value.pop(None, Summary())
             stats_by = self._tasks[name]._celeriac.policy.stats_by
             if stats_by:
@@ -208,6 +218,7 @@ class StatsRecorder(NodeObserver):
                 values.note_excess(total.run_percentile_s(0.5) or 0.0)
                 values.limit_values()
                 self._writer.add(now, values, name)
+
         if totals.rows:
             self._writer.add(now, totals)
 

@@ -52,7 +52,10 @@ class SegmentHead(Struct, frozen=True, array_like=True):
 
 
 def key_at(term: bytes, at: float | None) -> bytes:
-    """Return the key that sorts before all entries of `term` from time `at` on. None is the end of time."""
+    r"""Return the key that sorts before all entries of `term` from time `at` on. None is the end of time.
+
+    ``key_at(b"a", 1700000000.0)`` is ``b"a\x00\x00\x06\n$\x18\x1e@\x00"``: the term, NUL and 8 bytes of microseconds.
+    """
     return b"%b\0%b" % (term, _TIME.pack(int(min(max(_END_AT if at is None else at, 0.0), _END_AT) * 1e6)))
 
 
@@ -84,7 +87,10 @@ def _term(*parts: str) -> bytes:
 
 
 def filter_terms(name: str | None, state: str | None, queue: str | None) -> list[bytes]:
-    """Return the index terms for these values, starting with the one that probably lists the fewest segments."""
+    r"""Return the index terms for these values, starting with the one that probably lists the fewest segments.
+
+    For the failures of ``shop.pay`` they are ``b"s\x01FAILURE\x01shop.pay"``, ``b"s\x01FAILURE"`` and ``b"n\x01shop.pay"``.
+    """
     terms = [_term(kind, value) for kind, value in (("n", name), ("q", queue)) if value]
     if state == SUCCESS:
         return [*terms, _term("s", state)]
@@ -94,7 +100,10 @@ def filter_terms(name: str | None, state: str | None, queue: str | None) -> list
 
 
 def _id_prefix(task_id: str) -> str:
-    """Return the part of an id that it shares with its neighbours, so that they need only one index entry."""
+    """Return the part of an id that it shares with its neighbours, so that they need only one index entry.
+
+    For ``018bcfe5-6800-7abc-8def-0123456789ab``, whose third group begins with its version, that is ``018bcfe5-68``.
+    """
     version = task_id[14] if len(task_id) == 36 and task_id[13] == "-" else ""
     # Version 7 starts with the time, cut here to a quarter of a second. Version 8 ends with a counter.
     if version == "7":
@@ -117,12 +126,14 @@ def encode_segment(runs: Sequence[TaskRun]) -> dict[bytes, bytes]:
     first = runs[0]
     last = runs[-1]
     suffix = _SUFFIX.pack(int(last.ended_at * 1e6), int((last.ended_at - first.ended_at) * 1e6), os.urandom(6))
+
     ids = {run.id for run in runs}
     ids.update(filter(None, [run.root_id for run in runs]), filter(None, [run.group_id for run in runs]))
     ids.update([step.id for run in runs for step in run.steps])
     terms = filter_terms(first.name, first.state, first.queue) + [
         _term("i", each) for each in set(map(_id_prefix, ids))
     ]
+
     entries = {key_of(term, suffix): b"" for term in terms}
     entries[key_of(ALL, suffix)] = _encode(SegmentHead(len(runs), terms))
     entries[key_of(DATA, suffix)] = zlib.compress(_encode(runs), 1)

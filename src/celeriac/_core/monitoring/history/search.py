@@ -100,6 +100,7 @@ class TaskHistory:
         """
         if limit < 1:
             raise ValueError(f"limit={limit} must be at least 1")
+
         wanted = RunFilter(**conditions)
         words = Search(wanted.text, self._load_tasks, "text", self._hidden_of)
         unreadable_at: list[float] = []
@@ -122,6 +123,7 @@ class TaskHistory:
             found += filter(matches, _matching(runs, wanted))
             segments = segments + 1
             scanned = scanned + len(runs)
+
             is_spent = segments >= SCANNED_SEGMENTS_MAX or scanned >= SCANNED_RUNS_MAX
             # A page must end before its start, or the next search would read the same segments again.
             is_spent = is_spent and unread_before_at < (wanted.before_at or math.inf)
@@ -131,6 +133,7 @@ class TaskHistory:
                 if unread_before_at > -math.inf and (cut_at >= unread_before_at or is_spent):
                     cut_at = max(cut_at, unread_before_at)
                     return RunPage([run for run in found if run.ended_at >= cut_at], cut_at)
+
         return _last_page(found, limit)
 
     def _read_backwards(self, wanted: RunFilter) -> Iterator[tuple[list[TaskRun], float]]:
@@ -140,9 +143,11 @@ class TaskHistory:
         before_at = math.inf if wanted.before_at is None else wanted.before_at
         low = key_at(term, (wanted.since_at or 0.0) - 0.001)
         high = key_at(term, before_at + SEGMENT_SPAN_S + 0.001)
+
         keys: list[bytes] = []
         has_more = True
         count = 2
+
         while True:
             while has_more and len(keys) <= count:
                 scanned = store.scan_sorted((low, high), _KEYS_PER_SCAN, reverse=True)
@@ -152,6 +157,7 @@ class TaskHistory:
                 keys += [key for key in scanned if bounds_of(key).first_at < before_at]
             if not keys:
                 return
+
             for index, runs in enumerate(_read_segments(store, keys[:count]), 1):
                 yield runs, bounds_of(keys[index]).last_at if index < len(keys) else -math.inf
             del keys[:count]
@@ -173,6 +179,7 @@ class TaskHistory:
             for term in set(map(id_term, wanted))
             for key in store.scan_sorted((key_at(term, 0), key_at(term, None)), _SEGMENTS_PER_ID_MAX, True)
         }
+
         runs = (run for segment in _read_segments(store, list(suffixes)) for run in segment)
         found = [
             run

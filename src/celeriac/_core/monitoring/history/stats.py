@@ -109,6 +109,7 @@ def read_tables(kv: KvStore, step_s: int, starts: Sequence[int], task: str | Non
 
 
 def _key(step_s: int, at: int, suffix: str) -> str:
+    """Return the key of an interval, such as ``stats:60:1700000040:discarded``: its length, its start and the suffix."""
     return f"stats:{step_s}:{at}{suffix}"
 
 

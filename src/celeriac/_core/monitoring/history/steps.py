@@ -119,6 +119,7 @@ def _place_in(request: RequestFields) -> WorkflowPlace | None:
         return WorkflowPlace(
             end.id, end.name, group_ids=groups, total=None if groups else _total(request), seed=end.seed
         )
+
     if not (groups or request.chain is not None or (request.parent_id and is_derived(request.id))):
         return None
     return _place_at_end(request, groups)
@@ -182,6 +183,7 @@ def _end_of(signature: Any) -> _End:
             signature = parts[-1]
             if not group_id and isinstance(node, Group):
                 group_id = options.get("task_id")
+
     raise DecodeError("the last step of the workflow cannot be found")
 
 
@@ -216,21 +218,26 @@ class _Walk:
             task_id = node.options.get("task_id")
             if not isinstance(task_id, str):
                 return after
+
             self.steps.append(WorkflowStep(task_id, node.task, after))
             if (caller := caller_of(node.options)) is not None:
                 self.callers.append(caller)
             for link in node.links:
                 self._visit(link, (task_id,))
+
             # The last step of a chain in a chord header carries the chord's body.
             body = node.options.get("chord")
             group_id = node.options.get("group_id")
             if body is not None:
                 self.follow([body], (group_id, task_id) if isinstance(group_id, str) else (task_id,))
             return (task_id,)
+
         if isinstance(node, Chain):
             for step in node.steps:
                 after = self._visit(step, after)
             return after
+
         if isinstance(node, Chord):
             return self._visit(node.body, self._visit(node.header, after))
+
         return tuple(last for member in node.members for last in self._visit(member, after)) or after

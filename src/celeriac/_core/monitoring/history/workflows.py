@@ -199,9 +199,11 @@ class WorkflowRecord(Struct, array_like=True):
             stand_in = self.steps.get(self.end_id)
             if stand_in is not None and stand_in.is_concluded and not event.is_concluded:
                 del self.steps[self.end_id]  # the step that it stood for has been recorded, or retried
+
         if not self._supersedes(event):
             return
         self.steps[event.id] = event
+
         if len(self.steps) > STEPS_MAX:
             # The oldest failures are kept longest.
             dropped = min(self.steps.values(), key=lambda each: (each.has_failed, each.is_cancelled, -each.at))
@@ -229,7 +231,10 @@ def encode_events(events: Sequence[StepEvent]) -> dict[bytes, bytes]:
 
 
 def _key(end_id: str) -> bytes:
-    """Return the key of a workflow's record. All sequential ids of one workflow give the same."""
+    r"""Return the key of a workflow's record, such as ``b"w\x00order-7"``.
+
+    All sequential ids of one workflow give the same.
+    """
     return b"w\0" + block_of(end_id).encode("utf-8", "replace")[:_KEY_BYTES_MAX]
 
 
@@ -239,6 +244,7 @@ def _listed_key(key: bytes, record: WorkflowRecord) -> bytes:
 
 
 def _record_key(listed_key: bytes) -> bytes:
+    r"""Return the key of a record: ``b"w\x00order-7"`` for ``b"wopen\x00<8 bytes of time>w\x00order-7"``."""
     return listed_key[len(key_at(listed_key.partition(b"\0")[0], 0)) :]
 
 
@@ -276,6 +282,7 @@ class WorkflowIndex:
         owner = os.urandom(6)
         if not keys or not self._kv.add_if_absent(_LOCK_KEY, owner, _LOCK_S):
             return None if keys else False
+
         try:
             events: dict[bytes, list[StepEvent]] = {}
             for value in self._store.read_sorted(keys):
@@ -285,6 +292,7 @@ class WorkflowIndex:
             self._update(events, keys)
         finally:
             self._kv.compare_and_set(_LOCK_KEY, owner, None, None)
+
         return len(keys) == _KEYS_PER_MERGE
 
     def _update(self, events: dict[bytes, list[StepEvent]], merged: Collection[bytes]) -> None:
@@ -296,12 +304,15 @@ class WorkflowIndex:
             if old is not None:
                 delete += [key, _listed_key(key, old)]
                 added -= 1
+
             for event in own:
                 record.add(event)
+
             if not record.is_ended or record.steps or record.succeeded != record.total:
                 entries[key] = _encode(record)
                 entries[_listed_key(key, record)] = b""
                 added += 1
+
         self._store.write_sorted(entries, [key for key in delete if key not in entries])
         if added:
             self._kv.incr(_TOTAL_KEY, added, None)
@@ -321,12 +332,14 @@ class WorkflowIndex:
         total = self._kv.incr(_TOTAL_KEY, 0, None)
         before_at = now - expires_s if expires_s else 0.0
         excess = 0 if count_max is None else total - count_max
+
         listed: list[bytes] = []
         for term, kept_from_at in ((b"wclosed", now - _CLOSED_KEPT_S), (b"wfailed", before_at), (b"wopen", before_at)):
             old = self._store.scan_sorted(_span(term, kept_from_at), _TRIM_RECORDS)
             if (wanted := min(excess - len(listed), _TRIM_RECORDS)) > len(old):
                 old = self._store.scan_sorted(_span(term, None), wanted)
             listed += old
+
         if listed:
             self._store.write_sorted({}, [*listed, *map(_record_key, listed)])
         if listed or excess > 0:  # an excess without records means that someone has emptied the history

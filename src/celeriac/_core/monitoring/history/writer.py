@@ -84,13 +84,17 @@ class HistoryWriter:
         for step_s, at in self._changed:
             key = key_at(activity_term(step_s), at) + self._id
             self._unwritten[key] = msgspec.msgpack.encode((at, self._activity[step_s, at]))
+
         oldest_at = max((at for _, at in self._changed), default=0) - _LATE_S
         self._activity = {
             (step_s, at): each for (step_s, at), each in self._activity.items() if at + step_s > oldest_at
         }
         self._changed.clear()
+
         self._store.write_sorted(self._unwritten)
         self._unwritten = {}
+
+        # The count is reset first, so that an error cannot cause it to be added twice.
         count = self._uncounted
         self._uncounted = 0
         if count:
@@ -103,6 +107,7 @@ class HistoryWriter:
         """
         if not self._kv.add_if_absent(_TRIM_KEY, self._id, _TRIM_LOCK_S):
             return False
+
         try:
             expired: list[bytes] = []
             for step_s, kept_s in ACTIVITY_KEPT_S.items():
@@ -110,6 +115,7 @@ class HistoryWriter:
                 expired += self._store.scan_sorted((term + b"\0", key_at(term, now - kept_s)), _TRIM_SEGMENTS)
             if expired:
                 self._store.write_sorted({}, expired)
+
             has_more = self._trim_runs(now - expires_s if expires_s else 0.0, runs_max)
             has_more |= self.workflows.trim(now, expires_s, runs_max)
             return has_more or len(expired) >= _TRIM_SEGMENTS
@@ -122,9 +128,11 @@ class HistoryWriter:
         span = (key_at(ALL, 0), key_at(ALL, None if excess > 0 else before_at))
         keys = self._store.scan_sorted(span, _TRIM_SEGMENTS)
         heads = list(map(decode_segment_head, self._store.read_sorted(keys)))
+
         if excess > 0 and len(keys) < _TRIM_SEGMENTS:
             # These are all segments, so the counter can be corrected, in case someone has emptied the history.
             excess += self._kv.incr(_TOTAL_KEY, min(0, sum(head.count for head in heads) - total), None) - total
+
         delete: list[bytes] = []
         segments = 0
         runs = 0
@@ -134,6 +142,7 @@ class HistoryWriter:
             delete += [key_of(term, suffix_of(key)) for term in (ALL, DATA, *head.terms)]
             segments = segments + 1
             runs = runs + head.count
+
         if delete:
             self._store.write_sorted({}, delete)
             self._kv.incr(_TOTAL_KEY, -runs, None)
