@@ -103,8 +103,15 @@ class ProbeServer:
         """Return the status code, content type and body for a path."""
         status = self._status()
         if path in {"/healthz", "/readyz"}:
-            problem = self._unready(status) if path == "/readyz" else status and self._detector.stall(status)
-            return (503 if problem else 200), _TEXT, f"{problem or 'ok'}\n".encode()
+            problem = None
+            if path == "/readyz":
+                problem = self._unready(status)
+            elif status is not None:
+                problem = self._detector.stall(status)
+
+            if problem:
+                return 503, _TEXT, f"{problem}\n".encode()
+            return 200, _TEXT, b"ok\n"
 
         if path != "/metrics":
             return 404, _TEXT, b"path: expected /healthz, /readyz or /metrics\n"

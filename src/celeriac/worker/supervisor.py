@@ -123,12 +123,16 @@ def starts_by_exec(config: WorkerConfig) -> bool:
     execs = wants_exec and (has_children or bool(config.app_path))  # else the app need not be importable
 
     if names and config.start != "exec" and has_children:
+        if execs:
+            consequence = "children are started by exec"
+        else:
+            consequence = (
+                "they run only in the main process. If tasks hang on a lock of theirs, set worker_start to exec"
+            )
         log.warning(
             "importing the app started threads (%s); %s",
             ", ".join(names),
-            "children are started by exec"
-            if execs
-            else "they run only in the main process. If tasks hang on a lock of theirs, set worker_start to exec",
+            consequence,
             extra={"action": "threads_at_import"},
         )
     return execs
@@ -309,8 +313,9 @@ class Supervisor:
         def run() -> int:
             report_signals(None)
             # The node learns of shutdown signals through messages.
-            for signum in () if is_node else self._signals.handled:
-                set_handler(signum, signal.SIG_DFL)
+            if not is_node:
+                for signum in self._signals.handled:
+                    set_handler(signum, signal.SIG_DFL)
             set_handler(Signals.SIGCHLD, signal.SIG_DFL)
 
             os.close(self._lifeline_writer)

@@ -45,6 +45,8 @@ class GreenGuard(ThreadGuard):
 
     __slots__ = ("_call_soon", "greenlet")
 
+    is_green = True
+
     def __init__(self, call_soon: CallSoon) -> None:
         super().__init__()
         self._call_soon = call_soon
@@ -53,6 +55,11 @@ class GreenGuard(ThreadGuard):
     def adopt(self) -> None:
         """Guard the calling greenlet from now on."""
         self.greenlet = getcurrent()
+
+    def suspended_frame(self) -> FrameType | None:
+        """Return the frame in which the greenlet waits, or None if it is running. Any thread may call this."""
+        frame: FrameType | None = self.greenlet.gr_frame
+        return frame
 
     def send_interrupt(self, error: BaseException, is_open: Callable[[], bool]) -> bool:
         """Interrupt the greenlet. Return False if `is_open` returns False."""

@@ -172,7 +172,8 @@ def _carry_out(
     `ended` is what `execute` has returned or raised, if the body has already run without a builder.
     """
     run = builder.run
-    if RUN_WRAPPERS and not is_wrapped and ended is None:
+    needs_wrapper = RUN_WRAPPERS and not is_wrapped and ended is None
+    if needs_wrapper:
         return RUN_WRAPPERS[0](run, partial(_carry_out, tasks, message, slot, builder, guards, is_wrapped=True))
 
     request = builder.source.request
@@ -202,7 +203,8 @@ def _carry_out(
 
         if run.inherited_arguments:
             _warn_of_changed_arguments(message, builder)
-        if builder.workflow is not None or run.retry_calls or outcome.state in _HANDED_OVER:
+        may_have_successors = builder.workflow is not None or run.retry_calls or outcome.state in _HANDED_OVER
+        if may_have_successors:
             outcome = builder.end_workflow(outcome)
 
         result = builder.performed(outcome)
@@ -295,7 +297,8 @@ async def perform_async(
     has_blocking_guards = task is not None and cast("GuardSource", task._celeriac).has_blocking_guards()
     may_have_ended_member = history and _is_linked(message, slot.env)
 
-    if message.content_type == BLOB or has_blocking_guards or is_watched(message) or may_have_ended_member:
+    uses_store = message.content_type == BLOB or has_blocking_guards or is_watched(message) or may_have_ended_member
+    if uses_store:
         admitted = await run_in_thread(begin, message)
     else:
         admitted = begin(message)
@@ -343,8 +346,12 @@ async def _carry_out_async(
             _warn_of_changed_arguments(message, builder)
         if builder.calls_in_place(outcome):  # may block, so keep it off the loop
             outcome = await run_in_thread(builder.end_workflow, outcome)
-        elif builder.workflow is not None or builder.run.retry_calls or outcome.state in _HANDED_OVER:
-            outcome = builder.end_workflow(outcome)
+        else:
+            may_have_successors = (
+                builder.workflow is not None or builder.run.retry_calls or outcome.state in _HANDED_OVER
+            )
+            if may_have_successors:
+                outcome = builder.end_workflow(outcome)
 
         if builder.has_large_payloads():
             result = await run_in_thread(builder.performed, outcome)
@@ -437,8 +444,11 @@ class JobSlot(ExecutionSlot):
         self.log.seq = job.seq
 
         try:
-            if job.is_plain and final_state is None and (builder := self._begin_plain(job)):
-                return _carry_out(self._tasks, job.message, self, builder)
+            if job.is_plain and final_state is None:
+                builder = self._begin_plain(job)
+                if builder is not None:
+                    return _carry_out(self._tasks, job.message, self, builder)
+
             if job.message.headers.find(TICK_BYTES) >= 0:
                 return self._perform_tick(job, final_state)
             return perform(self._tasks, job.message, self, history=job.history, final_state=final_state)
@@ -486,15 +496,13 @@ class JobSlot(ExecutionSlot):
         policy = self._plain_policies.get(name)
         env = self.env
 
-        if (
-            task is None
-            or policy is None
-            or policy is not task._celeriac.policy
-            or task._celeriac.own_hooks
-            or has_run_receivers()
-        ):
+        if task is None or policy is None:
             return self.perform
-        if policy.track_started or env.results.track_started:
+        if policy is not task._celeriac.policy:  # its options have changed since they passed the allow-list
+            return self.perform
+
+        calls_user_code = task._celeriac.own_hooks or has_run_receivers()
+        if calls_user_code or policy.track_started or env.results.track_started:
             return self.perform
 
         return self._series_performer(task, policy)
@@ -519,7 +527,8 @@ class JobSlot(ExecutionSlot):
             ignored = ignores_result or (env.results.is_disabled and not policy.has_own_backend)
             try:
                 ended: Outcome | BaseException | None = None
-                if ignored and not (is_observed or job.wants_summary):
+                is_quiet = ignored and not (is_observed or job.wants_summary)
+                if is_quiet:
                     end = self._execute_quietly(run, request)
                     if isinstance(end, (float, int)):
                         return end
@@ -550,9 +559,13 @@ class JobSlot(ExecutionSlot):
         except BaseException as error:  # noqa: BLE001 - raised again in `_carry_out`
             return error
 
-        if outcome.state != states.SUCCESS or run.is_copy or run.retry_calls or run.interrupted_by or UNFINISHED_LINES:
+        if outcome.state != states.SUCCESS:
             return outcome
-        if not LINKS.isdisjoint(run.context.__dict__):
+        has_work_left = run.is_copy or run.retry_calls or run.interrupted_by or UNFINISHED_LINES
+        if has_work_left:
+            return outcome
+        may_have_changed_links = not LINKS.isdisjoint(run.context.__dict__)
+        if may_have_changed_links:
             return outcome
 
         self.run = None
@@ -647,7 +660,9 @@ def _begin(
     if task is not None:
         builder = _new_builder(task, fields, slot, history)
         prepared = _prepare_run(DeliveredCall(tasks, message, slot, builder, history), final_state)
-        return _end_members(builder.env, builder.workflow, prepared) if isinstance(prepared, JobResult) else prepared
+        if isinstance(prepared, JobResult):
+            return _end_members(builder.env, builder.workflow, prepared)
+        return prepared
 
     if final_state is None:
         return JobResult(states.REJECTED, Bury(f"task {fields.task!r} is not registered here", parked=True))
@@ -761,9 +776,12 @@ def _store_start(builder: OutcomeBuilder) -> None:
     tracks_start = builder.env.results.track_started if policy.track_started is None else policy.track_started
     durable = builder.run.durable
     if durable is not None and durable.follows_retry:  # a suspension stores no state, so RETRY would outlast the retry
-        builder.report_start(states.STARTED if tracks_start else states.PENDING)
-    elif tracks_start and (durable is None or not durable.has_custom_state()):
-        builder.report_start()
+        state = states.STARTED if tracks_start else states.PENDING
+        builder.report_start(state)
+    elif tracks_start:
+        has_custom_state = durable is not None and durable.has_custom_state()
+        if not has_custom_state:
+            builder.report_start()
 
 
 def _open_workflow(
@@ -853,7 +871,8 @@ def _postpone(
     For a run that is only being concluded, the node knows whether it is acknowledged.
     """
     task = tasks.get(message.task)
-    if final_state is None and task is not None and task._celeriac.policy.acks_late is False:
+    is_acknowledged = final_state is None and task is not None and task._celeriac.policy.acks_late is False
+    if is_acknowledged:
         return _unreadable(tasks, message, env, DecodeError(f"its arguments cannot be loaded: {error}"), final_state)
     log_tasks.message_postponed(message.id, message.task, error)
     return JobResult(states.REJECTED, Release(UNAVAILABLE_DELAY_S))
@@ -878,13 +897,14 @@ def _run_failure_path(builder: OutcomeBuilder, guards: Sequence[RunGuard], final
     for guard in guards:
         guard.record_final_state(outcome)
     verdict = builder.failure_verdict(outcome.error) if final.state == states.FAILURE else ACK
+    summary = OutcomeSummary(discard_reason=final.discard_reason) if final.discard_reason else None
     return JobResult(
         final.state,
         verdict,
         runtime_s=0.0,
         records=builder.records(),
         follow_ups=builder.messages(),
-        summary=OutcomeSummary(discard_reason=final.discard_reason) if final.discard_reason else None,
+        summary=summary,
     )
 
 
@@ -971,9 +991,11 @@ def _unreadable(
 ) -> JobResult:
     """Dead-letter a message that cannot be decoded and record FAILURE, without running the task or its hooks."""
     task = tasks.get(message.task)
+    policy = None if task is None else task._celeriac.policy
     state = states.FAILURE if final_state is None else final_state.state
     cause = error if final_state is None else exception_of(final_state)
-    records = _bare_records(message, env, cause, state, None if task is None else task._celeriac.policy)
+    records = _bare_records(message, env, cause, state, policy)
+
     log_tasks.message_unreadable(message.id, message.task, error)
     verdict = Bury(f"cannot be decoded: {reason_of(error)}", error=summarize_error(error))
     return JobResult(state, verdict, records=records, summary=OutcomeSummary(discard_reason="undecodable"))
@@ -991,8 +1013,10 @@ def _bare_records(
     ignored = head.ignore_result
     if ignored is None:
         ignored = policy is not None and policy.ignore_result
-    if ignored and not (policy is not None and policy.store_errors_even_if_ignored):
-        return ()
+    if ignored:
+        stores_errors = policy is not None and policy.store_errors_even_if_ignored
+        if not stores_errors:
+            return ()
 
     record_head = RecordHead(
         head.id,

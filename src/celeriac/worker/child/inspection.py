@@ -56,25 +56,46 @@ def _stacks(env: ProcessEnv, slot: ExecutionSlot) -> Iterator[Stack]:
     elif id(slot) in performing:
         yield _stack("The task", performing[id(slot)])
         return
-    elif performer := _performer(_callers(getattr(getattr(slot.guard, "greenlet", None), "gr_frame", None))):
-        _, frames = performer
+    elif frames := _suspended_frames(slot):
         yield _stack("The task's greenlet", frames)
     else:
         return
 
-    for call in tuple((run and run.thread_calls) or ()):
+    thread_calls = None if run is None else run.thread_calls
+    for call in tuple(thread_calls or ()):
         if id(call) in performing:
             yield _stack("Its call on another thread", performing[id(call)])
 
-    # A task that waits cannot go on while another one occupies their thread.
+    yield from _neighbour_stacks(env, slot, performing, threads)
+
+
+def _neighbour_stacks(
+    env: ProcessEnv, slot: ExecutionSlot, performing: dict[int, list[FrameType]], threads: list[list[FrameType]]
+) -> Iterator[Stack]:
+    """Yield the stack of any other task that occupies the thread of a slot, whose own task cannot go on meanwhile."""
+    is_green = slot.guard is not None and slot.guard.is_green
     for other in tuple(env.slots):
-        if other is slot or (other_run := other.run) is None:
+        other_run = other.run
+        if other is slot or other_run is None:
             continue
+
         title = f"Task {other_run.task.name}[{other_run.context.id}], which is running on the same event loop"
         if slot.on_loop and other.on_loop and getattr(other.on_loop.coroutine, "cr_running", False):
             yield from _coroutine_stacks(title, other.on_loop.task, threads)
-        elif hasattr(slot.guard, "greenlet") and id(other) in performing:
+        elif is_green and id(other) in performing:
             yield _stack(title, performing[id(other)])
+
+
+def _suspended_frames(slot: ExecutionSlot) -> list[FrameType]:
+    """Return the frames of a slot's job if its greenlet is waiting, and otherwise none."""
+    if slot.guard is None:
+        return []
+
+    performer = _performer(_callers(slot.guard.suspended_frame()))
+    if performer is None:
+        return []
+    _, frames = performer
+    return frames
 
 
 def _batch_stacks(
@@ -85,7 +106,11 @@ def _batch_stacks(
     call = None if buffer is None else buffer.call_for(run)
     if id(call) in performing:
         return [_stack("The task's batch", performing[id(call)])]
-    return [*_coroutine_stacks("The task's batch", call, threads)] if hasattr(call, "get_coro") else []
+
+    is_asyncio_task = hasattr(call, "get_coro")
+    if not is_asyncio_task:
+        return []
+    return [*_coroutine_stacks("The task's batch", call, threads)]
 
 
 def _callers(frame: FrameType | None) -> list[FrameType]:
@@ -117,7 +142,8 @@ def _coroutine_stacks(title: str, task: Any, threads: list[list[FrameType]]) -> 
     frames: list[FrameType] = []
     while (frame := _attribute(awaited, "frame")) is not None:
         # A coroutine that runs is in the stack of its thread, with the plain functions that it has called.
-        if running := next((stack[stack.index(frame) :] for stack in threads if frame in stack), None):
+        running = next((stack[stack.index(frame) :] for stack in threads if frame in stack), None)
+        if running:
             yield _stack(f"{title} (running)", frames + running)
             return
         frames.append(frame)
@@ -132,9 +158,8 @@ def _coroutine_stacks(title: str, task: Any, threads: list[list[FrameType]]) -> 
 
 def _attribute(awaitable: object, name: str) -> Any:
     """Return an attribute of a coroutine, or its equivalent of a generator."""
-    return getattr(awaitable, f"cr_{name}", None) or getattr(
-        awaitable, f"gi_{name.replace('await', 'yieldfrom')}", None
-    )
+    generator_name = name.replace("await", "yieldfrom")
+    return getattr(awaitable, f"cr_{name}", None) or getattr(awaitable, f"gi_{generator_name}", None)
 
 
 def _stack(title: str, frames: list[FrameType]) -> Stack:

@@ -228,7 +228,8 @@ def _process_signals(hostname: str, preload: Callable[[], None] | None) -> Itera
     """
     exitcode = 1
     try:
-        with process_loop.starting(is_empty=preload is None and not worker_process_init.has_listeners(hostname)):
+        has_startup_code = preload is not None or worker_process_init.has_listeners(hostname)
+        with process_loop.starting(is_empty=not has_startup_code):
             worker_process_init.send(hostname)
             if preload is not None:
                 preload()
@@ -348,7 +349,8 @@ def _serve_prefork(
     env.on_started = host.keep
     slot.waiting = host.waiting
 
-    if len({id(getattr(task, "app", None)) for task in tasks.values()}) == 1:  # so the node has the same result store
+    has_one_app = len({id(getattr(task, "app", None)) for task in tasks.values()}) == 1
+    if has_one_app:  # so the node has the same result store
         env.deferred = DeferredParts(host.defer_count)
 
     def on_end(signum: int, _frame: FrameType | None) -> None:

@@ -154,7 +154,8 @@ class OutcomeBuilder(Struct, eq=False):
 
         if run.retry_calls:
             outcome = self._encode_retries(outcome)
-        if not LINKS.isdisjoint(run.context.__dict__):
+        may_have_changed_links = not LINKS.isdisjoint(run.context.__dict__)
+        if may_have_changed_links:
             outcome = self._relinked(outcome)
 
         workflow = self.workflow
@@ -213,8 +214,11 @@ class OutcomeBuilder(Struct, eq=False):
             return failure
 
         may_write = env.results.written_by_task or self.policy.has_own_backend or self.run.hooks is not None
-        is_written = may_write and self._is_writer(states.SUCCESS) and self._write(record)
-        self.run.record = None if is_written else record
+        writes = may_write and self._is_writer(states.SUCCESS)
+        if writes and self._write(record):
+            self.run.record = None
+        else:
+            self.run.record = record
         return outcome
 
     def _relinked(self, outcome: Outcome) -> Outcome:
@@ -256,9 +260,8 @@ class OutcomeBuilder(Struct, eq=False):
         if replaced.headers:
             token = enter_run(self.run)
             try:
-                retry_backend_call(
-                    partial((self.env.counter or self.run.task._celeriac).register_chords, replaced.headers)
-                )
+                counter = self.env.counter or self.run.task._celeriac
+                retry_backend_call(partial(counter.register_chords, replaced.headers))
                 if self.env.counter is None:  # the first chord contains the others
                     self.run.task._celeriac.record_replacement(self.fields.id, replaced.headers[0])
             except BackendUnavailable as error:
@@ -311,7 +314,8 @@ class OutcomeBuilder(Struct, eq=False):
         A task may raise `Ignore` when it finds that it has already succeeded. If its process wrote that result and
         then died, the next steps have not been sent, and nothing else would send them. Raises BackendError.
         """
-        if self.run.context.attempt == 1 or self.ignored or self.run.retry_calls or not self._is_writer(states.SUCCESS):
+        may_have_stored = self.run.context.attempt != 1 and not self.ignored
+        if not may_have_stored or self.run.retry_calls or not self._is_writer(states.SUCCESS):
             return ignored
 
         state, value = self.run.task._celeriac.read_state(self.fields.id)
@@ -332,12 +336,17 @@ class OutcomeBuilder(Struct, eq=False):
             return isinstance(outcome.raised, Replaced)
         if workflow.position is not None or workflow.headers:
             return True
-        return outcome.state != states.SUCCESS and (bool(self.fields.chain) or workflow.calls_in_place())
+        if outcome.state == states.SUCCESS:
+            return False
+        return bool(self.fields.chain) or workflow.calls_in_place()
 
     def _is_final_reject(self, outcome: Outcome) -> bool:
         if isinstance(outcome.raised, UnfitCall):
             return False
-        return self.policy.acks_late is False or not (isinstance(outcome.raised, Reject) and outcome.raised.requeue)
+        if self.policy.acks_late is False:  # the message is already acknowledged, so it cannot be requeued
+            return True
+        asks_for_requeue = isinstance(outcome.raised, Reject) and outcome.raised.requeue
+        return not asks_for_requeue
 
     def _encode_retries(self, outcome: Outcome) -> Outcome:
         """Encode the retries that are not yet encoded. An encoding error fails the run."""
@@ -357,7 +366,9 @@ class OutcomeBuilder(Struct, eq=False):
     def store_error(self, outcome: Outcome, state: str) -> None:
         """Encode the record of the outcome's exception, unless errors are ignored."""
         error = outcome.error
-        if error is None or (self.ignored and not self.policy.store_errors_even_if_ignored):
+        if error is None:
+            return
+        if self.ignored and not self.policy.store_errors_even_if_ignored:
             return
 
         bytes_max = self.env.results.body_bytes_max
@@ -393,15 +404,18 @@ class OutcomeBuilder(Struct, eq=False):
     def _head(self) -> RecordHead:
         labels = self.source.labels()
         env = self.env
-        children = self.run.context.__dict__.get("children", ())
+        trail = self.run.context.__dict__.get("children", ())
+        children = [*map(tuple_if_handle, trail)] if trail else ()
+        extended = _extended(self.fields, env.run_environment.hostname) if env.results.extended else None
+        expires_s = env.results.expires_s if self.policy.unique is None else env.results.lifetime_s(self.policy)
 
         return RecordHead(
             labels.id,
             labels.group,
             labels.parent_id,
-            [*map(tuple_if_handle, children)] if children else (),
-            _extended(self.fields, env.run_environment.hostname) if env.results.extended else None,
-            env.results.expires_s if self.policy.unique is None else env.results.lifetime_s(self.policy),
+            children,
+            extended,
+            expires_s,
             self.reply_to,
             env.serializer,
             env.results.compression,
@@ -414,8 +428,12 @@ class OutcomeBuilder(Struct, eq=False):
             self.has_reported_start = True
             if self.run.durable is not None:
                 self.run.durable.has_lost_state = True
-            meta = {"pid": os.getpid(), "hostname": self.env.run_environment.hostname}
-            record = encode_state(self._head(), state, meta if state == states.STARTED else None)
+
+            meta = None
+            if state == states.STARTED:
+                meta = {"pid": os.getpid(), "hostname": self.env.run_environment.hostname}
+            record = encode_state(self._head(), state, meta)
+
             if self._is_writer(states.STARTED):
                 call_with_queries(partial(self._write, record))  # through the node, it could overwrite the outcome
             else:
@@ -439,7 +457,8 @@ class OutcomeBuilder(Struct, eq=False):
             has_more = self.workflow or self.follow_ups or self.policy.stats_by
             if not has_more and self.env.results.blob_bytes_min is None:
                 record = self.run.record
-                return JobResult(state, verdict, outcome.runtime_s, () if record is None else (record,), (), summary)
+                own_records = () if record is None else (record,)
+                return JobResult(state, verdict, outcome.runtime_s, own_records, (), summary)
         elif isinstance(outcome.raised, UnfitCall):
             return self._leave_unfit(outcome.raised)
         else:
@@ -540,7 +559,7 @@ class OutcomeBuilder(Struct, eq=False):
         traceback = None if traceback is None else writable(traceback[-_TRACEBACK_CHARS_MAX:])
 
         record = None
-        if error is not None and (getattr(self.run.task, "Request", None) is not None or has_replaced_hooks()):
+        if error is not None and self._has_request_hooks():
             record = failure_record(
                 RecordHead(self.fields.id),
                 error,
@@ -559,6 +578,10 @@ class OutcomeBuilder(Struct, eq=False):
             log=log,
             durable_steps=steps,
         )
+
+    def _has_request_hooks(self) -> bool:
+        """Return whether the node may call hooks of a `Request` class for this task, which need the exception."""
+        return getattr(self.run.task, "Request", None) is not None or has_replaced_hooks()
 
     def _error_text(self, error: BaseException) -> str:
         """Return an error as text. A `Retry` is the error of a run only if no exception has caused it."""
@@ -605,13 +628,17 @@ class OutcomeBuilder(Struct, eq=False):
         raised = outcome.raised
         error = outcome.error
         if policy.acks_late is False:
-            return self.failure_verdict(error or raised) if policy.keep_failures else ACK
+            if not policy.keep_failures:
+                return ACK
+            return self.failure_verdict(error or raised)
 
         if state == states.REJECTED:
             if isinstance(raised, Reject) and raised.requeue:
                 control = self.run.durable or self.run.atomic
-                after_s = max(self.requeue_after_s, control.release_after_s if control else 0.0)
-                return Release(after_s, cause=Cause.NOT_STORED if after_s else Cause.REQUEUED)
+                control_after_s = control.release_after_s if control else 0.0
+                after_s = max(self.requeue_after_s, control_after_s)
+                cause = Cause.NOT_STORED if after_s else Cause.REQUEUED
+                return Release(after_s, cause=cause)
             return Bury(f"rejected: {self._reason(raised)}", by_task=True, error=self.error_summary(raised))
 
         if self.unsendable is not None:
@@ -699,12 +726,8 @@ def _split_of(stats_by: tuple[KeyArgument, ...], fields: RequestFields) -> str |
         text = text_of(value)
         if text is None:
             return None
-        if (
-            is_complete
-            and value is not argument.default
-            and text not in arguments_text
-            and repr(value) not in arguments_text
-        ):
+        should_be_shown = is_complete and value is not argument.default
+        if should_be_shown and text not in arguments_text and repr(value) not in arguments_text:
             return None  # the sender has replaced `argsrepr` or `kwargsrepr`
         texts.append(text)
 

@@ -87,7 +87,8 @@ class TickGuard:
         try:
             kv = self._task._celeriac.open_state_store("periodic tasks")
             is_first = kv.add_if_absent(mark.started_key, mark.copy.encode(), mark.keep_s)
-            if not (is_first or _claim(kv, mark.started_key, mark.copy.encode(), mark.keep_s)):
+            is_started_copy = is_first or _claim(kv, mark.started_key, mark.copy.encode(), mark.keep_s)
+            if not is_started_copy:
                 log_tasks.tick_left_out(message, "a scheduler or a gateway has sent this run twice")
                 return _DUPLICATE
             may_run = self._take_lock(kv, mark.id.encode(), self._task)
@@ -100,7 +101,8 @@ class TickGuard:
             return final_state
 
         has_begun = self._was_started or self._headers.retries or not is_first
-        if (has_begun or mark.must_run) and can_wait:
+        must_not_be_dropped = has_begun or mark.must_run
+        if must_not_be_dropped and can_wait:
             if message.ordered:  # the rest of the previous run may be behind it in its lane
                 return None
             return JobResult(states.REJECTED, Release(_WAIT_S))
@@ -173,7 +175,9 @@ class TickGuard:
         if task._celeriac.policy.is_durable:  # its continuations run without the lock
             is_skipped = result.state == states.SKIPPED and COPY_BYTES in self._message.properties
             is_early = is_skipped and isinstance(result.verdict, Release)
-            return 2 * TIMER_S_MAX if is_early or result.state in (states.SUSPENDED, states.RETRY) else 0.0
+            goes_on = is_early or result.state in (states.SUSPENDED, states.RETRY)
+            return 2 * TIMER_S_MAX if goes_on else 0.0
+
         # The state does not tell, because with `throw=False` a run that succeeds can have a retry too.
         now = self._clock.wall()
         own = (message for message in result.follow_ups if message.id == self._message.id)

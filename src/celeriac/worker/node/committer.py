@@ -124,7 +124,10 @@ class _Refusal(Struct, frozen=True, gc=False):
 def log_dropped(settlements: Sequence[Settlement], reason: str) -> None:
     """Log each outcome among settlements that are not committed."""
     for settlement in settlements:
-        if settlement.head is not None and not (isinstance(settlement.verdict, Bury) and settlement.verdict.parked):
+        if settlement.head is None:
+            continue
+        is_parked = isinstance(settlement.verdict, Bury) and settlement.verdict.parked
+        if not is_parked:
             tasks.outcome_dropped(settlement.head, reason)
 
 
@@ -134,6 +137,11 @@ def _not_stored(exc: OperationalError) -> FinalState:
 
 def _is_full(error: Exception) -> bool:
     return isinstance(error, BrokerUnavailable) and error.is_queue_full
+
+
+def _is_separate(backend: Backend | None, broker: Broker) -> bool:
+    """Return whether there is a result store other than the broker's own store."""
+    return backend is not None and backend.facts.store_id != broker.facts.store_id
 
 
 def _are_bare_acks(settlements: Sequence[Settlement]) -> bool:
@@ -173,7 +181,7 @@ class Committer:
         self._trimmer = trimmer
 
         facts = broker.facts
-        self._one_step = facts.atomic_commit and (backend is None or backend.facts.store_id == facts.store_id)
+        self._one_step = facts.atomic_commit and not _is_separate(backend, broker)
         self._sends_with_ack = facts.atomic_commit or facts.atomic_follow_ups
 
         self.chords: PendingHeaderResults | None = None
@@ -333,7 +341,10 @@ class Committer:
 
         for settlement in settlements:
             self._published.pop(id(settlement), None)
-        return SettleResult((*lost, *settled.stale), settled.deliveries) if lost else settled
+
+        if lost:
+            return SettleResult((*lost, *settled.stale), settled.deliveries)
+        return settled
 
     def _publish_follow_ups(self, settlements: Sequence[Settlement]) -> None:
         """Publish the follow-ups that no earlier attempt has published, and keep track of those that an error leaves."""
@@ -367,10 +378,13 @@ class Committer:
         The message becomes a dead letter. If the store rejects that too, the verdict is returned for a retry.
         """
         has_payload = bool(settlement.records or settlement.follow_ups)
-        if not has_payload and (isinstance(exc, AccessDenied) or _is_full(exc)):
+        if has_payload:
+            refusal = self._commit_parts(settlement)
+        elif isinstance(exc, AccessDenied) or _is_full(exc):
             return Commit(SettleResult(), left=(settlement,), error=exc)  # the message is not at fault
+        else:
+            refusal = _Refusal(_not_stored(exc))
 
-        refusal = self._commit_parts(settlement) if has_payload else _Refusal(_not_stored(exc))
         self._published.pop(id(settlement), None)
         if refusal is not None and has_payload:
             head = settlement.head
@@ -466,11 +480,14 @@ class Committer:
         # Only in a state store. A broker's own store would have to register the denied queue, and then could not count.
         failures = None if self._broker.facts.atomic_commit else self._broker.failures
         head = settlement.head
-        if failures is None or head is None or self._refusals is None or not isinstance(settlement.verdict, Ack):
+        if failures is None or head is None or self._refusals is None:
+            return False
+        if not isinstance(settlement.verdict, Ack):
             return False
 
         # A failure returns directly to a queue, and a task's own retry is represented by its dead letter.
-        if any(step.exchange or step.id == head.id for step in steps) or not self._refusals.keeps_failures(settlement):
+        can_be_kept = not any(step.exchange or step.id == head.id for step in steps)
+        if not can_be_kept or not self._refusals.keeps_failures(settlement):
             return False
 
         verdict = failure_of(ErrorSummary("BrokerRejected", reason))

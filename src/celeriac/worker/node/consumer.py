@@ -379,7 +379,9 @@ class BrokerConsumer:
                 self._poll_at = now + idle_s
             else:
                 self._poll_soon()
-            if (timer_at := self.wakeups.next_due_at(self._queues)) is not None:
+
+            timer_at = self.wakeups.next_due_at(self._queues)
+            if timer_at is not None:
                 self._poll_at = min(self._poll_at, now + timer_at - self._clock.wall())
             self.due_at = min(self._poll_at, self._rejected_retry_at)
 
@@ -415,7 +417,8 @@ class BrokerConsumer:
             else:
                 self._back_off(now, exc)
 
-        if self._rejected or self._is_deferring or self._queues is not self._all_queues:
+        may_be_restricted = self._rejected or self._is_deferring or self._queues is not self._all_queues
+        if may_be_restricted:
             usable = self._usable_queues()
             if usable != self._queues:
                 self._switch_queues(usable)
@@ -534,12 +537,15 @@ class BrokerConsumer:
         limit = min(self._open_request, self._take_max)
         if self._state is QueueState.BUSY:
             return Claim(self._queues, limit)
-        if self._state is QueueState.WOKEN or (self._pending and self._should_claim_in_commit()):
-            woken = self._woken_queues()
-            if woken is None:
-                return Claim(self._queues, limit)
-            return _SelectiveClaim(self._likely_queues(woken), limit)
-        return None
+        if self._state is not QueueState.WOKEN:  # drained queues are not worth a request of their own
+            joins_commit = self._pending and self._should_claim_in_commit()
+            if not joins_commit:
+                return None
+
+        woken = self._woken_queues()
+        if woken is None:
+            return Claim(self._queues, limit)
+        return _SelectiveClaim(self._likely_queues(woken), limit)
 
     def _can_claim_in_commit(self) -> bool:
         return self._broker.facts.claims_in_settle
@@ -562,10 +568,12 @@ class BrokerConsumer:
 
     def _likely_queues(self, woken: Collection[str]) -> tuple[str, ...]:
         """Return the queues that may have messages, given that all were empty and that no poll is due."""
-        self._recent_queues = woken or self._recent_queues
+        if woken:
+            self._recent_queues = woken
         follow_ups = (message.queue for settlement in self._pending for message in settlement.follow_ups)
         likely = {*self._recent_queues, *follow_ups}
-        return tuple(filter(likely.__contains__, self._queues)) or self._queues[:1]
+        queues = tuple(filter(likely.__contains__, self._queues))
+        return queues or self._queues[:1]
 
     def _take(self, claim: Claim) -> Sequence[Delivery]:
         """Claim in a request of its own."""

@@ -58,9 +58,15 @@ class Gathering:
             has_busy = False
             for child in pool.hosts:
                 job_count = len(child.in_flight)
-                if job_count >= _DEPTH_MIN and (gathered >= _EVENTS_MIN or not pool.shared):
+                is_busy = job_count >= _DEPTH_MIN and (gathered >= _EVENTS_MIN or not pool.shared)
+                if is_busy:
                     has_busy = True
-                    longest_s = min(longest_s, 0.0 if pool.shared else _SHARE * job_count * (child.avg_s or 0.0))
+                    if pool.shared:
+                        allowed_s = 0.0
+                    else:
+                        run_s = child.avg_s or 0.0
+                        allowed_s = _SHARE * job_count * run_s
+                    longest_s = min(longest_s, allowed_s)
                     pause_s = max(longest_s, PAUSE_MIN_S)
                 elif job_count:
                     return 0.0

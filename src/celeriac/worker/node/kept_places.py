@@ -72,7 +72,8 @@ class KeptPlaceService:
             return
 
         if self._overdue is None or self._overdue.done.is_set():
-            self._overdue = None if request.done.wait(_WRITE_WAIT_S) else request
+            is_done = request.done.wait(_WRITE_WAIT_S)
+            self._overdue = None if is_done else request
 
         # The task may come back before its places are written, and would then wait for them like any other call.
         if self._overdue is not None and isinstance(effect, KeepPlaces) and effect.is_new:
@@ -95,14 +96,17 @@ class KeptPlaceService:
     def _run(self) -> None:
         while True:
             with suppress(queue.Empty):
-                request = self._requests.get(timeout=_RETRY_S if self._unfreed else None)
+                timeout_s = _RETRY_S if self._unfreed else None
+                request = self._requests.get(timeout=timeout_s)
                 if request is None:
                     break
                 self._try(request.effect)
                 request.done.set()
 
             for effect in list(self._unfreed.values()):
-                if not (self._requests.empty() and self._try(effect)):
+                if not self._requests.empty():  # new requests come first
+                    break
+                if not self._try(effect):
                     break
 
         if self._store is not None:

@@ -54,8 +54,11 @@ class Lookahead(threading.Thread):
             depth = look_depth(self._state)
 
             # A node that claims this fast reaches those messages before a search would.
-            if claimed_count < depth // 2 and (names := self._look(depth)):
-                self._post(TasksSeen(names))
+            claims_fast = claimed_count >= depth // 2
+            if not claims_fast:
+                names = self._look(depth)
+                if names:
+                    self._post(TasksSeen(names))
 
             look_s = time.monotonic() - started_at
             pause_s = min(_CHECK_S + look_s * _PAUSE_PER_LOOK, _PAUSE_MAX_S)

@@ -145,7 +145,8 @@ class Node:
         self._consumer = services.consumer
 
         runs_during_pause = not context.config.policy.single_process
-        self._gathering = Gathering(tuple(context.state.pools.values()) if runs_during_pause else ())
+        working_pools = tuple(context.state.pools.values()) if runs_during_pause else ()
+        self._gathering = Gathering(working_pools)
         self._gathered = 0
         """The number of frames that the last wait has brought."""
         self._busy_s = 0.0
@@ -170,7 +171,9 @@ class Node:
     def status(self) -> NodeStatus | None:
         """Return what the probes need, without waiting for the node's thread, or None if the node is not running."""
         overdue_s = self._clock.monotonic() - self._context.turn_started_at - _WAIT_MAX_S
-        return NodeStatus(self._state, self._consumer.status(), overdue_s) if self._context.is_running else None
+        if not self._context.is_running:
+            return None
+        return NodeStatus(self._state, self._consumer.status(), overdue_s)
 
     def run(self, drive: Callable[[Iterator[bool]], object] = all) -> int:
         """Run until told to stop, and return the exit code. `drive` exhausts the turns, on one thread at a time."""
@@ -238,7 +241,7 @@ class Node:
             if self._context.exit_code is not None:
                 return
 
-            if self._is_starting and not (self._state.stopping or pools_without_child(self._state)):
+            if self._is_starting and self._are_pools_ready():
                 self._is_starting = False
                 self._on_pools_ready()
             if self._control_requests:
@@ -246,6 +249,10 @@ class Node:
             if self._observers.watching:
                 self._observers.tell(self._observers.watching, "flush")
             yield True
+
+    def _are_pools_ready(self) -> bool:
+        """Return whether each pool that starts with the node has a child, and no shutdown has begun."""
+        return not self._state.stopping and not pools_without_child(self._state)
 
     def _wait(self, *, has_events: bool) -> list[tuple[selectors.SelectorKey, int]]:
         """Wait for a child, a wakeup, the mailbox or the next due time, and return the descriptors that are ready."""
@@ -261,7 +268,8 @@ class Node:
 
         now = self._clock.monotonic()
         due_at = min(self._consumer.due_at, self._state.wake_at or inf, now + _WAIT_MAX_S)
-        ready = self._pool.selector.select(0.0 if has_events else max(0.0, due_at - now))
+        timeout_s = 0.0 if has_events else max(0.0, due_at - now)
+        ready = self._pool.selector.select(timeout_s)
 
         self._busy_s = now - context.turn_started_at
         context.turn_started_at = self._clock.monotonic()
@@ -321,7 +329,9 @@ class Node:
 
         for result in results:
             if isinstance(result, Arrived):
-                if self._services.control is None and self._services.pauses and self._services.pauses.read_if_stale():
+                # Without remote control, no command tells the node that a task has been paused.
+                polled_pauses = self._services.pauses if self._services.control is None else None
+                if polled_pauses is not None and polled_pauses.read_if_stale():
                     self._from_mailbox(events)
                 events.append(self._arrived(result.deliveries, result.refill_s))
             else:
@@ -427,6 +437,7 @@ class Node:
         successes_by_task: dict[str, list[DoneFrame]] = defaultdict(list)
         other_frames: list[FromChild] = []
         for frame in frames:
+            # The successes of plain jobs that need only an acknowledgement go to the engine in batches.
             if type(frame) is DoneFrame and frame.state == SUCCESS and not (frame.follow_ups or frame.retiring):
                 job = in_flight.get(frame.seq)
                 if job is not None and job.is_plain and type(frame.verdict) is Ack:
@@ -478,7 +489,8 @@ class Node:
     def _warn_of_memory(self, frame: OverMemoryFrame, job: InFlightJob | None) -> None:
         """Log that a child is over its memory limit, at most once a minute for each task."""
         head = None if job is None else job.head
-        throttle = self._memory_warnings[None if head is None else head.task]
+        task = None if head is None else head.task
+        throttle = self._memory_warnings[task]
         now = self._clock.monotonic()
         if throttle.allow(now):
             warn_of_memory(self._config, frame, head, throttle.pop_suppressed(now))
@@ -513,6 +525,11 @@ class Node:
             if self._observers.watching:
                 self._observers.finished(child, job, frame)
 
+        follow_ups = frame.follow_ups
+        if follow_ups:
+            follow_ups = on_server_clock(follow_ups, self._context.broker.server_clock())
+        is_superseded = frame.summary is not None and frame.summary.discard_reason == "superseded"
+
         return ev.JobFinished(
             child=child,
             seq=frame.seq,
@@ -520,9 +537,9 @@ class Node:
             verdict=frame.verdict,
             runtime_s=frame.runtime_s,
             records=frame.records,
-            follow_ups=frame.follow_ups and on_server_clock(frame.follow_ups, self._context.broker.server_clock()),
+            follow_ups=follow_ups,
             retiring=frame.retiring,
-            is_superseded=frame.summary is not None and frame.summary.discard_reason == "superseded",
+            is_superseded=is_superseded,
         )
 
     def _from_spawner(self, events: list[ev.Event]) -> None:
@@ -540,11 +557,8 @@ class Node:
             elif isinstance(item, Exited):
                 child_exit = self._pool.gone(item)
                 # A child that started and died at once is reported only as dead.
-                self._from_child(
-                    child_exit.child,
-                    [last_frame for last_frame in child_exit.unread_frames if not isinstance(last_frame, ReadyFrame)],
-                    events,
-                )
+                last_frames = [frame for frame in child_exit.unread_frames if not isinstance(frame, ReadyFrame)]
+                self._from_child(child_exit.child, last_frames, events)
 
                 self._observers.child_lost(child_exit, finished={outcome.seq for outcome in _outcomes_in(events)})
                 self._consumer.count_chords()  # before its other jobs can be counted by another child
@@ -587,8 +601,10 @@ class Node:
         """Decode the head of a delivery, hide its arguments, and apply the revocations that only this node knows."""
         try:
             head = delivery.head or decode_head(delivery.message, self._config.results.accept)
-            if self._config.hidden and (hidden := hidden_in_worker(self._config, self._context.tasks, head.task)):
-                head = hidden.in_fields(head)  # its sender may not have hidden them
+            if self._config.hidden:
+                hidden = hidden_in_worker(self._config, self._context.tasks, head.task)
+                if hidden:
+                    head = hidden.in_fields(head)  # its sender may not have hidden them
         except Exception as exc:  # noqa: BLE001 - no malformed message may end the node
             log_tasks.message_unreadable(delivery.message.id, delivery.message.task, exc)
             return ev.Arrival(delivery, None, str(exc))
@@ -618,8 +634,12 @@ class Node:
             receipt = delivery.receipt
             key = receipt.key if type(receipt.key) is int else 0
 
-            # A retry may be the last one, and then has to know whether it can ask the state store for more.
-            if job.is_plain and not (job.head.retries and self._consumer.is_store_down):
+            fits_plain_frame = job.is_plain
+            if fits_plain_frame and job.head.retries:
+                # A retry may be the last one, and then has to know whether it can ask the state store for more.
+                fits_plain_frame = not self._consumer.is_store_down
+
+            if fits_plain_frame:
                 # In the order of the fields, because keywords would double the cost of this loop.
                 ignores = job.head.ignore_result
                 frame = JobFrame(job.seq, key, delivery.message, receipt.attempt, 0, True, ignores, None, needs_summary)
@@ -636,20 +656,25 @@ class Node:
         is_first_run = not (delivery.redelivered or delivery.history)
         # A repeated run may be the one that has completed its chord, which only a child can find out.
         may_defer_count = self._consumer.chords is not None and is_first_run
+        deferred_group = head.group if may_defer_count and head.linked else None
+
+        history = 0 if is_first_run else history_of(delivery)
+        final_state = None if job.final_state is None else astuple(job.final_state)
+        may_stay = job.task.is_durable and job.task.limits is None and not any(limits_of(self._state, job))
 
         frame = JobFrame(
             seq=job.seq,
             key=key,
             message=delivery.message,
             attempt=delivery.receipt.attempt,
-            history=0 if is_first_run else history_of(delivery),
-            final_state=None if job.final_state is None else astuple(job.final_state),
+            history=history,
+            final_state=final_state,
             wants_summary=self._observers.needs_summary,
-            group=head.group if may_defer_count and head.linked else None,
+            group=deferred_group,
             is_cancelled=delivery.cancelled,
             revoked_owners=delivery.revoked_owners,
             is_store_down=self._consumer.is_store_down,
-            may_stay=job.task.is_durable and job.task.limits is None and not any(limits_of(self._state, job)),
+            may_stay=may_stay,
         )
 
         if delivery.message.headers.find(TICK_BYTES) >= 0:
@@ -700,7 +725,10 @@ class Node:
                 if item.confirm:
                     confirm.append(item.receipt)
             is_complete = item.ended is None and type(item.verdict) is not Bury
-            settlements.append(item if is_complete else self._completed(item))
+            if is_complete:
+                settlements.append(item)
+            else:
+                settlements.append(self._completed(item))
 
         self._consumer.settle(settlements, confirm)
 
@@ -792,9 +820,8 @@ class _StopSignals:
         self.is_cold = self._count > 1 or signalled.name == "SIGQUIT"
         code = 0 if signalled.name == "SIGTERM" else 1
 
-        log.info(
-            "%s shutdown", "cold" if self.is_cold else "warm", extra={"action": "shutdown", "signal": signalled.name}
-        )
+        kind = "cold" if self.is_cold else "warm"
+        log.info("%s shutdown", kind, extra={"action": "shutdown", "signal": signalled.name})
 
         if not self.is_cold:
             return StopRequested(self._grace_s, code)
@@ -817,10 +844,15 @@ class _StartFailures:
     def on_died(self, state: EngineState, child_id: int, status: str) -> list[StopRequested]:
         """Return a stop request if this death was the child's last attempt. SIGKILL comes from outside, and never is."""
         child = state.children.get(child_id)
-        if self.is_settled or child is None or child.failures + 1 < _START_ATTEMPTS_MAX or "SIGKILL" in status:
+        if self.is_settled or child is None:
+            return []
+
+        was_last_attempt = child.failures + 1 >= _START_ATTEMPTS_MAX and "SIGKILL" not in status
+        if not was_last_attempt:
             return []
         if any(not sibling.failures for sibling in state.children.values()):  # it may be loading a model
             return []
+
         self.is_settled = True
         text = "no child process could start in %d attempts (%s; its error is logged above); the worker exits"
         log.critical(text, _START_ATTEMPTS_MAX, status, extra={"action": "children_cannot_start"})

@@ -88,9 +88,10 @@ class OverlapRenewer:
 
     def _renew(self, key: str, value: bytes, hold: _Hold) -> None:
         kv = self._kv()
-        hold.is_owner = kv.renew_lease(key, value, OVERLAP_LEASE_S) or (
-            hold.may_have_lapsed and kv.add_if_absent(key, value, OVERLAP_LEASE_S)
-        )
+        is_owner = kv.renew_lease(key, value, OVERLAP_LEASE_S)
+        if not is_owner and hold.may_have_lapsed:
+            is_owner = kv.add_if_absent(key, value, OVERLAP_LEASE_S)
+        hold.is_owner = is_owner
         hold.may_have_lapsed = False
 
     def _kv(self) -> AtomicKvStore:

@@ -63,7 +63,9 @@ class PauseWatch:
 
     def read_if_stale(self) -> bool:
         """Do as `read`, unless that was just done or has failed. A node without remote control does so after a claim."""
-        return not self._has_failed and time.monotonic() > self._read_at + _FRESH_S and self.read()
+        if self._has_failed or time.monotonic() <= self._read_at + _FRESH_S:
+            return False
+        return self.read()
 
     def watch(self, delivered_at: Callable[[], float], stopping: threading.Event) -> None:
         """Read when due, until `stopping` is set. `delivered_at` returns the monotonic time of the last delivery."""

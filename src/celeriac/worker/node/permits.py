@@ -183,8 +183,9 @@ class PermitStore:
             live = self._table.live_nodes(other_nodes)
             bucket = replace(bucket, kept=tuple(places for places in live.values() if places is not None))
             dead = other_nodes - live.keys()
-            for node in dead if self._leases_may_end() else ():
-                record = rules.with_places(record, node, 0)
+            if self._leases_may_end():
+                for node in dead:
+                    record = rules.with_places(record, node, 0)
         return replace(bucket, record=record)
 
     def _should_check_nodes(self, bucket: str, request: RequestPermits) -> bool:
@@ -230,12 +231,11 @@ class PermitStore:
             for name in tuple(self._used_keys):
                 self._table.add_recent_keys(name, self._used_keys.pop(name))
 
-        due_at = min(
-            min((self._gather_until.get(name, now) for name in self._unwritten), default=inf),
-            self._renew_at if self._places else inf,
-            self._announce_at if self._used_keys else inf,
-            now + _WATCH_S if self.is_watching else inf,
-        )
+        write_at = min((self._gather_until.get(name, now) for name in self._unwritten), default=inf)
+        renew_at = self._renew_at if self._places else inf
+        announce_at = self._announce_at if self._used_keys else inf
+        watch_at = now + _WATCH_S if self.is_watching else inf
+        due_at = min(write_at, renew_at, announce_at, watch_at)
         return None if due_at == inf else max(0.0, due_at - now)
 
     @property
@@ -363,7 +363,8 @@ class PermitService:
                 self._carry_out(effect)
 
             # A release is usually followed by a request for the same limit, and then one write serves both.
-            if self._permits is not None and (self._effects.empty() or wait_s is None or wait_s <= 0):
+            is_flush_due = wait_s is None or wait_s <= 0
+            if self._permits is not None and (self._effects.empty() or is_flush_due):
                 try:
                     wait_s = self._permits.flush()
                     self._watch_overrides(self._permits)
@@ -445,8 +446,8 @@ def require_state_store(app: WorkerApp, tasks: Mapping[str, Runnable]) -> None:
             return
 
 
-def _option_with_state(policy: TaskPolicy) -> str:
-    """Return an option of a task that needs the state store, or ""."""
+def _option_with_state(policy: TaskPolicy) -> str | None:
+    """Return an option of a task that needs the state store, if it has one."""
     limits = policy.limits or TaskLimits()
     used = {
         "rate_scope": limits.is_global,
@@ -456,4 +457,4 @@ def _option_with_state(policy: TaskPolicy) -> str:
         "debounce": policy.debounce,
         "durable": policy.is_durable,
     }
-    return next((option for option, value in used.items() if value), "")
+    return next((option for option, value in used.items() if value), None)

@@ -49,7 +49,8 @@ class RunCounter:
         with self._lock:
             if done is None:
                 self._adjustments[task] += 1
-            if job.is_failure_path or state == SKIPPED or is_postponed or not is_at_fault(job):
+            is_no_run = job.is_failure_path or state == SKIPPED or is_postponed
+            if is_no_run or not is_at_fault(job):
                 self._adjustments[task] -= 1
             elif state in {FAILURE, RETRY, REJECTED} and not is_expected:
                 runs = self._totals[task] + self._adjustments[task]

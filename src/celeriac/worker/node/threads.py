@@ -164,7 +164,9 @@ class LeaseRenewer(threading.Thread):
         while not self._stopping.is_set():
             now = self._clock.monotonic()
             if now + _EARLY_S >= renew_at:
-                renew_at = now + (renewal_s if self._renew() else retry_s)
+                is_renewed = self._renew()
+                pause_s = renewal_s if is_renewed else retry_s
+                renew_at = now + pause_s
             if now + _EARLY_S >= report_at:
                 report_at = now + report_s
                 if self._node.reporter is not None:
@@ -179,7 +181,8 @@ class LeaseRenewer(threading.Thread):
         self._stopping.set()
 
     def _renew(self) -> bool:
-        if self._clock.monotonic() - self._node.turn_started_at() > max(_STALL_S, 5 * self._lease_s):
+        turn_s = self._clock.monotonic() - self._node.turn_started_at()
+        if turn_s > max(_STALL_S, 5 * self._lease_s):
             self._report(
                 "node_stalled", "the node's main thread is stuck; ending the node so that its tasks are redelivered"
             )
@@ -373,7 +376,8 @@ def cancelled_by(request: Request) -> TasksCancelled | StampsRevoked | None:
         return None
 
     is_by_stamps = command.name == "revoke_by_stamped_headers"
-    if not (is_by_stamps or (command.name in {"revoke", "terminate"} and request.arguments.get("stored"))):
+    is_stored = command.name in {"revoke", "terminate"} and request.arguments.get("stored")
+    if not (is_by_stamps or is_stored):
         return None
 
     try:

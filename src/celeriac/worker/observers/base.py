@@ -181,7 +181,10 @@ class Observers:
             properties = arrival.delivery.message.properties
             if head is not None and head.id in self._set_aside:
                 self._set_aside.remove(head.id)
-            elif not (properties and COPY_BYTES in properties):  # the timer of a durable task may arrive after its end
+                continue
+
+            is_continuation = properties and COPY_BYTES in properties
+            if not is_continuation:  # the timer of a durable task may arrive after its end
                 rows.append((arrival.delivery, head))
         self._tell_each("on_received", rows)
         self.tell(self.watching, "before_dispatch")
@@ -190,7 +193,9 @@ class Observers:
         """Report jobs that were seen running, given as (child, job number, monotonic time)."""
         for child, seq, at in seen:
             job = self._job(child, seq)
-            if job is not None and not job.is_failure_path and seq not in self._started:
+            if job is None or job.is_failure_path:
+                continue
+            if seq not in self._started:
                 self._started.add(seq)
                 self.tell(self.watching, "on_started", job, self._context.pool.pid_of(child), at)
 
@@ -205,7 +210,8 @@ class Observers:
         was_reported = job.seq in self._started
         self._started.discard(job.seq)
 
-        if job.message_state == "lost" or job.phase == "confirming" or done.state == SKIPPED:
+        has_no_outcome = job.message_state == "lost" or job.phase == "confirming" or done.state == SKIPPED
+        if has_no_outcome:
             return
 
         if job.is_failure_path and done.state != SUCCESS:  # an atomic task may turn out to have committed
@@ -225,7 +231,8 @@ class Observers:
             self.tell(self.watching, "on_started", job, pid, at)
 
         is_interrupted = job.interrupted and job.final is not None and done.state in (FAILURE, RETRY)
-        self.tell(self.watching, "on_interrupted" if is_interrupted else "on_finished", job, done)
+        method = "on_interrupted" if is_interrupted else "on_finished"
+        self.tell(self.watching, method, job, done)
 
     def succeeded(self, child: int, frames: Sequence[DoneFrame], in_flight: Mapping[int, InFlightJob]) -> None:
         """Do what `finished` does, for successes of plain jobs."""
@@ -260,7 +267,8 @@ class Observers:
     def decided(self, task: str, final: FinalState) -> None:
         """Report a final state that the node has decided, if it takes the place of a run."""
         policy = self._context.state.tasks.get(task)
-        if final.state == REVOKED and policy is not None and policy.is_durable:
+        is_reported_by_child = final.state == REVOKED and policy is not None and policy.is_durable
+        if is_reported_by_child:
             return  # only its journal shows whether it had begun, so the child has reported that
         self._discarded(task, final.discard_reason)
 
@@ -278,10 +286,13 @@ class Observers:
         deliveries = self._context.claimed_deliveries
         rows = [(item, None if item.receipt is None else deliveries.get(item.receipt)) for item in items]
         for item, delivery in rows:
-            if delivery is not None and (item.is_move or (type(item.verdict) is Release and not item.verdict.crashed)):
-                if len(self._set_aside) >= _SET_ASIDE_MAX:
-                    self._set_aside.clear()
-                self._set_aside.add(delivery.message.id)
+            if delivery is not None:
+                is_given_back = item.is_move or (type(item.verdict) is Release and not item.verdict.crashed)
+                if is_given_back:
+                    if len(self._set_aside) >= _SET_ASIDE_MAX:
+                        self._set_aside.clear()
+                    self._set_aside.add(delivery.message.id)
+
             if item.ended is not None and item.head is not None:
                 self.tell(self.watching, "on_ended", item.head, delivery, item.ended)
 
@@ -294,12 +305,14 @@ class Observers:
         jobs = [in_flight[seq] for seq in gone.running if seq in in_flight and seq not in finished]
 
         for job in jobs:
-            if not (job.is_failure_path or job.message_state == "lost"):
-                self._context.runs.add_unsuccessful(job, None)
-                at = gone.started_at.get(job.seq)
-                if at is not None and job.seq not in self._started:
-                    self.tell(self.watching, "on_started", job, gone.pid, at)
-                self.tell([*self.watching, *self.reading], "on_killed", job, gone.pid, at, gone.logs.get(job.seq, b""))
+            if job.is_failure_path or job.message_state == "lost":
+                continue
+
+            self._context.runs.add_unsuccessful(job, None)
+            at = gone.started_at.get(job.seq)
+            if at is not None and job.seq not in self._started:
+                self.tell(self.watching, "on_started", job, gone.pid, at)
+            self.tell([*self.watching, *self.reading], "on_killed", job, gone.pid, at, gone.logs.get(job.seq, b""))
 
         self._started.difference_update(in_flight)
         self.tell(self.watching, "on_child_lost", gone.child, gone.status, jobs)

@@ -70,6 +70,8 @@ class EventObserver(NodeObserver):
             return
 
         eta_at = delivery.message.eta_at
+        eta = None if eta_at is None else _iso(eta_at)
+        expires = None if head.expires_at is None else _iso(head.expires_at)
         fields = {
             "uuid": head.id,
             "name": head.shadow or head.task,
@@ -78,8 +80,8 @@ class EventObserver(NodeObserver):
             "root_id": head.root_id,
             "parent_id": head.parent_id,
             "retries": head.retries,
-            "eta": None if eta_at is None else _iso(eta_at),
-            "expires": None if head.expires_at is None else _iso(head.expires_at),
+            "eta": eta,
+            "expires": expires,
         }
         self._note("task-received", self._clock.wall(), fields)
 
@@ -143,7 +145,9 @@ class EventObserver(NodeObserver):
         if final.state == REVOKED:
             terminated = "terminated" in final.args
             signum = self._signals.pop(head.id, None)
-            fields.update(terminated=terminated, signum=signum if terminated else None, expired="expired" in final.args)
+            if not terminated:
+                signum = None
+            fields.update(terminated=terminated, signum=signum, expired="expired" in final.args)
             self._note("task-revoked", now, fields)
             return
 

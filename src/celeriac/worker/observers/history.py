@@ -33,7 +33,7 @@ from celeriac._core.model.workflows.derived_ids import is_derived
 from celeriac._core.monitoring.history.runs import CAUSE_TEXTS, INTERRUPTED, TaskRun, WorkflowStep
 from celeriac._core.monitoring.history.search import as_history_store
 from celeriac._core.monitoring.history.steps import KnownPlaces, following_steps, place_of
-from celeriac._core.monitoring.history.workflows import EXPIRED_ERROR, StepEvent, WorkflowPlace
+from celeriac._core.monitoring.history.workflows import EXPIRED_ERROR, MergeResult, StepEvent, WorkflowPlace
 from celeriac._core.monitoring.history.writer import HistoryWriter
 from celeriac._core.monitoring.queue_age import wait_of
 from celeriac._core.runtime.throttle import LogOnce
@@ -129,7 +129,8 @@ class HistoryRecorder(NodeObserver):
     def on_interrupted(self, job: InFlightJob, done: DoneFrame) -> None:
         """Remember the log lines of a run until the node has decided its state."""
         start = self._started.get(job.head.id, _NOT_STARTED)
-        self._started[job.head.id] = replace(start, log=(done.summary or _NO_SUMMARY).log)
+        summary = done.summary or _NO_SUMMARY
+        self._started[job.head.id] = replace(start, log=summary.log)
 
     def on_killed(self, job: InFlightJob, pid: int, at: float | None, log: bytes) -> None:
         """Do the same for a run whose process has ended."""
@@ -169,7 +170,9 @@ class HistoryRecorder(NodeObserver):
                 summary = OutcomeSummary(CAUSE_TEXTS[verdict.interruption])
                 head = decode_head(delivery.message, self._accept)
                 hidden = self._hidden_in(head.task)
-                self._record(hidden.in_fields(head) if hidden else head, delivery, INTERRUPTED, summary)
+                if hidden:
+                    head = hidden.in_fields(head)
+                self._record(head, delivery, INTERRUPTED, summary)
 
     def _record(
         self,
@@ -182,19 +185,36 @@ class HistoryRecorder(NodeObserver):
         sent: Sequence[Message] = (),
         usage: Usage | None = None,
     ) -> None:
-        root_id = head.root_id
+        root_id = None if head.root_id == head.id else head.root_id
         now = time.time()
         start = self._started.pop(head.id, _NOT_STARTED)
         log = summary.log or start.log
+        log_lines = decode_log(log) if log else ()
         started_at = None if start.at is None else now - (time.monotonic() - start.at)
-        own_usage = usage if usage is not None and usage.runs == 1 else None
+
+        message = None
+        queue = ""
+        starts = 0
+        wait_s = None
+        if delivery is not None:
+            message = delivery.message
+            queue = message.queue
+            starts = delivery.history or 0
+            if started_at is not None:
+                wait_s = wait_of(delivery, head, started_at)
+
+        cpu_s = None
+        growth_bytes = None
+        if usage is not None and usage.runs == 1:  # a measurement may cover several runs
+            cpu_s = usage.cpu_s
+            growth_bytes = usage.growth_bytes
 
         run = TaskRun(
             ended_at=now,
             id=head.id,
             name=head.shadow or head.task,
             state=state,
-            queue="" if delivery is None else delivery.message.queue,
+            queue=queue,
             worker=self._hostname,
             release=self._release,
             runtime_s=runtime_s,
@@ -203,20 +223,20 @@ class HistoryRecorder(NodeObserver):
             outcome=summary.text,
             traceback=summary.traceback,
             retries=head.retries,
-            starts=0 if delivery is None else delivery.history or 0,
-            root_id=None if root_id == head.id else root_id,
+            starts=starts,
+            root_id=root_id,
             parent_id=head.parent_id,
             group_id=head.group,
             started_at=started_at,
             pid=start.pid,
-            log=decode_log(log) if log else (),
+            log=log_lines,
             durable_steps=summary.durable_steps,
-            wait_s=None if delivery is None or started_at is None else wait_of(delivery, head, started_at),
-            cpu_s=None if own_usage is None else own_usage.cpu_s,
-            memory_growth_bytes=None if own_usage is None else own_usage.growth_bytes,
+            wait_s=wait_s,
+            cpu_s=cpu_s,
+            memory_growth_bytes=growth_bytes,
         )
 
-        self._queue(run, head, None if delivery is None else delivery.message, sent)
+        self._queue(run, head, message, sent)
 
     def _queue(self, run: TaskRun, head: Head, message: Message | None, sent: Sequence[Message]) -> None:
         """Leave a run to the history thread, with its messages if it may be part of a workflow."""
@@ -224,7 +244,8 @@ class HistoryRecorder(NodeObserver):
             self._held.pop(head.id, None)
         # A message that is not JSON always looks linked, so a successful one needs another sign of a workflow.
         is_linked = head.linked and (run.state != SUCCESS or head.parent_id)
-        if sent or is_linked or head.group or (head.parent_id and is_derived(head.id)):
+        may_be_in_workflow = sent or is_linked or head.group or (head.parent_id and is_derived(head.id))
+        if may_be_in_workflow:
             self._linked.append((run, head, message, sent))
         else:
             self._runs.append(run)
@@ -251,7 +272,8 @@ class HistoryRecorder(NodeObserver):
 
     def _read_workflows(self) -> None:
         for task_id in list(self._held):
-            if (held := self._held.pop(task_id, None)) is not None:
+            held = self._held.pop(task_id, None)
+            if held is not None:
                 at, head, held_message = held
                 if place := place_of(head, self._decode(held_message)):
                     self._events.append(StepEvent(at, head.id, head.shadow or head.task, RECEIVED, place))
@@ -268,7 +290,9 @@ class HistoryRecorder(NodeObserver):
                 if request is not None and place is not None:
                     self._places.add(head, request, place)
 
-            self._runs.append(replace(run, steps=_steps(run, request, sent, planned)) if sent or planned else run)
+            if sent or planned:
+                run = replace(run, steps=_steps(run, request, sent, planned))
+            self._runs.append(run)
             if place is not None:
                 self._events.append(_event(run, place))
 
@@ -280,7 +304,11 @@ class HistoryRecorder(NodeObserver):
 
     def _planned(self, run: TaskRun, request: RequestFields | None) -> Sequence[WorkflowStep]:
         """Return the later tasks that a message names, unless the run of an earlier step has recorded them."""
-        if request is not None and (run.state != SUCCESS or run.group_id or not run.parent_id):
+        if request is None:
+            return ()
+
+        are_recorded = run.state == SUCCESS and not run.group_id and run.parent_id
+        if not are_recorded:
             with suppress(CeleriacError):
                 return following_steps(request)
         return ()
@@ -306,10 +334,10 @@ class HistoryRecorder(NodeObserver):
     def _merge(self) -> None:
         ends_at = time.monotonic() + _FLUSH_S
         while self._has_unmerged and time.monotonic() < ends_at:
-            has_more = self._writer.workflows.merge()
-            self._has_unmerged = has_more is not False
-            if has_more is None:
-                break  # another process is merging, and may have missed the latest events
+            result = self._writer.workflows.merge()
+            self._has_unmerged = result is not MergeResult.DONE
+            if result is MergeResult.LOCKED:
+                break  # the process that is merging may have missed the latest events
 
     def _trim(self) -> None:
         if time.monotonic() >= self._trim_at:
@@ -328,15 +356,18 @@ def _steps(
     """Return the later tasks of a run's workflow: those that it has sent, and those that are planned."""
     after = (run.id,)
     callbacks: Sequence[object] = ()
-    if request is not None and request.chord is not None and run.group_id and run.state == SUCCESS:
-        after = (run.group_id,)
-        callbacks = [each.get("task") for each in request.callbacks or ()]
+    if request is not None and run.group_id:
+        may_have_sent_body = request.chord is not None and run.state == SUCCESS
+        if may_have_sent_body:
+            after = (run.group_id,)
+            callbacks = [each.get("task") for each in request.callbacks or ()]
 
-    steps = [
-        WorkflowStep(each.id, each.task, (run.id,) if each.task in callbacks else after)
-        for each in sent[:_STEPS_MAX]
-        if each.id != run.id and COPY_BYTES not in each.properties  # the wakeup of a caller is no later task
-    ]
+    steps: list[WorkflowStep] = []
+    for message in sent[:_STEPS_MAX]:
+        if message.id == run.id or COPY_BYTES in message.properties:  # the wakeup of a caller is no later task
+            continue
+        follows = (run.id,) if message.task in callbacks else after
+        steps.append(WorkflowStep(message.id, message.task, follows))
     return tuple(dict.fromkeys([*steps, *planned[:_STEPS_MAX]]))
 
 

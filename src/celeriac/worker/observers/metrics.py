@@ -102,15 +102,17 @@ class WorkerMetrics(NodeObserver):
                 self._memory.labels(name).set(size)
 
     def _count(self, task: str, state: str) -> None:
-        self._outcomes.labels(task if task in self._tasks else UNREGISTERED, state).inc()
+        name = task if task in self._tasks else UNREGISTERED
+        self._outcomes.labels(name, state).inc()
 
     def render(
         self, engine: EngineState | None, queues: Sequence[tuple[QueueCounts, ReadyAge | None]], *, is_ready: bool
     ) -> bytes:
         """Return all metrics in Prometheus' text format. Calls must not overlap."""
         self._measure_memory()
-        for pool in () if engine is None else pool_use(engine):
-            self._slots.labels(pool.name).set(pool.slots)
-            self._busy.labels(pool.name).set(pool.busy)
+        if engine is not None:
+            for pool in pool_use(engine):
+                self._slots.labels(pool.name).set(pool.slots)
+                self._busy.labels(pool.name).set(pool.busy)
         self._ready.set(is_ready)
         return generate_latest(self._registry) + render(queue_families(queues))

@@ -85,6 +85,8 @@ class SignalObserver(NodeObserver):
 
     def on_ended(self, head: Head, delivery: Delivery | None, final: FinalState) -> None:
         """Send `task_revoked`, or call `Request.on_failure`."""
-        if head.task in self._notifier.tasks and (head.task in self._hooked or final.state == REVOKED):
+        if head.task not in self._notifier.tasks:
+            return
+        if head.task in self._hooked or final.state == REVOKED:
             bare = delivery or Delivery(Message(head.id, head.task, "", b"", b""), Receipt(0, 0))
             self._queue(self._notifier.end, bare, head, final)

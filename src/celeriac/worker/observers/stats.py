@@ -64,7 +64,8 @@ class _Runs(Struct):
         wait_s = wait_of(job.arrival.delivery, job.head, started_at)
         if wait_s is not None:
             is_sampled = len(self.run_times_s) > _EXACT_WAITS_MAX
-            (self.sampled_waits_s if is_sampled else self.waits_s).append(wait_s)
+            waits_s = self.sampled_waits_s if is_sampled else self.waits_s
+            waits_s.append(wait_s)
 
     def summarize(self) -> Summary:
         summary = self.summary
@@ -130,13 +131,16 @@ class StatsRecorder(NodeObserver):
                 runs = collected[job.head.task][frame.split]
                 runs.run_times_s.append(frame.runtime_s)
                 if frame.state != SUCCESS:
-                    runs.summary.failures += frame.state == FAILURE and is_at_fault(job)
-                    runs.summary.retries += frame.state == RETRY
+                    if frame.state == FAILURE and is_at_fault(job):
+                        runs.summary.failures += 1
+                    elif frame.state == RETRY:
+                        runs.summary.retries += 1
                 if frame.usage is not None:
                     runs.add_usage(frame.usage)
 
                 count = len(runs.run_times_s)
-                if count <= _EXACT_WAITS_MAX or not count % _WAIT_SAMPLE_RUNS:
+                is_wait_measured = count <= _EXACT_WAITS_MAX or count % _WAIT_SAMPLE_RUNS == 0
+                if is_wait_measured:
                     runs.add_wait(job, now - frame.runtime_s)
 
     def on_successes(self, task: str, frames: Sequence[DoneFrame], in_flight: Mapping[int, InFlightJob]) -> None:

@@ -16,6 +16,7 @@ import threading
 import time
 from collections.abc import Callable
 from functools import wraps
+from types import FrameType
 from typing import ParamSpec, TypeVar
 
 P = ParamSpec("P")
@@ -36,9 +37,12 @@ class InterruptPhase(enum.Enum):
 
 
 class Guard:
-    """The interrupt state of one thread. All methods except `interrupt` must be called on that thread."""
+    """The interrupt state of one thread. Other threads may call only `interrupt` and `suspended_frame`."""
 
     __slots__ = ("inside", "pending_interrupt")
+
+    is_green = False
+    """Whether it guards a greenlet, which shares its thread with others."""
 
     def __init__(self) -> None:
         self.inside = 0
@@ -134,6 +138,10 @@ class Guard:
             send()
             self.pending_interrupt = InterruptPhase.SENT
         return True
+
+    def suspended_frame(self) -> FrameType | None:
+        """Return the frame in which the guarded greenlet waits, or None if it is running or this guards a thread."""
+        return None
 
     def _await_check(self) -> None:
         for _ in range(_CHECK_PAUSES_MAX):

@@ -14,6 +14,7 @@ import os
 import time
 from collections.abc import Collection, Sequence
 from contextlib import suppress
+from enum import Enum, auto
 from typing import Literal
 
 import msgspec
@@ -248,6 +249,17 @@ def _record_key(listed_key: bytes) -> bytes:
     return listed_key[len(key_at(listed_key.partition(b"\0")[0], 0)) :]
 
 
+class MergeResult(Enum):
+    """What is left after `WorkflowIndex.merge`."""
+
+    DONE = auto()
+    """All events that it found are merged."""
+    MORE = auto()
+    """The batch was full, so there may be more events."""
+    LOCKED = auto()
+    """There are events, but another process is merging."""
+
+
 class WorkflowIndex:
     """The records of workflows in one store. Its methods raise the errors of the store."""
 
@@ -276,12 +288,15 @@ class WorkflowIndex:
             self._store.write_sorted(encode_events(events))
             self.merge()
 
-    def merge(self) -> bool | None:
-        """Merge one batch of events. Return whether there may be more, or None if another process is merging."""
+    def merge(self) -> MergeResult:
+        """Merge one batch of events, unless another process is merging."""
         keys = self._store.scan_sorted(_span(_EVENTS, None), _KEYS_PER_MERGE)
+        if not keys:
+            return MergeResult.DONE
+
         owner = os.urandom(6)
-        if not keys or not self._kv.add_if_absent(_LOCK_KEY, owner, _LOCK_S):
-            return None if keys else False
+        if not self._kv.add_if_absent(_LOCK_KEY, owner, _LOCK_S):
+            return MergeResult.LOCKED
 
         try:
             events: dict[bytes, list[StepEvent]] = {}
@@ -293,7 +308,7 @@ class WorkflowIndex:
         finally:
             self._kv.compare_and_set(_LOCK_KEY, owner, None, None)
 
-        return len(keys) == _KEYS_PER_MERGE
+        return MergeResult.MORE if len(keys) == _KEYS_PER_MERGE else MergeResult.DONE
 
     def _update(self, events: dict[bytes, list[StepEvent]], merged: Collection[bytes]) -> None:
         entries: dict[bytes, bytes] = {}
@@ -308,7 +323,8 @@ class WorkflowIndex:
             for event in own:
                 record.add(event)
 
-            if not record.is_ended or record.steps or record.succeeded != record.total:
+            is_complete = record.is_ended and not record.steps and record.succeeded == record.total
+            if not is_complete:
                 entries[key] = _encode(record)
                 entries[_listed_key(key, record)] = b""
                 added += 1
@@ -336,14 +352,16 @@ class WorkflowIndex:
         listed: list[bytes] = []
         for term, kept_from_at in ((b"wclosed", now - _CLOSED_KEPT_S), (b"wfailed", before_at), (b"wopen", before_at)):
             old = self._store.scan_sorted(_span(term, kept_from_at), _TRIM_RECORDS)
-            if (wanted := min(excess - len(listed), _TRIM_RECORDS)) > len(old):
+            wanted = min(excess - len(listed), _TRIM_RECORDS)
+            if wanted > len(old):
                 old = self._store.scan_sorted(_span(term, None), wanted)
             listed += old
 
         if listed:
             self._store.write_sorted({}, [*listed, *map(_record_key, listed)])
         if listed or excess > 0:  # an excess without records means that someone has emptied the history
-            self._kv.incr(_TOTAL_KEY, -(len(listed) or total), None)
+            gone_count = len(listed) if listed else total
+            self._kv.incr(_TOTAL_KEY, -gone_count, None)
         return len(listed) >= _TRIM_RECORDS
 
     def _read(self, keys: Sequence[bytes]) -> list[WorkflowRecord | None]:
