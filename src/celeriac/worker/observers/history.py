@@ -163,8 +163,10 @@ class HistoryRecorder(NodeObserver):
         verdict = Release() if item.is_move else item.verdict
         if type(verdict) is not Release or delivery is None:
             return
+
         if not verdict.after_s:  # another worker may finish the whole workflow before the next write of this one
             self._held.pop(delivery.message.id, None)
+
         if verdict.interruption and item.ended is None:
             with suppress(CeleriacError):  # it was decoded before its run
                 summary = OutcomeSummary(CAUSE_TEXTS[verdict.interruption])
