@@ -172,14 +172,18 @@ def _carry_out(
     `ended` is what `execute` has returned or raised, if the body has already run without a builder.
     """
     run = builder.run
-    if RUN_WRAPPERS and not is_wrapped and ended is None:
+    needs_wrapper = RUN_WRAPPERS and not is_wrapped and ended is None
+    if needs_wrapper:
         return RUN_WRAPPERS[0](run, partial(_carry_out, tasks, message, slot, builder, guards, is_wrapped=True))
+
     request = builder.source.request
     run.guard = slot.guard
     slot.run = run
+    # An interrupt that arrived before the job had a run is raised as soon as the body starts.
     if slot.early is not None:
         run.broken_by = slot.early
         slot.early = None
+
     try:
         if builder.signals is not None:
             builder.signals.prerun()
@@ -196,10 +200,13 @@ def _carry_out(
             )
         else:
             outcome = _finalize_late(builder, ended)
+
         if run.inherited_arguments:
             _warn_of_changed_arguments(message, builder)
-        if builder.workflow is not None or run.retry_calls or outcome.state in _HANDED_OVER:
+        may_have_successors = builder.workflow is not None or run.retry_calls or outcome.state in _HANDED_OVER
+        if may_have_successors:
             outcome = builder.end_workflow(outcome)
+
         result = builder.performed(outcome)
         for guard in guards:
             guard.record_outcome(outcome, result)
@@ -216,8 +223,10 @@ def _carry_out(
             guard.stop()
         if UNFINISHED_LINES:
             flush_unfinished_lines()
+
     if builder.signals is not None:
         _send_last_signals(builder, outcome)
+
     run.is_over = True
     if run.thread_calls and run.interrupted_by:
         result = _after_thread_calls(slot.env, run, result)
@@ -287,10 +296,13 @@ async def perform_async(
     task = tasks.get(message.task)
     has_blocking_guards = task is not None and cast("GuardSource", task._celeriac).has_blocking_guards()
     may_have_ended_member = history and _is_linked(message, slot.env)
-    if message.content_type == BLOB or has_blocking_guards or is_watched(message) or may_have_ended_member:
+
+    uses_store = message.content_type == BLOB or has_blocking_guards or is_watched(message) or may_have_ended_member
+    if uses_store:
         admitted = await run_in_thread(begin, message)
     else:
         admitted = begin(message)
+
     if isinstance(admitted, JobResult):
         return admitted
     return await _carry_out_async(tasks, message, slot, admitted.builder, admitted.guards)
@@ -312,12 +324,14 @@ async def _carry_out_async(
     """Like `_carry_out`, on the running loop."""
     slot.run = builder.run
     builder.run.is_on_loop = True
+
     try:
         if builder.signals is not None:
             set_current_run(builder.run)
             builder.signals.prerun()
             await _call_deferred(builder.run)
             _store_start(builder)
+
         outcome = await execute_async(
             builder.run,
             builder.fields.args,
@@ -327,12 +341,18 @@ async def _carry_out_async(
             hook_failed=builder.hook_failed,
             translate=unwrap_interrupt,
         )
+
         if builder.run.inherited_arguments:
             _warn_of_changed_arguments(message, builder)
         if builder.calls_in_place(outcome):  # may block, so keep it off the loop
             outcome = await run_in_thread(builder.end_workflow, outcome)
-        elif builder.workflow is not None or builder.run.retry_calls or outcome.state in _HANDED_OVER:
-            outcome = builder.end_workflow(outcome)
+        else:
+            may_have_successors = (
+                builder.workflow is not None or builder.run.retry_calls or outcome.state in _HANDED_OVER
+            )
+            if may_have_successors:
+                outcome = builder.end_workflow(outcome)
+
         if builder.has_large_payloads():
             result = await run_in_thread(builder.performed, outcome)
         else:
@@ -352,11 +372,13 @@ async def _carry_out_async(
             guard.stop()
         if UNFINISHED_LINES:
             flush_unfinished_lines()
+
     if builder.signals is not None:
         builder.send_postrun(outcome)
         await _call_deferred(builder.run)
         if outcome.raised is not None:
             release(outcome.raised)
+
     builder.run.is_over = True
     if builder.run.thread_calls and builder.run.interrupted_by:
         result = await run_in_thread(partial(_after_thread_calls, slot.env, builder.run), result)
@@ -412,6 +434,7 @@ class JobSlot(ExecutionSlot):
     def perform(self, job: JobFrame) -> JobResult:
         """Run one job. Raises only exceptions that must end the process."""
         final_state = None if job.final_state is None else FinalState(*job.final_state)
+
         self.job = job
         self.wants_summary = job.wants_summary
         self.is_cancelled = job.is_cancelled
@@ -419,9 +442,13 @@ class JobSlot(ExecutionSlot):
         self.may_stay = job.may_stay
         self.is_store_down = job.is_store_down
         self.log.seq = job.seq
+
         try:
-            if job.is_plain and final_state is None and (builder := self._begin_plain(job)):
-                return _carry_out(self._tasks, job.message, self, builder)
+            if job.is_plain and final_state is None:
+                builder = self._begin_plain(job)
+                if builder is not None:
+                    return _carry_out(self._tasks, job.message, self, builder)
+
             if job.message.headers.find(TICK_BYTES) >= 0:
                 return self._perform_tick(job, final_state)
             return perform(self._tasks, job.message, self, history=job.history, final_state=final_state)
@@ -441,20 +468,24 @@ class JobSlot(ExecutionSlot):
         task = self._tasks.get(message.task)
         if task is None:
             return None
+
         policy = task._celeriac.policy
         if self._plain_policies.get(message.task) is not policy:
             if not is_plain_task(policy):
                 return None
             self._plain_policies[message.task] = policy
+
         request = decode_lazily(message, self.env.accept)
         if request is None:
             return None
         source = RequestSource(request, policy, self.env.run_environment)
         builder = _builder_of(task, source, self, message, job.ignore_result)
+
         if has_run_receivers():
             builder.signals = RunSignals(builder.run, source.fields)
         if builder.signals is not None or task._celeriac.own_hooks:
             builder.run.hooks = RunHooks(self.run_coroutine.run_hook)
+
         if not builder.ignored:
             _report_start(builder, history=0)
         return builder
@@ -464,16 +495,16 @@ class JobSlot(ExecutionSlot):
         task = self._tasks.get(name)
         policy = self._plain_policies.get(name)
         env = self.env
-        if (
-            task is None
-            or policy is None
-            or policy is not task._celeriac.policy
-            or task._celeriac.own_hooks
-            or has_run_receivers()
-        ):
+
+        if task is None or policy is None:
             return self.perform
-        if policy.track_started or env.results.track_started:
+        if policy is not task._celeriac.policy:  # its options have changed since they passed the allow-list
             return self.perform
+
+        calls_user_code = task._celeriac.own_hooks or has_run_receivers()
+        if calls_user_code or policy.track_started or env.results.track_started:
+            return self.perform
+
         return self._series_performer(task, policy)
 
     def _series_performer(self, task: Runnable, policy: TaskPolicy) -> SeriesPerformer:
@@ -486,15 +517,18 @@ class JobSlot(ExecutionSlot):
             request = None if has_run_receivers() else decode_lazily(message, env.accept)
             if request is None:
                 return self.perform(job)
+
             self.job = job
             self.log.seq = job.seq
             source = RequestSource(request, policy, env.run_environment)
             run = Run(task, source.context(message.id), collects, self.log, self.waiting, env.propagates, self.guard)
+
             ignores_result = policy.ignore_result if job.ignore_result is None else job.ignore_result
             ignored = ignores_result or (env.results.is_disabled and not policy.has_own_backend)
             try:
                 ended: Outcome | BaseException | None = None
-                if ignored and not (is_observed or job.wants_summary):
+                is_quiet = ignored and not (is_observed or job.wants_summary)
+                if is_quiet:
                     end = self._execute_quietly(run, request)
                     if isinstance(end, (float, int)):
                         return end
@@ -519,14 +553,21 @@ class JobSlot(ExecutionSlot):
         self.run = run
         if self.early is not None:
             return None
+
         try:
             outcome = execute(run, request.args, request.kwargs, self.env.clock, run_coroutine=self.run_coroutine)
         except BaseException as error:  # noqa: BLE001 - raised again in `_carry_out`
             return error
-        if outcome.state != states.SUCCESS or run.is_copy or run.retry_calls or run.interrupted_by or UNFINISHED_LINES:
+
+        if outcome.state != states.SUCCESS:
             return outcome
-        if not LINKS.isdisjoint(run.context.__dict__):
+        has_work_left = run.is_copy or run.retry_calls or run.interrupted_by or UNFINISHED_LINES
+        if has_work_left:
             return outcome
+        may_have_changed_links = not LINKS.isdisjoint(run.context.__dict__)
+        if may_have_changed_links:
+            return outcome
+
         self.run = None
         run.is_over = True
         return outcome.runtime_s
@@ -601,6 +642,7 @@ def _begin(
     env = slot.env
     if final_state is not None and final_state.unsent:
         return _fail_unsent(tasks, slot, final_state)
+
     try:
         whole_message = message
         if message.content_type == BLOB:
@@ -610,13 +652,18 @@ def _begin(
         return _postpone(tasks, message, env, error, final_state)
     except DecodeError as error:
         return _unreadable(tasks, message, env, error, final_state)
+
     if fields.task == UNLOCK_TASK and slot.revoked_owners:
         fields = _as_step_before_body(fields)
+
     task = tasks.get(fields.task)
     if task is not None:
         builder = _new_builder(task, fields, slot, history)
         prepared = _prepare_run(DeliveredCall(tasks, message, slot, builder, history), final_state)
-        return _end_members(builder.env, builder.workflow, prepared) if isinstance(prepared, JobResult) else prepared
+        if isinstance(prepared, JobResult):
+            return _end_members(builder.env, builder.workflow, prepared)
+        return prepared
+
     if final_state is None:
         return JobResult(states.REJECTED, Bury(f"task {fields.task!r} is not registered here", parked=True))
     if hides_all(fields):
@@ -637,10 +684,12 @@ def _new_builder(task: Runnable, fields: RequestFields, slot: ExecutionSlot, his
     policy = task._celeriac.policy
     if policy.hidden is not None:  # its sender may not have hidden them
         fields = policy.hidden.in_fields(fields)
+
     redelivered = history > 0
     attempt = _attempt_number(policy, history) if history else 1
     source = RequestSource(fields, policy, slot.env.run_environment, redelivered, attempt)
     builder = _builder_of(task, source, slot, fields, fields.ignore_result)
+
     if slot.is_store_down:
         builder.run.context.update(_is_store_down=True)
     if not fields.kwargsrepr and hides_all(fields):
@@ -683,15 +732,18 @@ def _prepare_run(delivery: DeliveredCall, final_state: FinalState | None) -> _Ad
                 each.record_answer(decision)
             return decision
         final_state = decision
+
     _attach_hooks(builder, delivery.slot)
     if builder.fields.is_linked:
         refused = _open_workflow(delivery.tasks, delivery.message, builder, delivery.slot, final_state)
         if refused is not None:
             return refused
+
     if final_state is not None:
         if builder.workflow is not None:
             builder.workflow.revoked_owners = delivery.slot.revoked_owners
         return _run_failure_path(builder, guards, final_state)
+
     _report_start(builder, delivery.history)
     for guard in guards:
         guard.start()
@@ -724,9 +776,12 @@ def _store_start(builder: OutcomeBuilder) -> None:
     tracks_start = builder.env.results.track_started if policy.track_started is None else policy.track_started
     durable = builder.run.durable
     if durable is not None and durable.follows_retry:  # a suspension stores no state, so RETRY would outlast the retry
-        builder.report_start(states.STARTED if tracks_start else states.PENDING)
-    elif tracks_start and (durable is None or not durable.has_custom_state()):
-        builder.report_start()
+        state = states.STARTED if tracks_start else states.PENDING
+        builder.report_start(state)
+    elif tracks_start:
+        has_custom_state = durable is not None and durable.has_custom_state()
+        if not has_custom_state:
+            builder.report_start()
 
 
 def _open_workflow(
@@ -739,6 +794,7 @@ def _open_workflow(
     """Read what follows a linked task. Return the job's result instead if that fails and the task must not run."""
     env = builder.env
     can_postpone = final_state is None and builder.policy.acks_late is not False
+
     try:
         builder.workflow = read_workflow(env, tasks, builder.run, builder.fields)
         # The members of a chord must agree on the ids in its body.
@@ -768,6 +824,7 @@ def _fail_after_body(
 ) -> JobResult:
     """Fail a task whose body has ended but whose outcome could not be processed. The body is not run again."""
     builder.workflow = None  # the failure path ends the workflow instead
+
     if isinstance(error, INTERRUPT_ERRORS):  # a second time limit, raised while the first was being handled
         builder.run.in_body = False
         if slot.guard is not None:
@@ -781,6 +838,7 @@ def _fail_after_body(
                 f"the task ran, but processing its outcome raised {format_exception(shown_error(builder.fields, error))}",
             ),
         )
+
     try:
         return perform(tasks, message, slot, final_state=final)
     except BaseException as again:  # noqa: BLE001 - give up on hooks and workflow, and keep the message as a dead letter
@@ -813,7 +871,8 @@ def _postpone(
     For a run that is only being concluded, the node knows whether it is acknowledged.
     """
     task = tasks.get(message.task)
-    if final_state is None and task is not None and task._celeriac.policy.acks_late is False:
+    is_acknowledged = final_state is None and task is not None and task._celeriac.policy.acks_late is False
+    if is_acknowledged:
         return _unreadable(tasks, message, env, DecodeError(f"its arguments cannot be loaded: {error}"), final_state)
     log_tasks.message_postponed(message.id, message.task, error)
     return JobResult(states.REJECTED, Release(UNAVAILABLE_DELAY_S))
@@ -822,6 +881,7 @@ def _postpone(
 def _run_failure_path(builder: OutcomeBuilder, guards: Sequence[RunGuard], final: FinalState) -> JobResult:
     """End a task in a final state without running its body: call its hooks, and build its record and follow-ups."""
     outcome = _outcome_of(final)
+
     token = enter_run(builder.run)
     try:
         builder.store_error(outcome, final.state)
@@ -830,18 +890,21 @@ def _run_failure_path(builder: OutcomeBuilder, guards: Sequence[RunGuard], final
     finally:
         leave_run(token)
         builder.run.is_over = True
+
     if builder.requeue_after_s:  # nothing of this outcome is committed yet
         return JobResult(states.REJECTED, Release(builder.requeue_after_s))
+
     for guard in guards:
         guard.record_final_state(outcome)
     verdict = builder.failure_verdict(outcome.error) if final.state == states.FAILURE else ACK
+    summary = OutcomeSummary(discard_reason=final.discard_reason) if final.discard_reason else None
     return JobResult(
         final.state,
         verdict,
         runtime_s=0.0,
         records=builder.records(),
         follow_ups=builder.messages(),
-        summary=OutcomeSummary(discard_reason=final.discard_reason) if final.discard_reason else None,
+        summary=summary,
     )
 
 
@@ -877,12 +940,14 @@ def _fail_unknown(
     sender = next(iter(tasks.values()), None)
     if sender is None or not fields.is_linked:
         return JobResult(final.state, ACK, 0.0, records)
+
     run = Run(sender, context_of(fields, TaskPolicy(fields.task), env.run_environment), collects=True)
     try:
         workflow = read_workflow(env, tasks, run, fields)
     except (DecodeError, BackendError, NotImplementedError):
         workflow = fallback_workflow(env, tasks, run, fields)
     workflow.revoked_owners = revoked_owners
+
     outcome = _outcome_of(final)
     try:
         workflow.end(outcome)
@@ -891,6 +956,7 @@ def _fail_unknown(
         log_tasks.chord_update_failed(fields, error)
         if isinstance(error, BackendUnavailable):
             return JobResult(states.REJECTED, Release(UNAVAILABLE_DELAY_S))
+
     result = JobResult(
         final.state,
         ACK,
@@ -906,6 +972,7 @@ def _refuse(builder: OutcomeBuilder, error: Exception) -> JobResult:
     refused = CeleriacError(f"not run: {error}")
     outcome = raised_outcome(refused)
     builder.store_error(outcome, states.FAILURE)
+
     if builder.workflow is not None:
         try:
             builder.workflow.end(outcome)
@@ -913,6 +980,7 @@ def _refuse(builder: OutcomeBuilder, error: Exception) -> JobResult:
                 builder.workflow.count_in_chord(outcome)
         except BackendError as backend_error:
             log_tasks.chord_update_failed(builder.fields, backend_error)
+
     log_tasks.message_refused(builder.fields, refused)
     verdict = Bury(reason_of(refused), error=builder.error_summary(refused))
     return JobResult(states.FAILURE, verdict, runtime_s=0.0, records=builder.records(), follow_ups=builder.messages())
@@ -923,9 +991,11 @@ def _unreadable(
 ) -> JobResult:
     """Dead-letter a message that cannot be decoded and record FAILURE, without running the task or its hooks."""
     task = tasks.get(message.task)
+    policy = None if task is None else task._celeriac.policy
     state = states.FAILURE if final_state is None else final_state.state
     cause = error if final_state is None else exception_of(final_state)
-    records = _bare_records(message, env, cause, state, None if task is None else task._celeriac.policy)
+    records = _bare_records(message, env, cause, state, policy)
+
     log_tasks.message_unreadable(message.id, message.task, error)
     verdict = Bury(f"cannot be decoded: {reason_of(error)}", error=summarize_error(error))
     return JobResult(state, verdict, records=records, summary=OutcomeSummary(discard_reason="undecodable"))
@@ -939,11 +1009,15 @@ def _bare_records(
         head = decode_head(message, env.accept)
     except DecodeError:
         head = Head(message.id, message.task)
+
     ignored = head.ignore_result
     if ignored is None:
         ignored = policy is not None and policy.ignore_result
-    if ignored and not (policy is not None and policy.store_errors_even_if_ignored):
-        return ()
+    if ignored:
+        stores_errors = policy is not None and policy.store_errors_even_if_ignored
+        if not stores_errors:
+            return ()
+
     record_head = RecordHead(
         head.id,
         head.group,

@@ -41,7 +41,10 @@ class OverlapLock(NamedTuple):
 
     key: str
     value: bytes
-    """The id of the run, and which attempt at it this is."""
+    """The id of the run, and which attempt at it this is.
+
+    In ``b"<run id> <copy> 0 2 1"``, the numbers are the round, the retries and the delivery attempt.
+    """
 
 
 def overlap_lock(job: JobFrame) -> OverlapLock | None:
@@ -79,11 +82,13 @@ class TickGuard:
             return final_state
         if COPY_BYTES in message.properties:  # a continuation; the journal decides, and `release` renews its mark
             return final_state
+
         can_wait = self._task._celeriac.policy.acks_late is not False
         try:
             kv = self._task._celeriac.open_state_store("periodic tasks")
             is_first = kv.add_if_absent(mark.started_key, mark.copy.encode(), mark.keep_s)
-            if not (is_first or _claim(kv, mark.started_key, mark.copy.encode(), mark.keep_s)):
+            is_started_copy = is_first or _claim(kv, mark.started_key, mark.copy.encode(), mark.keep_s)
+            if not is_started_copy:
                 log_tasks.tick_left_out(message, "a scheduler or a gateway has sent this run twice")
                 return _DUPLICATE
             may_run = self._take_lock(kv, mark.id.encode(), self._task)
@@ -91,13 +96,17 @@ class TickGuard:
             if final_state is not None:
                 return final_state
             return self._without_store(error, can_wait=can_wait)
+
         if may_run or final_state is not None:
             return final_state
+
         has_begun = self._was_started or self._headers.retries or not is_first
-        if (has_begun or mark.must_run) and can_wait:
+        must_not_be_dropped = has_begun or mark.must_run
+        if must_not_be_dropped and can_wait:
             if message.ordered:  # the rest of the previous run may be behind it in its lane
                 return None
             return JobResult(states.REJECTED, Release(_WAIT_S))
+
         log_tasks.tick_left_out(message, "its previous run has not finished")
         return _OVERLAPPED
 
@@ -139,6 +148,7 @@ class TickGuard:
         mark = self._headers.mark
         if lock is None or mark is None or self._task is None:
             return
+
         if result is not None:
             wait_s = self._wait_s(self._task, result)
             has_ended = result.state in states.READY_STATES or result.state == states.IGNORED
@@ -155,6 +165,7 @@ class TickGuard:
                         replaced = ContinuedRun(mark.id, self._message.id)
                         kv.set(continued_key(lock.key), replaced.encode(), _RETRY_WAIT_MAX_S)
                     kv.compare_and_set(waiting_key(lock.key), mark.id.encode(), None, None)
+
         if self._held_in is not None:  # last, so that a run which goes on always has one of its keys
             with suppress(BackendError), best_effort_writes():  # the node tries again
                 self._held_in.compare_and_set(lock.key, lock.value, None, None)
@@ -164,7 +175,9 @@ class TickGuard:
         if task._celeriac.policy.is_durable:  # its continuations run without the lock
             is_skipped = result.state == states.SKIPPED and COPY_BYTES in self._message.properties
             is_early = is_skipped and isinstance(result.verdict, Release)
-            return 2 * TIMER_S_MAX if is_early or result.state in (states.SUSPENDED, states.RETRY) else 0.0
+            goes_on = is_early or result.state in (states.SUSPENDED, states.RETRY)
+            return 2 * TIMER_S_MAX if goes_on else 0.0
+
         # The state does not tell, because with `throw=False` a run that succeeds can have a retry too.
         now = self._clock.wall()
         own = (message for message in result.follow_ups if message.id == self._message.id)

@@ -261,6 +261,7 @@ class BrokerConsumer:
         if blocked_queues != self._blocked_queues:
             self._blocked_queues = blocked_queues
             self._switch_queues(self._usable_queues())
+
         self._open_request = limit
         if limit == 0:
             self._stop_listening()
@@ -335,10 +336,12 @@ class BrokerConsumer:
         """Commit the remaining outcomes at shutdown, retrying briefly so that finished tasks do not run again."""
         self.drop_confirmable()
         deadline = self._clock.monotonic() + _LAST_COMMIT_S
+
         self.step()
         while self.pending and self._clock.monotonic() < deadline:
             time.sleep(_LAST_COMMIT_PAUSE_S)
             self.step()
+
         uncommitted = [*self._rejected, *self._deferred.settlements, *self._pending]
         log_dropped(uncommitted, "the worker stopped before the outcome could be stored")
 
@@ -348,6 +351,7 @@ class BrokerConsumer:
         if not self.wakeups.drain_wakeups():
             self.due_at = max(self._retry_at, min(self.due_at, self._poll_at))
             return
+
         self._state = QueueState.WOKEN if self._may_claim_selectively() else QueueState.BUSY
         self._step_soon()
         if not self._open_request:
@@ -361,6 +365,7 @@ class BrokerConsumer:
         self.wakeups.rearm(has_demand=self._open_request > 0)
         if not self.wakeups.knows_next_check:
             return
+
         now = self._clock.monotonic()
         if not self._open_request:
             if self.wakeups.keeps_timers:
@@ -374,7 +379,9 @@ class BrokerConsumer:
                 self._poll_at = now + idle_s
             else:
                 self._poll_soon()
-            if (timer_at := self.wakeups.next_due_at(self._queues)) is not None:
+
+            timer_at = self.wakeups.next_due_at(self._queues)
+            if timer_at is not None:
                 self._poll_at = min(self._poll_at, now + timer_at - self._clock.wall())
             self.due_at = min(self._poll_at, self._rejected_retry_at)
 
@@ -390,10 +397,12 @@ class BrokerConsumer:
         events: list[ConsumerEvent] = []
         if now < self.due_at:
             return events
+
         if now >= self._rejected_retry_at:
             self._retry_rejected()
         if self._optional_state is not None:
             self._defer_or_resume(self._optional_state)
+
         try:
             if self._state is not QueueState.BUSY and now >= self._poll_at:
                 self._poll(now)
@@ -407,10 +416,13 @@ class BrokerConsumer:
                 self._state = QueueState.BUSY  # the next step goes on without it
             else:
                 self._back_off(now, exc)
-        if self._rejected or self._is_deferring or self._queues is not self._all_queues:
+
+        may_be_restricted = self._rejected or self._is_deferring or self._queues is not self._all_queues
+        if may_be_restricted:
             usable = self._usable_queues()
             if usable != self._queues:
                 self._switch_queues(usable)
+
         self._schedule()
         return events
 
@@ -423,10 +435,12 @@ class BrokerConsumer:
             if commits:
                 self._commit(None, events)
             deliveries = () if claim is None else self._take(claim)
+
         if commits:
             self._commit_times_s.append(self._clock.monotonic() - now)
         if self._retry_at:
             self._end_outage()
+
         if deliveries:
             self._open_request = 0  # even a partial delivery answers it; the engine then requests what it still wants
             self._delivered_at = now
@@ -461,9 +475,11 @@ class BrokerConsumer:
             self.chords.before_commit(self._pending)
         if self._committer.tasks_with_backend:
             _write_to_task_backends(self._committer.tasks_with_backend, self._pending)
+
         commit = self._committer.commit(self._pending, claim)
         if self._confirm or commit.settled.stale:
             events.append(self._confirmed(commit))
+
         self._pending = []
         if commit.error is not None:
             if commit.is_unavailable:
@@ -517,15 +533,19 @@ class BrokerConsumer:
         """Return what this step claims, or None if it has no reason to."""
         if not self._open_request or not self._queues:
             return None
+
         limit = min(self._open_request, self._take_max)
         if self._state is QueueState.BUSY:
             return Claim(self._queues, limit)
-        if self._state is QueueState.WOKEN or (self._pending and self._should_claim_in_commit()):
-            woken = self._woken_queues()
-            if woken is None:
-                return Claim(self._queues, limit)
-            return _SelectiveClaim(self._likely_queues(woken), limit)
-        return None
+        if self._state is not QueueState.WOKEN:  # drained queues are not worth a request of their own
+            joins_commit = self._pending and self._should_claim_in_commit()
+            if not joins_commit:
+                return None
+
+        woken = self._woken_queues()
+        if woken is None:
+            return Claim(self._queues, limit)
+        return _SelectiveClaim(self._likely_queues(woken), limit)
 
     def _can_claim_in_commit(self) -> bool:
         return self._broker.facts.claims_in_settle
@@ -548,10 +568,12 @@ class BrokerConsumer:
 
     def _likely_queues(self, woken: Collection[str]) -> tuple[str, ...]:
         """Return the queues that may have messages, given that all were empty and that no poll is due."""
-        self._recent_queues = woken or self._recent_queues
+        if woken:
+            self._recent_queues = woken
         follow_ups = (message.queue for settlement in self._pending for message in settlement.follow_ups)
         likely = {*self._recent_queues, *follow_ups}
-        return tuple(filter(likely.__contains__, self._queues)) or self._queues[:1]
+        queues = tuple(filter(likely.__contains__, self._queues))
+        return queues or self._queues[:1]
 
     def _take(self, claim: Claim) -> Sequence[Delivery]:
         """Claim in a request of its own."""
@@ -564,11 +586,13 @@ class BrokerConsumer:
         """Conclude from the number of deliveries whether the queues are drained."""
         if deliveries:
             self._size_next_take(deliveries)
+
         if len(deliveries) >= min(claim.limit, self._take_max):  # a broker may end a take early for its size
             self._state = QueueState.BUSY
             return
         if not isinstance(claim, _SelectiveClaim):  # a claim from all queues is as good as a poll
             self._poll_at = self._clock.monotonic() + _POLL_S  # from its end, or a distant store is polled at once
+
         if self._is_listening:
             self._state = QueueState.DRAINED
         else:
@@ -655,6 +679,7 @@ class BrokerConsumer:
             self.too_new = exc
         if self.lost_at is None and isinstance(exc, (BrokerUnavailable, BrokerMisconfigured)):
             self.lost_at = now
+
         text = str(exc)
         if text != self.outage:
             self.outage = text
@@ -664,6 +689,7 @@ class BrokerConsumer:
                 self._report("broker_unavailable", f"the server denies access, trying again: {text}")
             else:
                 self._report("broker_unavailable", f"the broker does not answer, trying again: {text}")
+
         self._state = QueueState.BUSY  # the failed request may have used up a wakeup
         self._retry_at = now + self._backoff.next_delay()
 
@@ -684,9 +710,11 @@ def _write_to_task_backends(tasks: Mapping[str, Runnable], settlements: list[Set
         own_records = [record for record in settlement.records if record.id == head.id]
         if not own_records:
             continue
+
         try:
             tasks[head.task]._celeriac.write_record(own_records[-1])
         except BackendRejected as exc:
             log_server_error("settlement_refused", f"Task {head.task}[{head.id}]: its outcome cannot be stored: {exc}")
+
         other_records = tuple(record for record in settlement.records if record.id != head.id)
         settlements[position] = replace(settlement, records=other_records)

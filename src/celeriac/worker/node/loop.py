@@ -143,30 +143,37 @@ class Node:
         self._pool = context.pool
         self._claimed_deliveries = context.claimed_deliveries
         self._consumer = services.consumer
+
         runs_during_pause = not context.config.policy.single_process
-        self._gathering = Gathering(tuple(context.state.pools.values()) if runs_during_pause else ())
+        working_pools = tuple(context.state.pools.values()) if runs_during_pause else ()
+        self._gathering = Gathering(working_pools)
         self._gathered = 0
         """The number of frames that the last wait has brought."""
         self._busy_s = 0.0
         """The seconds between the last two waits."""
+
         self._records: list[Record] = []
         self._stops = _StopSignals(context.config.grace_s, context.config.soft_grace_s)
         self._start_failures = _StartFailures()
         self._on_pools_ready = on_pools_ready
         self._is_starting = True
+
         self._blocked_warnings: dict[str, LogThrottle] = defaultdict(
             lambda: LogThrottle(1, _BLOCKED_WARNING_INTERVAL_S)
         )
         self._memory_warnings: dict[str | None, LogThrottle] = defaultdict(
             lambda: LogThrottle(1, _MEMORY_WARNING_INTERVAL_S)
         )
+
         self._control_requests: list[ControlRequest] = []
         self._revoked = RevokedTasks(keeps_ids=not context.broker.facts.cancels, store=context.broker.optional_state())
 
     def status(self) -> NodeStatus | None:
         """Return what the probes need, without waiting for the node's thread, or None if the node is not running."""
         overdue_s = self._clock.monotonic() - self._context.turn_started_at - _WAIT_MAX_S
-        return NodeStatus(self._state, self._consumer.status(), overdue_s) if self._context.is_running else None
+        if not self._context.is_running:
+            return None
+        return NodeStatus(self._state, self._consumer.status(), overdue_s)
 
     def run(self, drive: Callable[[Iterator[bool]], object] = all) -> int:
         """Run until told to stop, and return the exit code. `drive` exhausts the turns, on one thread at a time."""
@@ -175,18 +182,21 @@ class Node:
         selector = self._pool.selector
         selector.register(self._pool.spawner.fileno(), selectors.EVENT_READ, ("spawner", 0))
         selector.register(context.mailbox.fileno(), selectors.EVENT_READ, ("mailbox", 0))
+
         context.turn_started_at = self._clock.monotonic()  # bootsteps may have taken long to start
         context.is_running = True
         self._observers.tell(self._observers.all, "on_node_start")
         services.renewer.start()
         if services.control is not None:
             services.control.start()
+
         try:
             self._apply(start(self._state, context.now()))
             drive(self._turns())
             self._consumer.commit_last()
         finally:
             context.is_running = False
+            # A thread that has asked for a snapshot still waits for it.
             for event in context.mailbox.collect():
                 if isinstance(event, Future):
                     event.set_result(context.take_snapshot())
@@ -194,6 +204,7 @@ class Node:
             if services.control is not None:
                 services.control.stop()
             self._observers.tell(self._observers.all[::-1], "on_node_stop")
+
         self._close()
         return context.exit_code or 0
 
@@ -203,12 +214,14 @@ class Node:
         services.renewer.join(timeout=5.0)
         if services.control is not None:
             services.control.close()
+
         services.revoked_calls.close()
         services.kept_places.close()
         services.permits.close()
         self._consumer.close()
         self._pool.close()
         services.overlaps.close()
+
         self._pool.selector.unregister(mailbox.fileno())
         self._pool.selector.unregister(self._pool.spawner.fileno())
         mailbox.close()
@@ -219,13 +232,16 @@ class Node:
         while True:
             ready = self._wait(has_events=bool(events))
             self._collect_events(ready, events)
+
             if self._records:
                 # Write these before the next commit, so that STARTED cannot overwrite a task's final state.
                 self._write_records(events)
+
             events = self._process(events)
             if self._context.exit_code is not None:
                 return
-            if self._is_starting and not (self._state.stopping or pools_without_child(self._state)):
+
+            if self._is_starting and self._are_pools_ready():
                 self._is_starting = False
                 self._on_pools_ready()
             if self._control_requests:
@@ -234,18 +250,27 @@ class Node:
                 self._observers.tell(self._observers.watching, "flush")
             yield True
 
+    def _are_pools_ready(self) -> bool:
+        """Return whether each pool that starts with the node has a child, and no shutdown has begun."""
+        return not self._state.stopping and not pools_without_child(self._state)
+
     def _wait(self, *, has_events: bool) -> list[tuple[selectors.SelectorKey, int]]:
         """Wait for a child, a wakeup, the mailbox or the next due time, and return the descriptors that are ready."""
         context = self._context
         self._consumer.prepare_wait()
+
+        # A busy node first lets outcomes accumulate, so that one commit serves many tasks.
         busy_s = self._clock.monotonic() - context.turn_started_at
         pause_s = self._gathering.pause_s(self._gathered, self._pool.is_congested, busy_s)
         if pause_s:
             self._pool.is_congested = False
             time.sleep(pause_s)
+
         now = self._clock.monotonic()
         due_at = min(self._consumer.due_at, self._state.wake_at or inf, now + _WAIT_MAX_S)
-        ready = self._pool.selector.select(0.0 if has_events else max(0.0, due_at - now))
+        timeout_s = 0.0 if has_events else max(0.0, due_at - now)
+        ready = self._pool.selector.select(timeout_s)
+
         self._busy_s = now - context.turn_started_at
         context.turn_started_at = self._clock.monotonic()
         return ready
@@ -253,14 +278,18 @@ class Node:
     def _collect_events(self, ready: Sequence[tuple[selectors.SelectorKey, int]], events: list[ev.Event]) -> None:
         """Add the events of the ready descriptors, the engine's timer and an outage of the broker."""
         now = self._context.turn_started_at
+        # An observer may begin or cease to watch tasks at any time.
         watching = [observer for observer in self._observers.all if observer.watches_tasks]
         if watching != self._observers.watching:
             self._observers.set_watching(watching)
+
         self._gathered = 0
         self._gather(ready, events)
+
         if self._state.wake_at is not None and self._state.wake_at <= now:
             events += self._poll_started(events)
             events.append(ev.Tick())
+
         if self._consumer.too_new is not None:
             events += self._stop(str(self._consumer.too_new), "misconfigured")
         elif self._consumer.lost_at is not None:
@@ -273,10 +302,12 @@ class Node:
             if events:
                 now = ev.Now(self._clock.monotonic(), self._clock.wall(), self._busy_s)
                 self._apply(step(self._state, events, now))
+
             # New settlements and requests are due at once. A poll or retry that falls due later waits for the next turn.
             is_consumer_due = self._consumer.due_at <= self._context.turn_started_at
             if self._context.exit_code is not None or not is_consumer_due:
                 return []
+
             events = self._step_consumer()
             if not events:
                 break
@@ -291,12 +322,16 @@ class Node:
             if self._services.reporter is not None:
                 self._services.reporter.report_starts(starts.done)
             results.append(starts)
+
         refusals = self._services.refusals
         events: list[ev.Event] = [*refusals.events]
         refusals.events.clear()
+
         for result in results:
             if isinstance(result, Arrived):
-                if self._services.control is None and self._services.pauses and self._services.pauses.read_if_stale():
+                # Without remote control, no command tells the node that a task has been paused.
+                polled_pauses = self._services.pauses if self._services.control is None else None
+                if polled_pauses is not None and polled_pauses.read_if_stale():
                     self._from_mailbox(events)
                 events.append(self._arrived(result.deliveries, result.refill_s))
             else:
@@ -335,21 +370,25 @@ class Node:
     def _poll_started(self, events: Sequence[ev.Event]) -> list[ev.Event]:
         """Poll the slot table for starts, which children do not report, and for successes that wait behind a slow job."""
         starts = self._pool.newly_started()
+
         successes: list[ev.Event] = []
         for child, frames in self._pool.newly_succeeded():
             self._from_child(child, frames, successes)
+
         if self._observers.watching:
             # A child clears its slot after it has sent the outcome, which the engine may not have seen yet.
             finished = {outcome.seq for outcome in _outcomes_in([*events, *successes])}
             self._observers.started(
                 [(child, seq, started_at) for child, seq, started_at in starts if seq not in finished]
             )
+
         return [*successes, *(ev.JobStarted(child, seq, started_at) for child, seq, started_at in starts)]
 
     def _gather(self, ready: Sequence[tuple[selectors.SelectorKey, int]], events: list[ev.Event]) -> None:
         uncommitted = self._services.refusals.uncommitted
         if uncommitted and not self._consumer.has_outcomes:
             uncommitted.clear()
+
         for key, mask in ready:
             kind, child = key.data
             if kind == "child":
@@ -384,6 +423,7 @@ class Node:
             elif isinstance(event, SetQueues):
                 self._consumer.take_from(event.queues)
                 continue
+
             if isinstance(event, (ev.TasksCancelled, StampsRevoked)):
                 event = self._revoked.note(event, self._state)  # noqa: PLW2901 - resolved to this node's tasks
             events.append(event)
@@ -392,23 +432,29 @@ class Node:
         child_state = self._state.children.get(child)
         in_flight = {} if child_state is None else child_state.in_flight
         self._gathered += len(frames)
+
         successes: list[DoneFrame] = []
         successes_by_task: dict[str, list[DoneFrame]] = defaultdict(list)
         other_frames: list[FromChild] = []
         for frame in frames:
+            # The successes of plain jobs that need only an acknowledgement go to the engine in batches.
             if type(frame) is DoneFrame and frame.state == SUCCESS and not (frame.follow_ups or frame.retiring):
                 job = in_flight.get(frame.seq)
                 if job is not None and job.is_plain and type(frame.verdict) is Ack:
                     successes.append(frame)
                     successes_by_task[job.task.name].append(frame)
                     continue
+
+            # The engine gets the events in the order of the frames, so any other frame ends a batch of successes.
             if successes:
                 events.append(self._succeeded(child, in_flight, successes))
                 successes = []
             other_frames.append(frame)
             self._on_frame(child, in_flight, frame, events)
+
         if successes:
             events.append(self._succeeded(child, in_flight, successes))
+
         for task, task_successes in successes_by_task.items():
             self._count_finished(task, len(task_successes))
             self._observers.tell(self._observers.reading, "on_successes", task, task_successes, in_flight)
@@ -443,7 +489,8 @@ class Node:
     def _warn_of_memory(self, frame: OverMemoryFrame, job: InFlightJob | None) -> None:
         """Log that a child is over its memory limit, at most once a minute for each task."""
         head = None if job is None else job.head
-        throttle = self._memory_warnings[None if head is None else head.task]
+        task = None if head is None else head.task
+        throttle = self._memory_warnings[task]
         now = self._clock.monotonic()
         if throttle.allow(now):
             warn_of_memory(self._config, frame, head, throttle.pop_suppressed(now))
@@ -464,16 +511,25 @@ class Node:
         if job is not None:
             self._services.refusals.uncommitted.append(job)
             self._count_finished(job.head.task, 1)
+
             if frame.state != SUCCESS:
                 self._context.runs.add_unsuccessful(job, frame)
             if frame.state != SUCCESS or frame.summary is not None:  # a duplicate succeeds without a run
                 self._observers.maybe_discarded(job, frame)
+
             if frame.header_result is not None and self._consumer.chords is not None:
                 self._consumer.chords.add(job.receipt, frame.header_result)
             if revoked_owners := job.arrival.delivery.revoked_owners:
                 self._services.revoked_calls.add(revoked_owners)
+
             if self._observers.watching:
                 self._observers.finished(child, job, frame)
+
+        follow_ups = frame.follow_ups
+        if follow_ups:
+            follow_ups = on_server_clock(follow_ups, self._context.broker.server_clock())
+        is_superseded = frame.summary is not None and frame.summary.discard_reason == "superseded"
+
         return ev.JobFinished(
             child=child,
             seq=frame.seq,
@@ -481,9 +537,9 @@ class Node:
             verdict=frame.verdict,
             runtime_s=frame.runtime_s,
             records=frame.records,
-            follow_ups=frame.follow_ups and on_server_clock(frame.follow_ups, self._context.broker.server_clock()),
+            follow_ups=follow_ups,
             retiring=frame.retiring,
-            is_superseded=frame.summary is not None and frame.summary.discard_reason == "superseded",
+            is_superseded=is_superseded,
         )
 
     def _from_spawner(self, events: list[ev.Event]) -> None:
@@ -494,17 +550,16 @@ class Node:
             self._context.exit_code = 1
             events += self._poll_started(events)  # the last successes of a solo pool
             return
+
         for item in received:
             if isinstance(item, Spawned):
                 self._pool.adopt(item)
             elif isinstance(item, Exited):
                 child_exit = self._pool.gone(item)
                 # A child that started and died at once is reported only as dead.
-                self._from_child(
-                    child_exit.child,
-                    [last_frame for last_frame in child_exit.unread_frames if not isinstance(last_frame, ReadyFrame)],
-                    events,
-                )
+                last_frames = [frame for frame in child_exit.unread_frames if not isinstance(frame, ReadyFrame)]
+                self._from_child(child_exit.child, last_frames, events)
+
                 self._observers.child_lost(child_exit, finished={outcome.seq for outcome in _outcomes_in(events)})
                 self._consumer.count_chords()  # before its other jobs can be counted by another child
                 events.append(ev.ChildDied(child_exit.child, child_exit.running, child_exit.status, child_exit.garbled))
@@ -522,8 +577,10 @@ class Node:
                 arrivals.append(self._arrival_of(delivery))
             else:
                 arrivals.append(ev.Arrival(delivery, delivery.head))
+
         if self._consumer.is_store_down:
             arrivals = self._withhold_for_store(arrivals)
+
         if self._observers.watching:
             self._observers.received(arrivals)
         return ev.Delivered(tuple(arrivals), refill_s)
@@ -544,8 +601,10 @@ class Node:
         """Decode the head of a delivery, hide its arguments, and apply the revocations that only this node knows."""
         try:
             head = delivery.head or decode_head(delivery.message, self._config.results.accept)
-            if self._config.hidden and (hidden := hidden_in_worker(self._config, self._context.tasks, head.task)):
-                head = hidden.in_fields(head)  # its sender may not have hidden them
+            if self._config.hidden:
+                hidden = hidden_in_worker(self._config, self._context.tasks, head.task)
+                if hidden:
+                    head = hidden.in_fields(head)  # its sender may not have hidden them
         except Exception as exc:  # noqa: BLE001 - no malformed message may end the node
             log_tasks.message_unreadable(delivery.message.id, delivery.message.task, exc)
             return ev.Arrival(delivery, None, str(exc))
@@ -574,14 +633,20 @@ class Node:
             delivery = job.arrival.delivery
             receipt = delivery.receipt
             key = receipt.key if type(receipt.key) is int else 0
-            # A retry may be the last one, and then has to know whether it can ask the state store for more.
-            if job.is_plain and not (job.head.retries and self._consumer.is_store_down):
+
+            fits_plain_frame = job.is_plain
+            if fits_plain_frame and job.head.retries:
+                # A retry may be the last one, and then has to know whether it can ask the state store for more.
+                fits_plain_frame = not self._consumer.is_store_down
+
+            if fits_plain_frame:
                 # In the order of the fields, because keywords would double the cost of this loop.
                 ignores = job.head.ignore_result
                 frame = JobFrame(job.seq, key, delivery.message, receipt.attempt, 0, True, ignores, None, needs_summary)
             else:
                 frame = self._frame_of(effect.child, job, key)
             frames.append(frame)
+
         self._pool.submit(effect.child, frames)
 
     def _frame_of(self, child: int, job: fx.Job, key: int) -> JobFrame:
@@ -591,20 +656,27 @@ class Node:
         is_first_run = not (delivery.redelivered or delivery.history)
         # A repeated run may be the one that has completed its chord, which only a child can find out.
         may_defer_count = self._consumer.chords is not None and is_first_run
+        deferred_group = head.group if may_defer_count and head.linked else None
+
+        history = 0 if is_first_run else history_of(delivery)
+        final_state = None if job.final_state is None else astuple(job.final_state)
+        may_stay = job.task.is_durable and job.task.limits is None and not any(limits_of(self._state, job))
+
         frame = JobFrame(
             seq=job.seq,
             key=key,
             message=delivery.message,
             attempt=delivery.receipt.attempt,
-            history=0 if is_first_run else history_of(delivery),
-            final_state=None if job.final_state is None else astuple(job.final_state),
+            history=history,
+            final_state=final_state,
             wants_summary=self._observers.needs_summary,
-            group=head.group if may_defer_count and head.linked else None,
+            group=deferred_group,
             is_cancelled=delivery.cancelled,
             revoked_owners=delivery.revoked_owners,
             is_store_down=self._consumer.is_store_down,
-            may_stay=job.task.is_durable and job.task.limits is None and not any(limits_of(self._state, job)),
+            may_stay=may_stay,
         )
+
         if delivery.message.headers.find(TICK_BYTES) >= 0:
             self._services.overlaps.add(child, frame)
         return frame
@@ -646,23 +718,30 @@ class Node:
         claimed_deliveries = self._claimed_deliveries
         if self._observers.watching:
             self._observers.settled(effect.items)
+
         for item in effect.items:
             if item.receipt is not None:
                 claimed_deliveries.pop(item.receipt, None)
                 if item.confirm:
                     confirm.append(item.receipt)
             is_complete = item.ended is None and type(item.verdict) is not Bury
-            settlements.append(item if is_complete else self._completed(item))
+            if is_complete:
+                settlements.append(item)
+            else:
+                settlements.append(self._completed(item))
+
         self._consumer.settle(settlements, confirm)
 
     def _completed(self, item: fx.SettleItem) -> Settlement:
         """Report and record a final state that the engine has decided, and fit the verdict to the broker."""
         if item.ended is not None and item.head is not None:
             self._observers.decided(item.head.task, item.ended)
+
         records = item.records
         if item.final is not None and item.head is not None:
             record = final_record(item.final, item.head, item.reply_to, self._config.results, self._clock.wall())
             records = (*records, record)
+
         verdict = item.verdict
         if type(verdict) is Bury:
             verdict = self._burial(verdict, item.head)
@@ -672,8 +751,10 @@ class Node:
         """Return a verdict with this worker's name, or what replaces it on a broker that keeps no failures."""
         if verdict.error is not None:
             verdict = replace(verdict, error=replace(verdict.error, worker=self._config.hostname))
+
         if not verdict.failed or self._context.broker.failures is not None:
             return verdict
+
         policy = None if head is None else self._state.tasks.get(head.task)
         if policy is not None and policy.is_durable:
             # A dead letter of our own, because it has to be resumed where it has failed.
@@ -693,6 +774,7 @@ class Node:
         ended = {record.id for outcome in _outcomes_in(events) for record in outcome.records}
         records = [record for record in self._records if record.id not in ended or record.state != STARTED]
         self._records = []
+
         if self._context.backend is None or not records or self._consumer.is_store_down:
             return
         try:
@@ -737,9 +819,10 @@ class _StopSignals:
         self._count += 1
         self.is_cold = self._count > 1 or signalled.name == "SIGQUIT"
         code = 0 if signalled.name == "SIGTERM" else 1
-        log.info(
-            "%s shutdown", "cold" if self.is_cold else "warm", extra={"action": "shutdown", "signal": signalled.name}
-        )
+
+        kind = "cold" if self.is_cold else "warm"
+        log.info("%s shutdown", kind, extra={"action": "shutdown", "signal": signalled.name})
+
         if not self.is_cold:
             return StopRequested(self._grace_s, code)
         grace_s = self._soft_grace_s
@@ -761,10 +844,15 @@ class _StartFailures:
     def on_died(self, state: EngineState, child_id: int, status: str) -> list[StopRequested]:
         """Return a stop request if this death was the child's last attempt. SIGKILL comes from outside, and never is."""
         child = state.children.get(child_id)
-        if self.is_settled or child is None or child.failures + 1 < _START_ATTEMPTS_MAX or "SIGKILL" in status:
+        if self.is_settled or child is None:
+            return []
+
+        was_last_attempt = child.failures + 1 >= _START_ATTEMPTS_MAX and "SIGKILL" not in status
+        if not was_last_attempt:
             return []
         if any(not sibling.failures for sibling in state.children.values()):  # it may be loading a model
             return []
+
         self.is_settled = True
         text = "no child process could start in %d attempts (%s; its error is logged above); the worker exits"
         log.critical(text, _START_ATTEMPTS_MAX, status, extra={"action": "children_cannot_start"})

@@ -66,8 +66,10 @@ class OverlapRenewer:
                 is_closing = change is None
                 if change is not None:
                     self._holds.update([change])
+
             if not is_closing and not self._changes.empty():
                 continue
+
             for lock, hold in list(self._holds.items()):
                 child = self._state.children.get(hold.child)
                 has_left = is_closing or child is None or hold.seq not in child.in_flight
@@ -80,14 +82,16 @@ class OverlapRenewer:
                         self._renew(*lock, hold)
                 except (BackendError, ImproperlyConfigured):  # the child and the scheduler report these
                     hold.may_have_lapsed = hold.is_owner
+
         if self._store is not None:
             self._store.close()
 
     def _renew(self, key: str, value: bytes, hold: _Hold) -> None:
         kv = self._kv()
-        hold.is_owner = kv.renew_lease(key, value, OVERLAP_LEASE_S) or (
-            hold.may_have_lapsed and kv.add_if_absent(key, value, OVERLAP_LEASE_S)
-        )
+        is_owner = kv.renew_lease(key, value, OVERLAP_LEASE_S)
+        if not is_owner and hold.may_have_lapsed:
+            is_owner = kv.add_if_absent(key, value, OVERLAP_LEASE_S)
+        hold.is_owner = is_owner
         hold.may_have_lapsed = False
 
     def _kv(self) -> AtomicKvStore:

@@ -50,18 +50,22 @@ class PauseWatch:
                 self._report("pauses_not_read", f"cannot read which tasks are paused, trying again: {exc}")
                 self._has_failed = True
                 return False
+
             self._report.clear("pauses_not_read")
             self._has_failed = False
             if paused != self._paused:
                 self._paused = paused
                 self._post(PausesChanged(paused))
+
             if self._optional_state is not None:
                 self._optional_state.tolerate_outages()
             return True
 
     def read_if_stale(self) -> bool:
         """Do as `read`, unless that was just done or has failed. A node without remote control does so after a claim."""
-        return not self._has_failed and time.monotonic() > self._read_at + _FRESH_S and self.read()
+        if self._has_failed or time.monotonic() <= self._read_at + _FRESH_S:
+            return False
+        return self.read()
 
     def watch(self, delivered_at: Callable[[], float], stopping: threading.Event) -> None:
         """Read when due, until `stopping` is set. `delivered_at` returns the monotonic time of the last delivery."""

@@ -68,7 +68,10 @@ class EventObserver(NodeObserver):
         policy = None if head is None else self._state.tasks.get(head.task)
         if head is None or policy is None or not policy.send_events:
             return
+
         eta_at = delivery.message.eta_at
+        eta = None if eta_at is None else _iso(eta_at)
+        expires = None if head.expires_at is None else _iso(head.expires_at)
         fields = {
             "uuid": head.id,
             "name": head.shadow or head.task,
@@ -77,8 +80,8 @@ class EventObserver(NodeObserver):
             "root_id": head.root_id,
             "parent_id": head.parent_id,
             "retries": head.retries,
-            "eta": None if eta_at is None else _iso(eta_at),
-            "expires": None if head.expires_at is None else _iso(head.expires_at),
+            "eta": eta,
+            "expires": expires,
         }
         self._note("task-received", self._clock.wall(), fields)
 
@@ -102,10 +105,12 @@ class EventObserver(NodeObserver):
         """Queue the event for the outcome of a run."""
         if not job.task.send_events:
             return
+
         now = self._clock.wall()
         task_id = job.head.id
         summary = done.summary or OutcomeSummary()
         verdict = done.verdict
+
         if done.state == SUCCESS:
             self._signals.pop(task_id, None)
             self._note("task-succeeded", now, {"uuid": task_id, "result": summary.text, "runtime": done.runtime_s})
@@ -134,14 +139,18 @@ class EventObserver(NodeObserver):
         """Queue ``task-revoked`` or ``task-failed``."""
         if not self._sends_events(head.task):
             return
+
         now = self._clock.wall()
         fields: dict[str, Any] = {"uuid": head.id}
         if final.state == REVOKED:
             terminated = "terminated" in final.args
             signum = self._signals.pop(head.id, None)
-            fields.update(terminated=terminated, signum=signum if terminated else None, expired="expired" in final.args)
+            if not terminated:
+                signum = None
+            fields.update(terminated=terminated, signum=signum, expired="expired" in final.args)
             self._note("task-revoked", now, fields)
             return
+
         error = exception_of(final)
         fields["exception"] = saferepr(error)
         if final.error != "NotRegistered":

@@ -37,6 +37,7 @@ class WorkerMetrics(NodeObserver):
         self._tasks = tasks
         registry = CollectorRegistry()
         self._registry = registry
+
         self._outcomes = Counter("celeriac_tasks", "Task runs by outcome.", ("task", "state"), registry=registry)
         self._discarded = Counter(
             "celeriac_tasks_discarded", "Calls that ended without running.", ("task", "reason"), registry=registry
@@ -46,6 +47,7 @@ class WorkerMetrics(NodeObserver):
             self._discarded.labels(task, "expired")
             for state in (SUCCESS, FAILURE, RETRY):
                 self._outcomes.labels(task, state)
+
         self._run_s, self._wait_s = (
             Histogram(name, text, ("task", "queue"), buckets=_BUCKETS_S, registry=registry)
             for name, text in (
@@ -53,6 +55,7 @@ class WorkerMetrics(NodeObserver):
                 ("celeriac_task_wait_seconds", "Time from when a task could run to its start."),
             )
         )
+
         self._slots, self._busy = (
             Gauge(name, text, labels, registry=registry)
             for name, text, labels in (
@@ -99,15 +102,17 @@ class WorkerMetrics(NodeObserver):
                 self._memory.labels(name).set(size)
 
     def _count(self, task: str, state: str) -> None:
-        self._outcomes.labels(task if task in self._tasks else UNREGISTERED, state).inc()
+        name = task if task in self._tasks else UNREGISTERED
+        self._outcomes.labels(name, state).inc()
 
     def render(
         self, engine: EngineState | None, queues: Sequence[tuple[QueueCounts, ReadyAge | None]], *, is_ready: bool
     ) -> bytes:
         """Return all metrics in Prometheus' text format. Calls must not overlap."""
         self._measure_memory()
-        for pool in () if engine is None else pool_use(engine):
-            self._slots.labels(pool.name).set(pool.slots)
-            self._busy.labels(pool.name).set(pool.busy)
+        if engine is not None:
+            for pool in pool_use(engine):
+                self._slots.labels(pool.name).set(pool.slots)
+                self._busy.labels(pool.name).set(pool.busy)
         self._ready.set(is_ready)
         return generate_latest(self._registry) + render(queue_families(queues))

@@ -14,6 +14,7 @@ import os
 import time
 from collections.abc import Collection, Sequence
 from contextlib import suppress
+from enum import Enum, auto
 from typing import Literal
 
 import msgspec
@@ -199,9 +200,11 @@ class WorkflowRecord(Struct, array_like=True):
             stand_in = self.steps.get(self.end_id)
             if stand_in is not None and stand_in.is_concluded and not event.is_concluded:
                 del self.steps[self.end_id]  # the step that it stood for has been recorded, or retried
+
         if not self._supersedes(event):
             return
         self.steps[event.id] = event
+
         if len(self.steps) > STEPS_MAX:
             # The oldest failures are kept longest.
             dropped = min(self.steps.values(), key=lambda each: (each.has_failed, each.is_cancelled, -each.at))
@@ -229,7 +232,10 @@ def encode_events(events: Sequence[StepEvent]) -> dict[bytes, bytes]:
 
 
 def _key(end_id: str) -> bytes:
-    """Return the key of a workflow's record. All sequential ids of one workflow give the same."""
+    r"""Return the key of a workflow's record, such as ``b"w\x00order-7"``.
+
+    All sequential ids of one workflow give the same.
+    """
     return b"w\0" + block_of(end_id).encode("utf-8", "replace")[:_KEY_BYTES_MAX]
 
 
@@ -239,7 +245,19 @@ def _listed_key(key: bytes, record: WorkflowRecord) -> bytes:
 
 
 def _record_key(listed_key: bytes) -> bytes:
+    r"""Return the key of a record: ``b"w\x00order-7"`` for ``b"wopen\x00<8 bytes of time>w\x00order-7"``."""
     return listed_key[len(key_at(listed_key.partition(b"\0")[0], 0)) :]
+
+
+class MergeResult(Enum):
+    """What is left after `WorkflowIndex.merge`."""
+
+    DONE = auto()
+    """All events that it found are merged."""
+    MORE = auto()
+    """The batch was full, so there may be more events."""
+    LOCKED = auto()
+    """There are events, but another process is merging."""
 
 
 class WorkflowIndex:
@@ -270,12 +288,16 @@ class WorkflowIndex:
             self._store.write_sorted(encode_events(events))
             self.merge()
 
-    def merge(self) -> bool | None:
-        """Merge one batch of events. Return whether there may be more, or None if another process is merging."""
+    def merge(self) -> MergeResult:
+        """Merge one batch of events, unless another process is merging."""
         keys = self._store.scan_sorted(_span(_EVENTS, None), _KEYS_PER_MERGE)
+        if not keys:
+            return MergeResult.DONE
+
         owner = os.urandom(6)
-        if not keys or not self._kv.add_if_absent(_LOCK_KEY, owner, _LOCK_S):
-            return None if keys else False
+        if not self._kv.add_if_absent(_LOCK_KEY, owner, _LOCK_S):
+            return MergeResult.LOCKED
+
         try:
             events: dict[bytes, list[StepEvent]] = {}
             for value in self._store.read_sorted(keys):
@@ -285,7 +307,8 @@ class WorkflowIndex:
             self._update(events, keys)
         finally:
             self._kv.compare_and_set(_LOCK_KEY, owner, None, None)
-        return len(keys) == _KEYS_PER_MERGE
+
+        return MergeResult.MORE if len(keys) == _KEYS_PER_MERGE else MergeResult.DONE
 
     def _update(self, events: dict[bytes, list[StepEvent]], merged: Collection[bytes]) -> None:
         entries: dict[bytes, bytes] = {}
@@ -296,12 +319,16 @@ class WorkflowIndex:
             if old is not None:
                 delete += [key, _listed_key(key, old)]
                 added -= 1
+
             for event in own:
                 record.add(event)
-            if not record.is_ended or record.steps or record.succeeded != record.total:
+
+            is_complete = record.is_ended and not record.steps and record.succeeded == record.total
+            if not is_complete:
                 entries[key] = _encode(record)
                 entries[_listed_key(key, record)] = b""
                 added += 1
+
         self._store.write_sorted(entries, [key for key in delete if key not in entries])
         if added:
             self._kv.incr(_TOTAL_KEY, added, None)
@@ -321,16 +348,20 @@ class WorkflowIndex:
         total = self._kv.incr(_TOTAL_KEY, 0, None)
         before_at = now - expires_s if expires_s else 0.0
         excess = 0 if count_max is None else total - count_max
+
         listed: list[bytes] = []
         for term, kept_from_at in ((b"wclosed", now - _CLOSED_KEPT_S), (b"wfailed", before_at), (b"wopen", before_at)):
             old = self._store.scan_sorted(_span(term, kept_from_at), _TRIM_RECORDS)
-            if (wanted := min(excess - len(listed), _TRIM_RECORDS)) > len(old):
+            wanted = min(excess - len(listed), _TRIM_RECORDS)
+            if wanted > len(old):
                 old = self._store.scan_sorted(_span(term, None), wanted)
             listed += old
+
         if listed:
             self._store.write_sorted({}, [*listed, *map(_record_key, listed)])
         if listed or excess > 0:  # an excess without records means that someone has emptied the history
-            self._kv.incr(_TOTAL_KEY, -(len(listed) or total), None)
+            gone_count = len(listed) if listed else total
+            self._kv.incr(_TOTAL_KEY, -gone_count, None)
         return len(listed) >= _TRIM_RECORDS
 
     def _read(self, keys: Sequence[bytes]) -> list[WorkflowRecord | None]:
