@@ -330,12 +330,14 @@ def _current(name: object, blocking_call: str = "") -> DurableRun:
         if run is not None and run.task._celeriac.is_durable:
             caller = "hooks and signal receivers cannot make them"
         refuse(RuntimeError(f"step {name!r:.220}: durable calls belong in the body of a durable task, but {caller}"))
+
     try:
         if isinstance(name, Step):
             raise ValueError("this call has no options; give the name alone")  # noqa: TRY004 - as for any other name
         check_name(name)
     except ValueError as error:
         refuse(ValueError(describe(run.task.name, name, error)))
+
     if blocking_call and not run.durable.is_eager and running_loop() is not None:
         advice = f"durable.{blocking_call} would block the event loop; await durable.a{blocking_call}"
         refuse(RuntimeError(describe(run.task.name, name, advice)))

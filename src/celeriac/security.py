@@ -28,6 +28,7 @@ def enable_signing(
             "signing needs the settings task_serializer='auth' and accept_content=['auth']; otherwise unsigned "
             "messages would be accepted too"
         )
+
     given = {
         name: path or (conf[name] and conf.resolve_path(str(conf[name])))
         for name, path in (("security_key", key), ("security_certificate", cert), ("security_cert_store", store))
@@ -35,6 +36,7 @@ def enable_signing(
     missing = [name for name, value in given.items() if not value]
     if missing:
         raise ImproperlyConfigured(_NEEDED.format(missing[0], "key=, cert= and store="))
+
     password = key_password or conf["security_key_password"]
     allowed = frozenset(allowed_serializers or ())
     from celeriac._core.wire.serialization import signing
@@ -45,6 +47,7 @@ def enable_signing(
         raise SecurityError(f"{given['security_certificate']} has expired; renew the certificate")
     if own.key.public_numbers() != own_key.public_key().public_numbers():
         raise SecurityError(f"{given['security_certificate']} does not belong to the key {given['security_key']}")
+
     disable_insecure_serializers(allowed)
     trusted = signing.read_store(str(given["security_cert_store"]))
     hash_name = digest or conf["security_digest"] or "sha256"

@@ -219,6 +219,7 @@ class AsyncProducer:
         """Return the sends to publish now, and whether the thread may then exit because it is idle or being closed."""
         now = time.monotonic()
         wait_s = min((pending.due_at for pending in self._retrying), default=now + _IDLE_S) - now
+
         sends: list[_PendingSend] = []
         closes = False
         try:
@@ -231,25 +232,30 @@ class AsyncProducer:
                 closes = closes or not arrival
         except queue.Empty:
             pass
+
         if self._retrying:
             now = time.monotonic()
             sends += [pending for pending in self._retrying if pending.due_at <= now]
             self._retrying = [pending for pending in self._retrying if pending.due_at > now]
+
         return sends, closes or not sends
 
     def _publish(self, sends: list[_PendingSend]) -> None:
         for pending in sends:
             pending.will_retry = False
+
         # Cancelled sends have no waiter and need not be published.
         sent = [pending for pending in sends if not pending.future.cancelled()]
         for start in range(0, len(sent), _BATCH_MAX):
             self._publish_batch(sent[start : start + _BATCH_MAX])
+
         answers: dict[_LoopBuffer, list[_PendingSend]] = {}
         for pending in sends:
             if pending.will_retry:
                 self._retrying.append(pending)
             else:
                 answers.setdefault(pending.buffer, []).append(pending)
+
         for buffer, loop_sends in answers.items():
             try:
                 loop_sends[0].future.get_loop().call_soon_threadsafe(buffer.answer, loop_sends)
@@ -260,11 +266,13 @@ class AsyncProducer:
         error = self._try_publish(sends)
         if error is None:
             return
+
         now = time.monotonic()
         if len(sends) == 1 or isinstance(error, BrokerUnavailable):
             for pending in sends:
                 pending.fail(error, now)
             return
+
         if isinstance(error, BrokerRejected) and error.refused is not None:
             end = 0
             for pending in sends:
@@ -275,6 +283,7 @@ class AsyncProducer:
                 else:
                     self._on_sent(pending.messages)
             return
+
         # One message was refused and nothing was stored. Publish each send alone to find out which.
         for pending in sends:
             if not isinstance(error, BrokerUnavailable):

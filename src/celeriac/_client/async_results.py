@@ -16,6 +16,7 @@ async def wait_for_record(listener: ResultListener, task_id: str, timeout_s: flo
     future: asyncio.Future[Record | None] = loop.create_future()
     subscription = ResultSubscription(task_id, loop, lambda record, error: _resolve(future, record, error))
     listener.add((subscription,))
+
     timer = None if timeout_s is None else loop.call_later(timeout_s, _resolve, future, None, None)
     record: Record | None = None
     try:
@@ -74,6 +75,7 @@ class RecordStream:
                 self._future = None
                 if timer is not None:
                     timer.cancel()
+
         records = self._received
         self._received = []
         if not records and self._error is not None:

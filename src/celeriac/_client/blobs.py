@@ -170,6 +170,8 @@ class BlobOffloader:
             )
         if _hash(data) != reference.blob:
             raise DecodeError(f"{subject} in the blob store failed the checksum test: {reference.key} was changed")
+
+        # Storing a blob again extends its life, which is done once less than half of it is left.
         keep_s = reference.keep_s
         until = reference.until
         if keep_s is not None and until is not None and until - self._clock.wall() < keep_s / 2:

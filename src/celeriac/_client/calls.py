@@ -110,6 +110,7 @@ def make_call(
         parent = _calling_request()
         # A time limit raised here would be mistaken for an encoding error.
         shield.mine.enter()
+
     try:
         if defaults.task in MAP_TASKS:
             options = map_options(app, defaults.task, kwargs, options)
@@ -119,6 +120,7 @@ def make_call(
         routed_options = options
         if not defaults.router.is_static:
             routed_options = defaults.routed(args, kwargs, options, task)
+
         now = 0.0  # the clock is read only for a call that may have a start time or an expiry
         placed_options = routed_options
         if routed_options:
@@ -126,11 +128,13 @@ def make_call(
             placed_options = app._celeriac.times.placed(routed_options)
         elif defaults.is_timed:
             now = app._celeriac.times.wall()
+
         call = prepare(defaults, args, kwargs, placed_options, parent, now, new_id)
         if "task_id" in options:
             call = _with_watched_mark(_with_send_time(call, now))
         if call.task in INTERNAL_TASKS:
             call = scheduled_as_served(call)
+
         call, serializer = _for_serializer(app, resolved, call)
         if is_sent and has_publish_receivers():
             call, on_published = before_publish(app, call, resolved.protocol, routed_options.get("retry_policy"))
@@ -138,12 +142,14 @@ def make_call(
             call = _stamped(app, resolved, call, stamp)
         if resolved.policy.lane or resolved.policy.limits or "order_key" in options or "fair_key" in options:
             call = with_lane(app, resolved.policy, call, options, is_sent)
+
         message = encode_call(call, serializer, resolved.protocol)
         if call.confirm_publish is not None and is_sent:
             message = _with_confirm_option(producer_for(app, options).facts(), message, call.confirm_publish)
     finally:
         if is_in_task:
             shield.mine.leave()
+
     return _ready_to_publish(resolved, call, message, options, on_published)
 
 
@@ -165,6 +171,7 @@ def _stamped(app: AppLike, resolved: ResolvedOptions, call: Call, stamp: SendSta
     policy = resolved.policy
     if policy.is_durable:
         call = replace(call, properties={**call.properties, SENT_PROPERTY: f"{time.time()!r}:{new_id()}"})
+
     if not policy.compares_calls or (call.retries and STAMP_PROPERTY in call.properties):
         return call
     stamp = stamp or SendStamp(
@@ -174,6 +181,7 @@ def _stamped(app: AppLike, resolved: ResolvedOptions, call: Call, stamp: SendSta
         is_transactional=app._celeriac.producer.is_in_transaction(),
         finished_run_id=finished_run_id(),
     )
+
     properties: dict[str, Any] = {**call.properties, STAMP_PROPERTY: stamp.encode()}
     if policy.debounce is not None:
         properties[WAITING_PROPERTY] = True
@@ -200,15 +208,18 @@ def _for_serializer(app: AppLike, resolved: ResolvedOptions, call: Call) -> tupl
     """Check what a call embeds, choose its serializer, convert its models, and mask the arguments that are hidden."""
     if call.errbacks:  # only signatures: nodes belong to a workflow, which its sender has checked
         check_errbacks(app, (getattr(errback, "node", None) for errback in call.errbacks))
+
     is_map = call.task in MAP_TASKS
     if resolved.models is not None or resolved.check_positions or call.callbacks or call.errbacks or is_map:
         call = with_models(app, resolved, call)
     embeds_calls = call.callbacks or call.errbacks or call.chain or is_map
     if embeds_calls and embeds_encrypted(app, call):
         call = replace(call, serializer="encrypted")
+
     serializer = resolved.serializer
     if call.serializer != serializer.name:
         serializer = app_serializer(app.conf, call.serializer)
+
     if serializer.content_type == ENCRYPTED:
         call = with_hidden(ALL_HIDDEN, call)
     elif resolved.policy.hidden is not None:
@@ -264,10 +275,12 @@ def make_follow_ups(
     task = app.tasks.get(name)
     run = get_current_run()
     resolved = resolve_options_by_name(app, name) if task is None else task._celeriac.resolved()
+
     if run is not None and is_encrypted_run(run):
         options["serializer"] = "encrypted"  # it carries this run's result and the rest of its workflow
     if args and type(args[0]) is PassedResult:
         args = (passed_argument(args[0], resolved, options), *args[1:])
+
     has_custom_send = (
         resolved.own_apply_async or resolved.own_send_task or not options.keys().isdisjoint(BROKER_CHOICES)
     )
@@ -276,11 +289,13 @@ def make_follow_ups(
         return (_as_published(make_call(app, resolved, args, kwargs, options, task)),)
     if not has_custom_send or resolved.always_eager or is_eager:
         return (make_message(app, name, args, kwargs, options, is_sent=not is_eager),)
+
     send = partial(app.send_task, name) if task is None else task.apply_async
     options = with_signatures(app, options)
     if (parent := _calling_request()) is not None:
         options = with_lineage(options, parent)
     options["add_to_parent"] = False
+
     collect = partial(app._celeriac.producer.collect_messages, lambda: send(args, dict(kwargs), **options))
     with keeping_own_headers(options):
         return call_with_queries(collect)

@@ -140,12 +140,15 @@ class _Embedded:
     def _dump_leaf(self, leaf: Leaf, leading: int) -> Leaf:
         if leaf.task in MAP_TASKS:
             return replace(leaf, kwargs=_dump_map(self._app, leaf.task, leaf.kwargs, _serializer_of(self._app, leaf)))
+
         unknown = [] if leaf.immutable else [None] * leading
         if _may_shift_keys(self._app, leaf.task):
             self._app.tasks[leaf.task]._celeriac.require_unshifted_keys([*unknown, *leaf.args], leaf.kwargs)
+
         models = _models_of(self._app, leaf.task)
         if models is None:
             return leaf
+
         leaf_serializer = _serializer_of(self._app, leaf)
         loses_pickle = is_pickle(serializer_named(leaf_serializer)) and not is_pickle(serializer_named(self._carrier))
         if loses_pickle and holds_model((leaf.args, dict(leaf.kwargs))):
@@ -153,6 +156,7 @@ class _Embedded:
                 f"{leaf.task} uses pickle, but its arguments are first embedded in a {self._carrier} message, which "
                 "turns models into mappings; give the first task serializer='pickle', too"
             )
+
         args, kwargs = models.dump_arguments([*unknown, *leaf.args], leaf.kwargs, leaf_serializer)
         return replace(leaf, args=tuple(args[len(unknown) :]), kwargs=kwargs)
 
@@ -163,20 +167,24 @@ def _dump_map(app: AppLike, map_name: str, kwargs: Mapping[str, Any], serializer
     items = kwargs.get("it")
     if not (isinstance(signature, Mapping) and isinstance(items, _ARRAYS)):
         return kwargs
+
     models = _models_of(app, str(signature.get("task")))
     is_starred = map_name != "celery.map"
     calls = items if is_starred else [(item,) for item in items]
     if models is None or not calls or not all(isinstance(args, _ARRAYS) for args in calls):
         return kwargs
+
     internals = app.tasks[signature["task"]]._celeriac
     if internals.hides_signature and not signature.get("immutable"):
         for args in calls:
             internals.require_unshifted_types([*args, *(signature.get("args") or ())], signature.get("kwargs") or {})
+
     dumped = [models.dump_arguments(args, {}, serializer)[0] for args in calls]
     unknown = [] if signature.get("immutable") else [None] * len(calls[0])
     own_args, own_kwargs = models.dump_arguments(
         [*unknown, *(signature.get("args") or ())], signature.get("kwargs") or {}, serializer
     )
+
     return {
         **kwargs,
         "task": {**signature, "args": own_args[len(unknown) :], "kwargs": own_kwargs},

@@ -26,6 +26,7 @@ def is_encrypted_run(run: Run | None) -> bool:
 def has_encrypted_task(app: AppLike, nodes: Iterable[Node]) -> bool:
     """Return whether any task of these workflows is encrypted, including callbacks and the task of a map."""
     pending = list(nodes) if app.conf.derived(_may_encrypt) else []
+    # The list grows during the loop, which therefore also visits the parts of each node.
     for node in pending:
         name = node.options.get("serializer")
         if isinstance(node, Leaf):
@@ -35,6 +36,7 @@ def has_encrypted_task(app: AppLike, nodes: Iterable[Node]) -> bool:
                 pending.append(_as_node(node.kwargs["task"]))
         else:
             pending += parts_of(node)
+
         if name in {"encrypted", ENCRYPTED}:
             return True
     return False

@@ -68,6 +68,7 @@ def _make_reader(conf: Settings) -> Callable[[], bytes]:
 def _read_secret(conf: Settings) -> bytes:
     key_ring_names(conf)  # checks the keys
     keys = conf["encryption_keys"]
+
     shield.mine.enter()  # a time limit must not interrupt the store's connection
     try:
         return _shared_secret(cast("AppLike", conf.owner)._celeriac.state_store.open("the digests of keys"), keys)

@@ -47,22 +47,26 @@ def with_lane(app: AppLike, policy: TaskPolicy, call: Call, options: Mapping[str
     check_lane_options(policy, options)
     if not is_sent:
         policy = without_secret(policy)
+
     option = next((name for name in ("order_key", "fair_key") if options.get(name) is not None), None)
     call = _with_limit_lane(policy, call)
     if option is None and policy.lane is None:
         return call
+
     try:
         task_lane = "" if policy.lane is None else lane_of(policy, call.args, call.kwargs)
         secret = key_secret(app.conf) if is_sent and option is not None else b""
         lane = task_lane if option is None else _lane_of_key(policy, option, options[option], secret)
     except TypeError as exc:
         raise TypeError(f"task {call.task}: {exc}") from None
+
     if policy.is_durable and lane.startswith(ORDER):
         raise ValueError(f"task {call.task}: order_key cannot go with durable=True, because a suspension ends its turn")
     if task_lane and lane != task_lane:
         raise ValueError(f"task {call.task}: {option} is not the key that its arguments give; leave it out")
     if is_sent:
         require_lanes(producer_for(app, options).facts(), call.task, is_ordered=lane.startswith(ORDER))
+
     return _in_lane(call, lane)
 
 

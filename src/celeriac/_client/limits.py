@@ -56,17 +56,20 @@ def make_limits(
     concurrency = option("max_concurrency")
     by = _parsed(option, "limit_by", partial(key_arguments, function))
     shared = _parsed(option, "limits", partial(_named_limits, task, function))
+
     if option("durable") is True and (budget := next((limit for limit in shared if limit.cost), None)):
         raise ValueError(
             f"limits: {budget.name!r} has a cost, which each run of a durable task would pay again; "
             "give it to the step that makes the request, as in durable.Step(name, limits=[...])"
         )
+
     if concurrency:
         shared.append(SharedLimit(task, concurrency_max=concurrency, by=by))
     limits = TaskLimits(by=by, shared=tuple(shared), is_global=scope == "global")
     limits = with_task_rate(limits, task, _task_rate(option, conf))
     if limits == TaskLimits():
         return None
+
     return limits if conf is None else _with_hidden_keys(limits, option("serializer"), conf)
 
 
@@ -146,11 +149,13 @@ def make_lane_rule(
         kept, refused = option_names[:2]
         remedy = _INSTEAD_OF_SECOND_KEY[refused].format(by=option(refused))
         raise ValueError(f"{kept} cannot be combined with {refused}; {remedy}")
+
     if not any(keys.values()):
         return None
     read_secret = bytes if conf is None else secret_reader(conf)
     if keys["fair_by"]:
         return LaneRule(keys["fair_by"], is_ordered=False, read_secret=read_secret)
+
     if option("acks_late") is False:
         raise ValueError("ordered_by cannot be combined with acks_late=False: the next call would start during the run")
     for name in ("priority", "debounce"):
@@ -158,6 +163,7 @@ def make_lane_rule(
             raise ValueError(
                 f"ordered_by cannot be combined with {name}: calls run in the order in which they are sent"
             )
+
     return LaneRule(keys["ordered_by"], is_ordered=True, read_secret=read_secret)
 
 
@@ -169,11 +175,13 @@ def make_stats_split(
     by = _parsed(option, name, partial(key_arguments, function))
     if conf is None or not by:
         return by
+
     is_hidden = _is_hidden(by, hidden_by_settings(conf, option("serializer")))
     if name == "fair_by":
         if is_hidden or has_key_secret(conf):
             return ()
         return by
+
     if is_hidden:
         raise ValueError(
             f"task {task}: stats_by: {key_label(by)} is hidden or encrypted, so its values cannot be stored; "
@@ -193,17 +201,20 @@ def make_debounce(option: Callable[[str], Any], function: Callable[..., Any]) ->
     """Return which calls of a task are superseded, or None if it is not debounced. Arguments as for `make_limits`."""
     if option("debounce") is None:
         return None
+
     wait_s = _parsed(option, "debounce", seconds_of)
     max_s = _DEBOUNCE_MAX_FACTOR * wait_s
     if option("debounce_max") is not None:
         max_s = _parsed(option, "debounce_max", seconds_of)
     if max_s <= wait_s:
         raise ValueError(f"debounce_max: {max_s:g} s is not above debounce ({wait_s:g} s); raise it or leave it out")
+
     if option("unique_for"):
         raise ValueError("debounce cannot be combined with unique_for; remove one of them")
     expires = option("expires")
     if isinstance(expires, (int, float, timedelta)) and 0 < seconds_of(expires) <= wait_s:
         raise ValueError(f"expires: every call would expire within its debounce ({wait_s:g} s); raise it")
+
     by = None if option("debounce_by") is None else _parsed(option, "debounce_by", partial(key_arguments, function))
     return Debounce(wait_s, max_s, by)
 

@@ -115,12 +115,14 @@ class ResultListener:
                 subscriptions_by_id[subscription.id] = [subscription]
                 new.append(subscription.id)
                 continue
+
             waiting.append(subscription)
             record = self._last.get(subscription.id)
             if record is not None:
                 subscription.seen = record.state
                 if subscription.follows:
                     calls.append((subscription, record))
+
         if self._thread is None:
             self._start_locked()
         elif new and self._watch is not None:
@@ -176,6 +178,7 @@ class ResultListener:
                     watch.add(list(self._subscriptions))
                 else:  # closed, or all subscriptions were dropped
                     self._thread = None
+
             while goes_on:
                 goes_on = self._dispatch_once(watch)
         except BaseException as exc:  # noqa: BLE001 - raised again where it is waited for
@@ -192,6 +195,7 @@ class ResultListener:
         records = watch.wait(_WAIT_S)
         if not records:
             self._report_stalls()
+
         calls_due: list[tuple[AbstractEventLoop | None, DeferredCall]] = []
         with self._lock:
             finished_ids: list[str] = []
@@ -208,12 +212,14 @@ class ResultListener:
                     self._last.pop(record.id, None)
                 elif waiting:
                     self._last[record.id] = record
+
             if finished_ids:
                 watch.discard(finished_ids)
             goes_on = bool(self._subscriptions or records)
             if not goes_on:
                 self._thread = None
                 self._watch = None
+
         dispatch_calls(calls_due)
         return goes_on
 

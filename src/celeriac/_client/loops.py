@@ -24,6 +24,7 @@ def dispatch_calls(calls: Iterable[tuple[AbstractEventLoop | None, DeferredCall]
     by_loop: dict[AbstractEventLoop | None, list[DeferredCall]] = {}
     for loop, call in calls:
         by_loop.setdefault(loop, []).append(call)
+
     for loop, its_calls in by_loop.items():
         if loop is None:
             try:
@@ -31,6 +32,7 @@ def dispatch_calls(calls: Iterable[tuple[AbstractEventLoop | None, DeferredCall]
             except (KeyboardInterrupt, SystemExit):
                 _log.exception("a result callback tried to exit the process, which only the main thread can do")
             continue
+
         try:
             loop.call_soon_threadsafe(run_calls, its_calls)
         except RuntimeError:
@@ -47,6 +49,7 @@ def run_calls(calls: Sequence[DeferredCall]) -> None:
             ends = exc
         except BaseException:  # noqa: BLE001 - callbacks are user code
             _log.exception("a result callback failed")
+
     if ends is not None:
         try:
             raise ends

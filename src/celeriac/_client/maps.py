@@ -32,12 +32,14 @@ def check_maps(app: AppLike, workflow: Node) -> None:
     """Raise ImproperlyConfigured if a map in a workflow has to be expanded, and no store can collect its results."""
     if app._celeriac.result_consumer.has_chord_store() or app.conf["task_always_eager"]:
         return
+
     nodes = [workflow]
     for node in nodes:
         if not isinstance(node, Leaf):
             nodes += parts_of(node)
             continue
         nodes += node.links + node.errlinks
+
         task = app.tasks.get(mapped_name(node.kwargs)) if node.task in MAP_TASKS else None
         if task is not None and (names := native_options(task)):
             raise ImproperlyConfigured(
@@ -53,18 +55,21 @@ def map_options(
     name = mapped_name(kwargs)
     if not name:
         return options
+
     task = app.tasks.get(name)
     is_expanded = task is not None and expands(task)
     if task is not None and not is_expanded:
         _warn_of_unused_options(task)
     if follows_celery() and not is_expanded:
         return _routed_as_in_celery(app, kwargs, options)
+
     inherited = inherited_options(app, kwargs)
     routed = _with_route(app, map_name, kwargs, options, is_expanded=is_expanded)
     if "order_key" in inherited:  # an ordered call ignores the priority of a route, but refuses its own
         routed = {**routed, "priority": options.get("priority")}
     if is_expanded:  # any other map runs the task's code itself, which needs a slot for plain functions
         routed = {**routed, "headers": {**(routed.get("headers") or {}), **ServedTask(name).as_headers()}}
+
     return override_route(inherited, routed)
 
 
@@ -73,13 +78,16 @@ def inherited_options(app: AppLike, kwargs: Mapping[str, Any]) -> dict[str, Any]
     task = app.tasks.get(mapped_name(kwargs))
     if task is None:
         return {}
+
     is_expanded = expands(task)
     if follows_celery() and not is_expanded:
         return {}
+
     options = {name: value for name in _INHERITED if (value := explicit_option(task, name)) is not None}
     items = kwargs.get("it")
     if not is_expanded and isinstance(items, _ARRAYS):
         options |= {name: limit_s * len(items) for name in _TIME_LIMITS if (limit_s := explicit_option(task, name))}
+
     lane = task._celeriac.policy.lane
     if is_expanded and lane is not None and lane.is_ordered:
         options["order_key"] = f"maps of {task.name}"  # or the items of a later chunk could be sent first
@@ -111,6 +119,7 @@ def _with_route(
     router = resolve_options_by_name(app, map_name).send.router
     if router.singles_out(map_name, name):
         return options
+
     try:
         calls = [] if router.is_static else calls_of_map(map_name, kwargs)
         routes = [routed_as(app, name, call.args, call.kwargs, options) for call in calls]
@@ -122,6 +131,7 @@ def _with_route(
                 "no effect; name the queue with .set(queue=...)"
             )
         return options
+
     if not is_expanded and any(route != first for route in routes):
         warn_no_effect(
             f"{name}: task_routes has different routes for the items of a map, starmap or chunk, but they are one "

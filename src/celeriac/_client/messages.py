@@ -150,6 +150,7 @@ class Producer:
                 declare_queue(self._conf, broker, entity)
             else:
                 entities.add_exchange(exchange_of(entity))
+
         target = exchange_of(exchange) if exchange else Exchange()
         queue = routing_key
         if target.name:
@@ -163,6 +164,7 @@ class Producer:
                 f"no queue is known for exchange={target.name!r} and routing_key={routing_key!r}; pass the queue in "
                 "declare=, or give its name as routing_key"
             )
+
         codec = app_serializer(self._conf, serializer)
         message = Message(
             id=correlation_id or new_id(),
@@ -177,6 +179,7 @@ class Producer:
         )
         if target.name and broker.topology is not None:
             message = replace(message, exchange=target.name, routing_key=routing_key)
+
         if self._thread.batch is None:
             broker.publish([message])
         else:

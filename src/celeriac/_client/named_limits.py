@@ -91,6 +91,7 @@ class Limit:
             )
         if self.rate is None and self.max_concurrency is None:
             raise ValueError(f"limit {name!r} limits nothing; give it a rate, a max_concurrency or both")
+
         try:
             if self.rate is not None:
                 check_rate(self.rate)
@@ -195,6 +196,7 @@ def _running_calls(name: str, method: str) -> list[LimitedCall]:
     elif not calls and get_current_run() is None:
         text = f"limit {name!r}: {method}() has no effect, because no task is running in this thread"
         warnings.warn(text, NoEffectWarning, stacklevel=3)
+
     return [call for call in calls if not call.is_eager]
 
 

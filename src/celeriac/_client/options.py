@@ -299,6 +299,7 @@ def check_task(task: TaskLike) -> None:
         _check_atomic(task)
     except (TypeError, ValueError) as exc:
         raise type(exc)(f"task {task.name}: {exc}") from None
+
     for name, reason in _WITHOUT_EFFECT.items():
         if explicit_option(task, name):
             warnings.warn(f"task {task.name}: option {name} has no effect {reason}", NoEffectWarning, stacklevel=5)
@@ -408,10 +409,12 @@ def _resolve_options(app: AppLike, name: str, task: TaskLike | None) -> Resolved
     models = None if task is None else task._celeriac.models()
     if models is not None and not models.has_parameters:
         models = None
+
     policy = TaskPolicy(name, hidden=hidden_by_settings(app.conf)) if task is None else task._celeriac.policy
     check_positions = None
     if task is not None and task._celeriac.needs_position_check():
         check_positions = task._celeriac.require_known_positions
+
     return ResolvedOptions(
         version=app._celeriac.version(),
         send=send,
@@ -456,17 +459,20 @@ def _resolve_send_defaults(app: AppLike, name: str, task: TaskLike | None) -> Se
     task_options = {key: explicit_option(task, key) for key in CALL_DEFAULTS} if task is not None else {}
     task_options = {key: value for key, value in task_options.items() if value is not None}
     task_options = checked_options(task_options)
+
     options: dict[str, Any] = {"serializer": conf["task_serializer"]}
     for key, setting in (("compression", "task_compression"), ("priority", "task_default_priority")):
         if conf[setting] is not None:
             options[key] = conf[setting]
     if task is not None and "priority" in options and app._celeriac.follows_celery:
         task_options = {"priority": options["priority"], **task_options}  # as the task's own, it overrules a route's
+
     router = app._celeriac.router()
     static_route = checked_options(router.route(name)) if router.is_static else {}
     options.update(static_route)
     drop_conflicting(options, task_options)
     options.update(task_options)
+
     address = router.address_of(options)
     return SendDefaults(
         task=name,
@@ -529,15 +535,18 @@ def make_task_policy(task: TaskLike, app: AppLike) -> TaskPolicy:
     """Return the worker's policy for a task, from its options and the settings."""
     conf = app.conf
     check_added_options(task)  # one may have been assigned since the task was bound
+
     choose = partial(_policy_option, task, app)
     acks_on_either = choose("acks_on_failure_or_timeout")
     acks_on_failure = choose("acks_on_failure")
     acks_on_timeout = choose("acks_on_timeout")
     expires = explicit_option(task, "expires")
+
     lane = make_lane_rule(partial(explicit_option, task), task.run, conf)
     acks_late = choose("acks_late")
     if lane is not None and lane.is_ordered and not acks_late:
         acks_late = None  # the setting would let the next call start during the run
+
     return TaskPolicy(
         name=task.name,
         lane=lane,

@@ -47,6 +47,7 @@ def address_of(option: str, value: Any) -> BrokerAddress:
     address = getattr(value, "broker_address", None)
     if isinstance(address, BrokerAddress):
         return address
+
     kombu = sys.modules.get("kombu")  # the program has imported it if the object is kombu's
     if kombu is not None:
         if isinstance(value, kombu.Connection):
@@ -57,6 +58,7 @@ def address_of(option: str, value: Any) -> BrokerAddress:
         channel_class: Any = getattr(sys.modules.get("kombu.transport.base"), "StdChannel", ())
         if isinstance(value, channel_class):
             return address_of(option, value.connection and value.connection.client)
+
     raise TypeError(
         f"{option}: this {type(value).__name__} does not name a broker; use app.connection_for_write(url). To send a "
         "task when a database connection or session commits, pass that as transaction="
@@ -83,6 +85,7 @@ def _kombu_address(option: str, connection: Any) -> BrokerAddress:
     scheme = connection.transport_cls or "amqp"
     if not (isinstance(scheme, str) and scheme.isalnum()):
         raise TypeError(f"{option}: the kombu transport class {scheme} cannot be used; use a built-in broker URL")
+
     host = connection.hostname or ""
     if connection.uri_prefix:
         url = f"{connection.uri_prefix}+{host}"
@@ -91,6 +94,7 @@ def _kombu_address(option: str, connection: Any) -> BrokerAddress:
     else:
         path = "" if connection.virtual_host in (None, "/") else quote(str(connection.virtual_host), safe="")
         url = f"{scheme}://{_kombu_login(connection)}{netloc(host, connection.port)}/{path}"
+
     is_listed = any(
         host in server_url for server_url in connection.alt
     )  # not if the others were given as ``alternates``
@@ -99,6 +103,7 @@ def _kombu_address(option: str, connection: Any) -> BrokerAddress:
     is_reassigned = connection.virtual_host not in (None, "/") and str(connection.virtual_host) not in virtual_hosts
     if is_reassigned:  # the listed URLs lead elsewhere
         urls = [url]
+
     return BrokerAddress(";".join(urls), dict(connection.transport_options), connection.ssl)
 
 

@@ -20,6 +20,7 @@ def native_options(task: TaskLike) -> list[str]:
     """Return the task's options that need a message, among those that Celery lacks."""
     policy = task._celeriac.policy
     limits = policy.limits or TaskLimits()
+
     is_set = {
         "limits": any(limit.name != task.name for limit in limits.shared),
         "max_concurrency": any(limit.name == task.name and limit.concurrency_max for limit in limits.shared),
@@ -33,6 +34,7 @@ def native_options(task: TaskLike) -> list[str]:
         "atomic": policy.is_atomic,
         "batching": policy.batch is not None,
     }
+
     return [name for name, value in is_set.items() if value]
 
 

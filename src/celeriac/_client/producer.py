@@ -148,10 +148,12 @@ class Batch:
         self.is_open = True
         self.awaits_commit = False
         """Whether it belongs to an atomic body whose transaction has not committed."""
+
         self.outer = outer
         self.retries = NO_RETRIES
         self.on_published: list[Callable[[], None]] = []
         """The functions to call once the broker has accepted the messages."""
+
         self._lock = threading.Lock()
         self._messages: list[Message] = []
         self._elsewhere: dict[MessageProducer, Batch] = {}
@@ -338,6 +340,7 @@ class MessageProducer:
         self._make_other = make_other
         self._make_broker = make_broker
         self.transactions = transactions
+
         self.generation: int
         """A number, unique among all producers, that changes on fork and on close to invalidate cached options."""
         self.on_sending: Callable[[], None] | None = None
@@ -346,6 +349,7 @@ class MessageProducer:
         """An optional hook called with the published messages. It must not raise."""
         self.offload_bodies: Callable[[Sequence[Message]], Sequence[Message]] | None = None
         """An optional function that replaces large bodies with references. It applies to subsequent sends."""
+
         retain_heap()
         self._reset()
         _instances.add(self)
@@ -383,6 +387,7 @@ class MessageProducer:
     def checked_broker(self, *, has_transaction: bool = False) -> Broker:
         """Return the broker for a send. Raises as `broker` does, and BrokerMisconfigured if it was moved."""
         broker = self.broker()
+
         now = time.monotonic()
         if now >= self._mark_due_at:
             try:
@@ -438,6 +443,7 @@ class MessageProducer:
                 batch = self._own_batch()
             if batch is not None and batch.add((message,), retries, () if on_published is None else (on_published,)):
                 return
+
         began_at = time.monotonic()
         # `_attempt` is inlined here because every message takes this path.
         guard = shield.mine
@@ -464,6 +470,7 @@ class MessageProducer:
         else:
             if self.on_sent is not None:
                 self.on_sent((message,))
+
         if on_published is not None:
             on_published()
 
@@ -510,9 +517,11 @@ class MessageProducer:
         """
         if is_overridden and uses_django():
             return await on_query_thread(call)
+
         entered = await self.abegin_batch()
         if entered is None:
             return call()
+
         batch, token = entered
         try:
             result = call()
@@ -521,6 +530,7 @@ class MessageProducer:
             raise
         finally:
             _batch.reset(token)
+
         await self.asend_batch(batch)
         return result
 
@@ -732,6 +742,7 @@ class MessageProducer:
             # A retry will probably take as long as the last attempt did.
             if now + pause_s + (now - attempted_at) - began_at > retries.timeout_s * RETRY_CUTOFF_FRACTION:
                 break
+
             time.sleep(pause_s)
             retry = retry + 1
             attempted_at = time.monotonic()
@@ -741,6 +752,7 @@ class MessageProducer:
                 error = exc
             else:
                 return
+
         if isinstance(error, BrokerUnavailable):  # its text has the cause, and the frames of the adapter add nothing
             raise error.with_traceback(None) from None
         raise error

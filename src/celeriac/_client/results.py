@@ -95,6 +95,7 @@ class PolledWatch:
             began_at = time.monotonic()
             records = self._read(ids) if ids else ()
             now = time.monotonic()
+
             with self._changed:
                 changed_records = [
                     record
@@ -105,9 +106,11 @@ class PolledWatch:
                     self._last_payloads[record.id] = record.payload
                 if changed_records:
                     self._active_at = now
+
                 if changed_records or self._woken or now >= deadline:
                     self._woken = False
                     return changed_records
+
                 pause_s = min(max((now - self._active_at) * _PAUSE_SHARE, _PAUSE_S_MIN), _PAUSE_S_MAX)
                 # Pause at least as long as the read took, so that polling uses at most half of the time.
                 pause_s = max(pause_s, now - began_at) if ids else _IDLE_S
@@ -387,16 +390,20 @@ class ResultConsumer:
             for records in self.wait_many((task_id,), timeout_s, on_record, on_interval, interval_s):
                 return records[0]
             return None
+
         deadline = None if timeout_s is None else self._clock.monotonic() + timeout_s
         step_s = _WAIT_S_MAX if on_interval is None else max(_STEP_S_MIN, interval_s)
         quiet_s = 0.0 if timeout_s is None else _NEVER_STALLS
+
         while True:
             left_s = step_s if deadline is None else min(step_s, deadline - self._clock.monotonic())
             final_records = waits.wait((task_id,), max(0.0, left_s), final=True)
             if final_records:
                 return final_records[0]
+
             if deadline is not None and self._clock.monotonic() >= deadline:
                 return None
+
             quiet_s = self._count_quiet(quiet_s + step_s, (task_id,))
             if on_interval is not None:
                 on_interval()
@@ -414,6 +421,7 @@ class ResultConsumer:
         step_s = _WAIT_S_MAX if on_interval is None else max(_STEP_S_MIN, interval_s)
         pending_ids = set(ids)
         quiet_s = 0.0 if timeout_s is None else _NEVER_STALLS
+
         with closing(self.watch(deadline)) as watch:
             watch.add(tuple(pending_ids))
             while pending_ids:
@@ -422,6 +430,7 @@ class ResultConsumer:
                 if on_record is not None:
                     for record in records:
                         on_record(record)
+
                 final_records = [
                     record for record in records if record.state in READY_STATES and record.id in pending_ids
                 ]
@@ -430,6 +439,7 @@ class ResultConsumer:
                     pending_ids.difference_update(finished_ids)
                     watch.discard(finished_ids)
                     yield final_records
+
                 if deadline is not None and pending_ids and self._clock.monotonic() >= deadline:
                     return
                 if not records:

@@ -131,11 +131,13 @@ def collect_retry(
         return
     if run is None:
         raise RuntimeError(f"{task.name}: retry() can only be used in a task run by a worker or by apply()")
+
     received = fields
     begins_round = vars(request).get("_begins_round", False)
     fields = amend_fields(fields, request)
     if task._celeriac.is_durable:  # it has begun, and may have had effects
         fields = replace(fields, expires=None)
+
     try:
         args, kwargs = _without_repeats(task, fields, args, kwargs)
         call = prepare_retry(
@@ -147,28 +149,34 @@ def collect_retry(
             kwargs=fields.kwargs if kwargs is None else kwargs,
             now=task.app._celeriac.times.wall(),
         )
+
         call = _with_own_headers(call, received, begins_round=begins_round)
         call = _with_id(task, call, fields, options.get("task_id"))
+
         if (models := task._celeriac.models()) is not None:
             dumped_args, dumped_kwargs = models.dump_arguments(call.args, call.kwargs, call.serializer)
             call = replace(call, args=dumped_args, kwargs=dumped_kwargs)
         if (hidden := ALL_HIDDEN if hides_all(fields) else task._celeriac.policy.hidden) is not None:
             call = with_hidden(hidden, call)
+
         if has_publish_receivers() and not request.is_eager:
             call, on_published = before_publish(task.app, call, fields.protocol, options.get("retry_policy"))
             call = _with_own_headers(call, received, begins_round=begins_round)  # a receiver may have removed them
             on_published()  # now, while the run is current; the message is committed with its outcome
+
         policy = without_secret(task._celeriac.policy) if request.is_eager else task._celeriac.policy
         call = with_retry_lane(policy, call, fields.lane)
         is_elsewhere = not request.is_eager and producer_for(task.app, options) is not task.app._celeriac.producer
     except (TypeError, ValueError, EncodeError, LookupError) as exc:
         raise Reject(exc, requeue=False) from cause
+
     inherited: list[tuple[int | str, Any]] = []
     if args is None:
         inherited += enumerate(fields.args)
     if kwargs is None:
         inherited += fields.kwargs.items()
     run.inherited_arguments = [(key, value) for key, value in inherited if isinstance(value, (list, dict))]
+
     if is_elsewhere:
         _send_elsewhere(task, call, fields, options)
     else:
@@ -226,6 +234,7 @@ def _send_elsewhere(task: TaskLike, call: Call, fields: RequestFields, options: 
     app = task.app
     producer = producer_for(app, options)
     message = encode_call(call, app_serializer(app.conf, call.serializer), fields.protocol)
+
     check_task(task._celeriac.resolved())
     check_message(producer, message)
     if call.chord is not None:
@@ -235,6 +244,7 @@ def _send_elsewhere(task: TaskLike, call: Call, fields: RequestFields, options: 
             f"connection: {task.name} is ordered, unique, debounced or in a transaction, so its retry cannot go "
             "to another broker; leave the option out"
         )
+
     producer.send_now(message, task._celeriac.resolved().retries)
 
 
@@ -244,6 +254,7 @@ def _without_repeats(
     """Return the arguments of a retry. A new value replaces an old one, even if only one of them is given by name."""
     if (args is None) == (kwargs is None):
         return args, kwargs
+
     positional = fields.args if args is None else args
     retry_kwargs = fields.kwargs if kwargs is None else kwargs
     parameters = list(signature_of(task.run).parameters.values())[: len(positional)]
@@ -254,6 +265,7 @@ def _without_repeats(
     }
     if not repeated:
         return args, kwargs
+
     values = list(positional)
     if args is None:
         for name, index in repeated.items():

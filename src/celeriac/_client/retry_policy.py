@@ -51,12 +51,14 @@ def publish_retries(policy: Mapping[str, Any], timeout_s: float) -> PublishRetri
     """
     if (converter := get_converter()) is not None:
         policy = converter.convert_option("retry_policy", policy) or {}
+
     known_keys = {"max_retries", "interval_start", "interval_step", "interval_max", "retry_errors"}
     for name, value in policy.items():
         if name not in known_keys:
             raise ValueError(f"retry_policy: unknown key {name!r}; valid keys are {', '.join(sorted(known_keys))}")
         if name != "retry_errors" and value is not None and (not isinstance(value, (int, float)) or value < 0):
             raise TypeError(f"retry_policy: {name}={value!r} must be a non-negative number")
+
     return PublishRetries(
         max_retries=policy.get("max_retries", 3),
         interval_start_s=policy.get("interval_start") or 0.0,

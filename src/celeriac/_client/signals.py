@@ -53,6 +53,7 @@ def before_publish(
     args = list(call.args) if isinstance(call.args, list) else tuple(call.args)
     kwargs = dict(call.kwargs)
     call = replace(call, args=args, kwargs=kwargs, stamps=dict(call.stamps))  # the caller's objects stay as they are
+
     body: Any
     if protocol == 1:
         body = protocol1.body_of(call)
@@ -60,11 +61,13 @@ def before_publish(
     else:
         body = (args, kwargs, _links_of(app, call))
         headers = protocol2.headers_of(call)
+
     properties = {"correlation_id": call.id, "reply_to": call.reply_to, **call.properties}
     if call.priority is not None:
         properties["priority"] = call.priority
     original_headers = {name: value[:] if isinstance(value, list) else value for name, value in headers.items()}
     route = {"exchange": call.exchange, "routing_key": call.routing_key if call.exchange else call.queue}
+
     # The messages of a batch are all prepared before any is published. In a context of its own, a span that one
     # signal opens and the other closes cannot become the parent of the next message's span.
     context = copy_context()
@@ -81,6 +84,7 @@ def before_publish(
             **route,
         )
         _send_in(context, before, before_task_publish)
+
         try:
             call = _with_properties(call, properties, app._celeriac.router().priority_max)
             if protocol == 1:
@@ -137,6 +141,7 @@ def _with_headers(call: Call, original_headers: Mapping[str, Any], headers: Mapp
         return replace(
             call, headers=custom, argsrepr=original_headers["argsrepr"], kwargsrepr=original_headers["kwargsrepr"]
         )
+
     fields = parse_headers_lenient(headers)
     time_limit_s, soft_time_limit_s = fields.timelimit or (None, None)
     return replace(

@@ -78,6 +78,7 @@ class Settings(MutableMapping[str, Any]):
         own["version"] = 0
         own["_derived"] = {}
         own["_reported"] = set()
+
         self.pin_directory()
         self.update(changes)
 
@@ -100,6 +101,7 @@ class Settings(MutableMapping[str, Any]):
             value = os.environ.get(variable)
             if value:
                 return value
+
         if name in self.changes:
             return self.changes[name]
         source = self._configured()
@@ -107,15 +109,18 @@ class Settings(MutableMapping[str, Any]):
             return self.changes[name]
         if name in source:
             return source[name]
+
         added = self._added_defaults()
         if name in added:
             return checked_value(name, added[name])
+
         if name in SETTINGS:
             default = SETTINGS[name].default
             # Store a copy of a mutable default, so that changing it in place takes effect.
             if isinstance(default, dict):
                 return self._mutable_defaults.setdefault(name, dict(default))
             return default
+
         namespace = getattr(self.owner, "namespace", None)
         if namespace and key.startswith(prefix := f"{namespace.rstrip('_')}_"):
             return self[key.removeprefix(prefix).lower()]
@@ -295,11 +300,13 @@ class Settings(MutableMapping[str, Any]):
                 f"another thread has been loading the configuration for {_LOAD_S_MAX:g} s; "
                 "check whether the configuration module blocks on import"
             )
+
         try:
             source: Mapping[str, Any] | None = own["_source"]
             if source is None:
                 if own["_is_loading"]:
                     return {}
+
                 is_first = not self.is_loaded
                 if is_first:
                     own["_pending"] = dict(self.changes)
@@ -308,6 +315,7 @@ class Settings(MutableMapping[str, Any]):
                     source = own["_load"]() if is_first else own["_read_again"]()
                 finally:
                     own["_is_loading"] = False
+
                 own["_source"] = source
                 self._touch()
                 self._report({**self._added_defaults(), **self.without_defaults()})
@@ -315,6 +323,7 @@ class Settings(MutableMapping[str, Any]):
                     own["_on_loaded"]()
         finally:
             own["_lock"].release()
+
         assert source is not None
         return source
 

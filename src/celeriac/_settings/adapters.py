@@ -50,11 +50,13 @@ def make_entities(conf: Mapping[str, Any]) -> Entities:
     default: str = conf["task_default_queue"]
     exchange = Exchange(conf["task_default_exchange"] or default, conf["task_default_exchange_type"] or "direct")
     key = conf["task_default_routing_key"] or default
+
     queues = list(_declared(conf["task_queues"]))
     if not queues:
         kind = conf["task_default_queue_type"]
         arguments = {"x-queue-type": kind} if kind != "classic" else None
         queues.append(Queue(default, exchange, key, queue_arguments=arguments))
+
     return Entities(
         queues,
         default_exchange=exchange,
@@ -99,10 +101,12 @@ def _apply_transport(url: str, transport: object) -> str:
     scheme, separator, location = url.partition("://")
     if not isinstance(transport, str) or not transport.isidentifier() or "+" in scheme:
         return url
+
     if transport in _SQLALCHEMY_TRANSPORTS:
         return f"{transport}+{url}"
     if not separator:
         return f"{transport}://{url}"
+
     row = broker_row(url)
     if row.name and row == broker_row(transport):  # the scheme may ask for TLS
         return url
@@ -300,13 +304,16 @@ def _refuse_work_in_default_file(conf: Settings) -> None:
     """Raise BrokerMisconfigured if an app that defaults to a server has tasks in the file, where nobody would run them."""
     if conf["broker_in_file"] or has_broker_url(conf):
         return
+
     path = conf.resolve_path("celeriac.db")
     if not os.path.exists(path):  # noqa: PTH110 - pathlib is slow to import
         return
+
     with closing(open_broker_class(DEFAULT_URL, _options(conf), "")) as broker:
         broker.open()
         assert broker.admin is not None
         depths = broker.admin.depth()
+
     if any(depth.ready or depth.delayed or depth.claimed or depth.parked for depth in depths):
         server = mask_url(default_broker_url(conf))
         raise BrokerMisconfigured(
@@ -324,6 +331,7 @@ def make_broker_at(conf: Settings, address: BrokerAddress) -> Broker:
             f"broker_transport: {transport} cannot be used; name a subclass of Broker in broker_url, and port a kombu "
             "transport class as docs/guides/integrating/write-a-broker.md describes"
         )
+
     cls = load_broker_class(url, class_path)
     row = broker_row(url)
     options = _broker_options(conf, address, row)
@@ -333,6 +341,7 @@ def make_broker_at(conf: Settings, address: BrokerAddress) -> Broker:
         options["result_backend"] = {"url": results, "options": _backend_options(conf, results)}
     elif row.name == "sql":
         options["result_backend"] = None  # it would otherwise create the result tables
+
     if cls.has_exchanges or cls.needs_state:
         options["entities"] = lambda: conf.derived(make_entities)
     if cls.needs_state:
@@ -340,6 +349,7 @@ def make_broker_at(conf: Settings, address: BrokerAddress) -> Broker:
         if conf["state_namespace"] and _has_own_queues(conf, address):
             options["state_namespace"] = conf["state_namespace"]
         options["is_state_optional"] = options["state"] is not None and conf["state_backend"] is None
+
     conf.warn_once(find_replaced_transport(url))
     return open_broker_class(url, options, class_path)
 
@@ -428,10 +438,12 @@ def make_state(conf: Settings) -> StateBackend | None:
         if not _keeps_state(made):
             return None
         return made if made.facts.is_default_state or backend_row(backend_url(conf)).name == broker.name else None
+
     try:
         state = make_store(conf, named)
     except BackendMisconfigured as exc:
         raise BrokerMisconfigured(f"state_backend: {exc}") from exc
+
     if state is None:
         return None
     if _keeps_state(state):

@@ -27,9 +27,11 @@ def default_broker_url(conf: Mapping[str, Any]) -> str:
     """Return the file or, without `broker_in_file` or with `broker_transport`, a local server as changed by the `URL_PARTS`."""
     if _defaults_to_file(conf):
         return DEFAULT_URL
+
     host = str(conf["broker_host"] or "localhost")
     if "://" in host:
         return host
+
     scheme = conf["broker_transport"] or "amqp"
     is_amqp = "amqp" in str(scheme)
     default_login = "guest" if is_amqp else ""
@@ -37,6 +39,7 @@ def default_broker_url(conf: Mapping[str, Any]) -> str:
     password = _escaped(conf["broker_password"] or default_login)
     login = f"{user}:{password}@" if user or password else ""
     port = f":{conf['broker_port']}" if conf["broker_port"] else ""
+
     return f"{scheme}://{login}{host}{port}/{_escaped(conf['broker_vhost'] or '')}"
 
 

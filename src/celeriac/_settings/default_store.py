@@ -71,9 +71,11 @@ def doubt_default_store(conf: Settings, source: object, *, is_fallback: bool) ->
     """
     if not uses_default_store(conf):
         return None
+
     in_django = django_broker_setting()
     if is_fallback and in_django:
         return Doubt(MISSING_IMPORT.format(name=in_django), is_certain=True)
+
     given = conf.without_defaults()
     if "broker_url" in given:
         return Doubt(
@@ -82,6 +84,7 @@ def doubt_default_store(conf: Settings, source: object, *, is_fallback: bool) ->
     for variable in _VARIABLES:
         if variable in os.environ:
             return Doubt(f"the environment variable {variable} is empty")
+
     names = source if isinstance(source, Mapping) else dir(source)
     for name in (*_broker_names(source, names), *_broker_names(given, given), *filter(None, [in_django])):
         return Doubt(
@@ -92,6 +95,7 @@ def doubt_default_store(conf: Settings, source: object, *, is_fallback: bool) ->
         return Doubt("the setting url is not read; the name is broker_url, or broker= as an argument of the app")
     for name in _broker_names(os.environ, os.environ):
         return Doubt(f"the environment variable {name} is not read; name it CELERY_BROKER_URL")
+
     if is_fallback:
         return Doubt("this process has created no app; import the module that creates it before sending")
     return None

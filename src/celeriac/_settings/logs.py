@@ -21,5 +21,6 @@ def log_options(conf: Settings, **given: Any) -> LogOptions:
         "redirect_stdouts_level": str(conf["worker_redirect_stdouts_level"]),
         "hijack_root": bool(conf["worker_hijack_root_logger"]),
     }
+
     fields.update((name, value) for name, value in given.items() if value is not None)
     return LogOptions(**fields)

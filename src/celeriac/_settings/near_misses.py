@@ -98,10 +98,12 @@ def find_in_environment(environment: Mapping[str, str], given: Mapping[str, obje
             continue
         if variable.endswith("_PORT"):  # Kubernetes sets it for each service, such as celery-worker
             continue
+
         # Deployments have many variables for their own scripts, most of them about workers.
         meant = _SHORT_NAMES.get(name) or _in_group(name, by_words=not name.startswith(("worker_", "beat_")))
         if not meant or (meant[0] == _BROKER and _BROKER not in given):
             continue
+
         if meant[0] in ENVIRONMENT and nearest(name, meant):
             if given.get(meant[0]) != environment[variable]:
                 yield variable, f"not read from the environment; did you mean {ENVIRONMENT[meant[0]][0]}?"
@@ -125,17 +127,20 @@ def _meant_settings(written: str) -> tuple[str, ...]:
     """Return the settings that a name probably means, the most likely first."""
     name = _without_prefix(written)
     is_prefixed = name != written.lower()
+
     if is_prefixed and _is_used(name):
         return (name,)
     if written.isupper() and not is_prefixed:  # Flask's whole configuration is often passed in
         return _in_group(name, by_words=False) if name.startswith(_CELERY_GROUPS) else ()
     if name in _SHORT_NAMES:
         return _SHORT_NAMES[name]
+
     if is_prefixed or not _LIKELY_OWN.fullmatch(name):
         for prefix in _OLD_PREFIXES:
             new = OLD_NAMES.get(prefix + name.upper(), "")
             if _is_used(new):
                 return (new,)
+
     return _in_group(name, by_words=not _meant_task_option(name))
 
 

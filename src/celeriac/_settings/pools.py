@@ -81,6 +81,7 @@ def _parse_pool_name(name: str) -> str:
     # Celery accepts a dot or a colon before the class name.
     path = f"{given[: -len('.TaskPool')]}:TaskPool" if given.endswith(".TaskPool") else given
     key = path if ":" in path else path.lower()
+
     if key in _ALIASES:
         return _ALIASES[key]
     if key == "custom":
@@ -89,6 +90,7 @@ def _parse_pool_name(name: str) -> str:
         return os.environ[_CUSTOM_VARIABLE]
     if ":" in given or "." in given:
         return given  # a class, which can be imported only after the app
+
     meant = nearest(key, [known for known in (*_ALIASES, *POOL_ALIASES) if ":" not in known])
     hint = f" Did you mean {meant}?" if meant else ""
     raise UnknownPool(f"unknown pool {given!r}.{hint} Available pools: {_POOL_CHOICES}")
@@ -162,17 +164,20 @@ class PoolSelection:
     ) -> None:
         self._in_children = in_children
         names = parse_pool_names(str(pool or conf["worker_pool"]))
+
         given: Any = concurrency or conf["worker_concurrency"] or None
         chosen: int | None = None if is_auto(given) else given
         cores = allowed_cores() if is_auto(given) else os.cpu_count()
         self.slots = chosen or cores or 1
         """The concurrency of the pools of threads and greenlets. They mostly wait, so a CPU quota does not limit them."""
         self._processes = chosen or usable_cores()
+
         self.async_slots: int = async_slots or conf["worker_async_slots"]
         if names == ("asyncio",) and not async_slots and chosen is not None:
             self.async_slots = chosen
         _check_size("worker_concurrency", self.slots)
         _check_size("worker_async_slots", self.async_slots)
+
         default = self._default_pool(names[0], autoscale)
         self.pools = (default, *(self._pool(name) for name in names[1:]))
         _check_kinds_differ(self.pools, names)
@@ -198,6 +203,7 @@ class PoolSelection:
             return PoolPolicy("solo", kills=self._in_children)  # it is then a child like that of prefork
         if name == "prefork":
             return PoolPolicy("prefork", children=size or self._processes)
+
         if name in GREEN_POOLS:
             require_green_pools(name)
         if name in _ALIASES:

@@ -29,10 +29,12 @@ def _make_key_ring(conf: Settings) -> EncryptedSerializer:
         )
     if not keys:
         return WITHOUT_KEYS
+
     if not isinstance(keys, (list, tuple)):
         raise ImproperlyConfigured("setting encryption_keys: expected a list of keys, of which the first encrypts")
     if conf["result_serializer"] not in {"json", WITHOUT_KEYS.name}:
         raise ImproperlyConfigured("setting result_serializer: with encryption_keys, use 'encrypted' or 'json'")
+
     made = EncryptedSerializer(keys)
     return KEY_RINGS.setdefault(made.ring, made)
 

@@ -22,9 +22,11 @@ def resolve(source: Any) -> Any:
     """
     if not isinstance(source, str):
         return source
+
     module_name, colon, attribute = source.partition(":")
     if colon:
         return getattr(importlib.import_module(module_name), attribute)
+
     try:
         return importlib.import_module(source)
     except ModuleNotFoundError as exc:
@@ -58,13 +60,16 @@ def read_source(source: Any, namespace: str | None = None) -> dict[str, Any]:
         reject_mixed_styles(keys)
     elif get_converter() is not None:
         keys = {**dict(_items_beside_namespace(source, namespace, keys)), **keys}
+
     settings: dict[str, Any] = {}
     for _, name, value in iter_settings(keys):
         if name not in SETTINGS:
             check_name(name)
         settings[name] = checked_value(name, value)
+
     if unread := outside_namespace(source, namespace, settings):
         warn_no_effect(describe_ineffective(unread))
+
     if settings.get("timezone") is None:
         zone = getattr(source, "TIME_ZONE", None)  # from Django's settings
         if isinstance(zone, str):
@@ -143,6 +148,7 @@ def parse_text(name: str, text: str) -> Any:
     typed = _TYPED.match(text)
     kind = typed.group(1) if typed else _kind_of(name)
     text = typed.group(2) if typed else text
+
     try:
         if kind in {"bool", "flag"}:
             return _parse_flag(text)

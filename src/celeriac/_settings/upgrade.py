@@ -106,11 +106,13 @@ def review(source: Any, namespace: str | None = None) -> SettingsReview:
             reject_mixed_styles(keys)
         except ImproperlyConfigured as exc:
             error = str(exc)
+
     prefix = f"{namespace.rstrip('_')}_" if namespace else ""
     findings = _check_urls(
         _finding(f"{prefix}{key.upper() if prefix and key.islower() else key}", name, value)
         for key, name, value in iter_settings(keys)
     )
+
     given = {one.name for one in findings}
     return SettingsReview(findings, error, tuple(one for one in DIFFERENCES if one.name not in given))
 
@@ -143,6 +145,7 @@ def _check_urls(findings: Iterable[SettingFinding]) -> tuple[SettingFinding, ...
             for one in found.values()
             if one.verdict == "used" and one.name.startswith(_CONNECTION_PREFIXES)
         }
+
         if name in given:
             try:
                 make(Settings(given, dict))

@@ -102,16 +102,19 @@ def checked_value(name: str, value: Any) -> Any:
     setting = SETTINGS.get(name)
     if setting is None:
         return value  # user-defined
+
     if isinstance(value, os.PathLike):
         value = os.fspath(value)
     elif hasattr(type(value), "render_as_string"):  # a URL of SQLAlchemy
         value = value.render_as_string(hide_password=False)
     if (converter := get_converter()) is not None:
         value = converter.convert_setting(name, value)
+
     if isinstance(setting.kind, str) and setting.kind.rstrip("?") in _NUMERIC:
         is_empty = isinstance(value, str) and not value.strip()
         if is_empty or (name in _ZERO_IS_DEFAULT and value == 0):
             return setting.default
+
     _check_value(name, value)
     return value
 
@@ -121,14 +124,17 @@ def _check_value(name: str, value: Any) -> None:
     setting = SETTINGS[name]
     if value is setting.default:
         return
+
     kind = setting.kind
     if isinstance(kind, tuple):
         if value not in kind:
             raise ImproperlyConfigured(f"setting {name}: {value!r} is not one of {', '.join(kind)}")
         return
+
     optional = kind.endswith("?")
     if value is None and optional:
         return
+
     accepts, expected = KINDS[kind.rstrip("?")]
     if not accepts(value):
         also = ", or None" if optional else ""

@@ -33,6 +33,7 @@ def annotate(task: TaskLike, annotations: Any) -> None:
         UnknownOption: An option name is misspelled.
     """
     _undo_annotations(task)
+
     for annotation in _matching_annotations(task, annotations):
         for name, value in annotation.items():
             if name.startswith(DECORATOR_PREFIX):
@@ -100,6 +101,7 @@ def _matching_annotations(task: TaskLike, annotations: Any) -> Iterator[Mapping[
             raise ImproperlyConfigured(
                 f"setting task_annotations: {item!r} is neither a mapping of task names nor an object with annotate()"
             )
+
         for annotation in matches:
             if annotation:
                 yield annotation

@@ -168,29 +168,34 @@ class Celeriac(MissingAttributeHints):
         for name in _UNSUPPORTED_ARGUMENTS & settings.keys():
             if settings.pop(name):
                 raise ImproperlyConfigured(f"Celeriac({name}=...) is not supported; remove the argument")
+
         self.main = main
         self.strict_typing = strict_typing
         self.autofinalize = autofinalize
         self.finalized = False
         self.namespace = namespace
         self._config_source = config_source
+
         argument_settings = {
             "broker_url": None if broker is _NOT_GIVEN else broker,
             "result_backend": backend,
             "include": include,
         }
         argument_settings = {name: value for name, value in argument_settings.items() if value is not None}
+
         if not hasattr(type(self), "on_configure"):  # a subclass may define a method instead
             self.on_configure = Signal(name="app.on_configure")
         self.on_after_configure = StartupSignal(name="app.on_after_configure", providing_args=["source"])
         self.on_after_finalize = StartupSignal(name="app.on_after_finalize")
         self.on_after_fork = Signal(name="app.on_after_fork")
+
         self.conf = Settings(
             {**(changes or {}), **settings, **argument_settings},
             self.__load_configuration,
             self.__after_configure,
             self,
         )
+
         self._celeriac = self._internals_cls(self, is_broker_none=broker is None)
         """Everything that only the engine uses, so that all other names are free for subclasses."""
         self._task_cls = task_cls
@@ -203,6 +208,7 @@ class Celeriac(MissingAttributeHints):
         """Further click options, by the name of a command such as ``"worker"``, or ``"preload"`` for all commands."""
         self.clock = LogicalClock()
         self._backend = ResultStore(self)
+
         if set_as_current:
             self.set_current()
         register_app(self)
@@ -272,6 +278,7 @@ class Celeriac(MissingAttributeHints):
             on_configure.send(self)
         else:
             on_configure()
+
         if self._config_source is None:
             return {}
         try:
@@ -281,6 +288,7 @@ class Celeriac(MissingAttributeHints):
             if silent:
                 return {}
             raise
+
         settings = read_source(source, self.namespace)
         if source is not None and source is django_settings():
             watch_settings(source, _on_django_change)
@@ -472,6 +480,7 @@ class Celeriac(MissingAttributeHints):
         """
         instance: T = task() if isinstance(task, type) else without_proxy(task)
         check_task_options({"base": type(instance), **options})
+
         for option, value in options.items():
             if not would_hide_method(type(instance), option, value):
                 setattr(instance, option, value)
@@ -479,9 +488,11 @@ class Celeriac(MissingAttributeHints):
             vars(instance)["__task_options__"] = {**getattr(instance, "__task_options__", {}), **options}
         if "preload" in options:
             vars(instance)["_has_preload_option"] = True
+
         if not getattr(instance, "name", None):
             cls = type(instance)
             instance.name = self.gen_task_name(cls.__name__, cls.__module__)
+
         warn_of_task_options(instance.name, type(instance), instance.run, options)
         self._celeriac.register(cast("BaseTask[Any, Any]", instance), options.get("schedule"))
         return instance
@@ -650,28 +661,33 @@ class Celeriac(MissingAttributeHints):
         if "transaction" in options:
             with self._celeriac.batch(options.pop("transaction")):
                 return self.__send_by_name(name, args, kwargs, options)
+
         if self.conf["task_always_eager"]:
             warnings.warn(
                 "task_always_eager has no effect on send_task; the task is sent to the broker",
                 AlwaysEagerIgnored,
                 stacklevel=3,
             )
+
         if args is not None and not isinstance(args, (tuple, list)):
             args = convert_or_raise("args", args, TypeError(f"args of {name} must be a list or tuple, not {args!r}"))
         if kwargs is not None and not isinstance(kwargs, Mapping):
             kwargs = convert_or_raise(  # type: ignore[unreachable]
                 "kwargs", kwargs, TypeError(f"kwargs of {name} must be a mapping, not {kwargs!r}")
             )
+
         if blocking_detector.is_on:
             blocking_detector.warn("calls of send_task()", "await asend_task()")
         if "task_id" in options:
             options["task_id"] = as_text(options["task_id"])
+
         resolved = resolve_options_by_name(self, name)
         result_cls = options.pop("result_cls", None)
         options.pop("task_type", None)  # only for overrides
         result = publish_call(
             self, resolved, args=args or (), kwargs=kwargs or {}, options=options, task=self.tasks.get(name)
         )
+
         if resolved.policy.has_own_backend:
             return as_own_result(result, result_cls or self.tasks[name].AsyncResult)
         if self._celeriac.has_own_results:

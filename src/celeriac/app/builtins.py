@@ -88,11 +88,14 @@ def _each(self: Task[Any, Any], mapping: Mapping[str, Any], argument_lists: Iter
     fields = self.request.fields
     if fields is not None and not self.request.called_directly and expands(task):
         return self.replace(Signature.of(expand_map(self, fields, sig.node, argument_lists), self.app))
+
     _retry_if_paused(self, task.name)
     task._celeriac.ensure_preloaded()
+
     models = task._celeriac.models()
     if models is not None and models.result is not None and (run := _own_run(self)) is not None:
         run.dump_result = lambda values, serializer: [models.dump_result(value, serializer) for value in values]
+
     if task._celeriac.runs_on_loop:
         return _each_awaited(sig, argument_lists)
     return [_call(sig, items) for items in argument_lists]
@@ -186,12 +189,14 @@ def _notify(
     if event is not None:
         deliver_event(self.app, event)
         return
+
     if has_failed and isinstance(value, str):
         error = self.app.AsyncResult(value).result if self.app._celeriac.result_consumer.keeps_results() else None
         if error is None and self.request.retries < _ERROR_POLLS_MAX:  # Celery stores that of a chord's body later
             raise self.retry(countdown=1)
         error = error if isinstance(error, BaseException) else TaskError(f"task {value} has failed")
         value = caught_error_record(error, JSON.dumps)
+
     is_encrypted = hides_all(self.request)  # otherwise the caller may continue on a worker that has no keys yet
     caller = Caller(*self.request.get(CALLER_HEADER))
     deliver_outcome(self.app, caller, value, is_error=has_failed, is_encrypted=is_encrypted, ended_at=ended_at)

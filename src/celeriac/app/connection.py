@@ -98,6 +98,7 @@ class Connection(MissingAttributeHints):
                     errback(exc, pause_s)
                 if callback is not None:
                     callback()
+
             time.sleep(pause_s)
             pause_s = min(pause_s + interval_step, interval_max)
         raise AssertionError("the last try returns or raises")

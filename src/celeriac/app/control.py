@@ -139,6 +139,7 @@ class Control:
         """
         command_arguments = {**(arguments or {}), **extra}
         connection = connection or channel
+
         if reply:
             answers = self.ask(
                 command,
@@ -152,6 +153,7 @@ class Control:
                 connection=connection,
             )
             return [_as_dict(node_reply) for node_reply in answers.replies]
+
         request = self._request(command, command_arguments, destination, pattern, matcher, connection)
         listener_count = send_request(self._channel(connection), request)
         if listener_count == 0 and command not in _NEEDS_NO_WORKER:
@@ -411,6 +413,7 @@ class Control:
         _check_selection(destination, pattern, matcher)
         if command in _REVOCATIONS and not producer_for(self.app, {"connection": connection}).facts().cancels:
             warn_of_unstored_revocation()
+
         names = (destination,) if isinstance(destination, str) else destination
         if pattern is None or names is not None:
             return Request(command, arguments or {}, None if names is None else tuple(names))
@@ -418,6 +421,7 @@ class Control:
             return Request(
                 command, arguments or {}, pattern=pattern, matcher=_check_matcher(pattern, matcher or "glob")
             )
+
         # A matcher function cannot be sent to the nodes, so ping them and match their names here.
         online = [
             reply.node for reply in request_replies(self._channel(connection), Request("ping"), TIMEOUT_S).replies
@@ -489,6 +493,7 @@ class Inspect:
             matcher=self.matcher,
             connection=self.connection,
         )
+
         if not answers.replies:
             return None
         answers_by_node = {reply.node: reply.answer for reply in answers.replies}

@@ -52,17 +52,20 @@ class CustomCall:
         run = get_worker_run()
         if run is None:  # `map` was called as a plain function
             return task(*args, **kwargs)
+
         if self._is_bridge is None:
             calls = [vars(cls)["__call__"] for cls in type(task).__mro__ if "__call__" in vars(cls)]
             self._is_bridge = any(_runs_coroutines(call, task, _DEPTH_MAX) for call in calls)
         if not isinstance(task.run, _BlockingRun):
             vars(task)["run"] = _BlockingRun.of(task, is_bridge=self._is_bridge)
+
         bodies: list[Any] = []
         run.custom_call = (task, running_loop(), bodies)
         try:
             value = task(*args, **kwargs)
         finally:
             run.custom_call = None
+
         if _skips_body(task, value, bodies):
             if type(value) is CoroutineType:
                 value.close()
@@ -127,15 +130,18 @@ class _BlockingRun(partial):  # type: ignore[type-arg]
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         value = super().__call__(*args, **kwargs)
+
         run = get_worker_run()
         if run is None or run.run_coroutine is None or run.custom_call is None:
             return value
         task, loop, bodies = run.custom_call
         if task is not self.task or loop is not running_loop():
             return value
+
         if self.is_bridge:
             bodies.append(value)
             return value
+
         if (django := sys.modules.get("celeriac.app.django")) is not None:
             value = django.with_connections(django.connections.all(), value)
         if process_loop.is_shared and not process_loop.is_idle_here() and not self.has_warned:
@@ -146,6 +152,7 @@ class _BlockingRun(partial):  # type: ignore[type-arg]
                 self.task.name,
                 extra={"action": "other_event_loop"},
             )
+
         return run_body(run, value)
 
 

@@ -122,12 +122,14 @@ def warn_if_duplicate(task: Task[Any, Any], function: Callable[..., Any], option
     is_same = (
         getattr(registered_function, "__func__", registered_function) is function
     )  # a shared task gets here on every use
+
     if not is_same and _source_location(registered_function) != _source_location(function):
         ignored = f"the function at {_source_location(function)}"
     elif not (options.items() <= declared.items() if is_same else options.keys() <= declared.keys()):
         ignored = f"its second declaration, with {', '.join(options)},"
     else:
         return
+
     message = (
         f"a task named {task.name} is already registered, so {ignored} is ignored; give one of them a different name="
     )
@@ -145,6 +147,7 @@ def task_class(
     """Return a subclass of `base` with `function` as its body (a method if `bind`) and `options` as attributes."""
     short_name = getattr(function, "__name__", "task")
     body = function if bind else staticmethod(function)
+
     ignored = _WITHOUT_EFFECT | {option for option, value in options.items() if would_hide_method(base, option, value)}
     attributes = {
         "name": name,
@@ -158,10 +161,12 @@ def task_class(
         "abstract": False,
         **{option: value for option, value in options.items() if option not in ignored},
     }
+
     if is_task_backend(options.get("backend")):
         attributes["backend"] = options["backend"]
     if "preload" in options:
         attributes.update(preload=staticmethod(options["preload"]), _has_preload_option=True)
+
     return type(short_name, (base,), attributes)
 
 

@@ -118,18 +118,22 @@ class AppInternals:
         """Whether the app was created for a program that has created none."""
         self.has_own_results = False
         """Whether a program has replaced `app.AsyncResult` of the compatibility package."""
+
         self.integration: Integration | None = None
         self.resolved_source: object = None
         """The object from which the configuration was read."""
         self.queue_selection = QueueSelection()
+
         self._is_broker_none = is_broker_none
         self._has_doubted_store = False
         self._has_sent_import_modules = False
+
         self.discoveries: list[TaskDiscovery] = []
         self.periodic_tasks: dict[str, dict[str, Any]] = {}
         self._schedules: Schedules | None = None
         self._accepted: tuple[int, frozenset[str]] = (-1, frozenset())
         self.options_by_name: dict[str, ResolvedOptions] = {}  # cache of `resolve_options_by_name`
+
         self.times: AppClock = SystemClock()
         """The clock that timestamps and schedules this app's calls."""
         self.producer = MessageProducer(
@@ -213,6 +217,7 @@ class AppInternals:
             setup_django()
             len(self.app.conf)  # reads the configuration
             import_modules.send_or_raise(self.app)
+
         try:
             for module in (*self.app.conf["imports"], *self.app.conf["include"]):
                 importlib.import_module(module)

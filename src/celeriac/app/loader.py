@@ -81,8 +81,10 @@ def _import_related(package: str, related_name: str | None) -> None:
     if isinstance(target, type):  # a Django app may be named by its AppConfig class
         package = target.name  # type: ignore[attr-defined]
         importlib.import_module(package)
+
     if related_name is None:
         return
+
     name = f"{package}.{related_name}"
     try:
         exists = name in sys.modules or importlib.util.find_spec(name) is not None

@@ -180,13 +180,16 @@ def start_filter(
     names = _source_queues(app, consume_from or queues)
     task_names = _names(tasks)
     accepted = key_ring_names(app.conf).union(app.conf["accept_content"] if accept is None else accept)
+
     if broker.admin is not None:
         state.total_apx = sum(depth.ready + depth.delayed for depth in broker.admin.depth(names))
+
     with _Claims(broker, names, include_revoked) as claims, suppress(StopFiltering):
         for receipt, message in _claim_each(claims, state, limit=limit, timeout_s=timeout or 0.0, forever=forever):
             body = _body_of(message, accepted)
             if task_names and body["task"] not in task_names:
                 continue
+
             queued = QueuedMessage(message, broker.facts.name)
             state.count += 1
             filter(body, queued)
@@ -194,6 +197,7 @@ def start_filter(
                 claims.finished.append(receipt)
             if callback is not None:
                 callback(state, body, queued)
+
     _count_remaining(broker, names, claims.released, state)
     return state
 
@@ -229,6 +233,7 @@ class _Claims:
     def take(self, limit: int, wait_s: float) -> list[tuple[Receipt, Message]]:
         """Return the next messages, or none after `wait_s` seconds without a message."""
         self._settle(self.finished, Ack())
+
         if self._broker.facts.lease == "connection":
             wait_s = max(wait_s, _PUSH_S)
         deadline = time.monotonic() + wait_s
@@ -236,6 +241,7 @@ class _Claims:
             self.renew()
             deliveries = self._broker.take(self._queues, limit, max(0.0, min(_RENEW_S, deadline - time.monotonic())))
             self._held.update({delivery.receipt: delivery.message.queue for delivery in deliveries})
+
             claims = [
                 (delivery.receipt, delivery.message)
                 for delivery in deliveries
@@ -338,13 +344,16 @@ def migrate_tasks(
     options = {"base_dir": app.conf.resolve_path(), **app.conf["broker_transport_options"]}
     kombu = find_kombu_tables(source, options) if isinstance(source, str) else None
     reading = _connected(app, source) if kombu is None else Connection(kombu, kombu.facts.store_id)
+
     with reading as reader, _connected(app, dest) as writer:
         broker = reader.broker
         if broker.facts.queues_id == writer.broker.facts.queues_id and any(renamed.get(n, n) in names for n in names):
             raise ValueError("source and destination are the same; give another broker, or rename the queue as OLD:NEW")
+
         revoked_ids = _revoked_ids(broker)
         copied_ids = _copy_revocations(revoked_ids, broker, writer.broker)
         copy: Filter = partial(migrate, writer, queues=renamed)
+
         # Listed first, so that a message that becomes due during the scan is not missed.
         unseen = {} if kwargs.get("ack_messages") or kwargs.get("forever") else _unclaimable_messages(broker, names)
 
@@ -353,14 +362,17 @@ def migrate_tasks(
             copy(body, message)
 
         state = start_filter(app, reader, copy_once, queues=names, include_revoked=copied_ids, **kwargs)
+
         task_names = _names(kwargs.get("tasks"))
         accept = kwargs.get("accept") or accepted_content(app.conf)
         limit = kwargs.get("limit")
         callback = kwargs.get("callback")
+
         state.missed -= Counter(message.queue for message in unseen.values())
         for message in unseen.values():
             if not revoked_ids.intersection(revocable_ids(message)).issubset(copied_ids):
                 continue
+
             body = _body_of(message, accept)
             queued = QueuedMessage(message, broker.facts.name)
             if (not task_names or body["task"] in task_names) and (not limit or state.count < limit):
@@ -383,10 +395,12 @@ def _copy_revocations(task_ids: Collection[str], source: Broker, destination: Br
     """Revoke tasks in the destination too, and return those that are revoked there."""
     if source.facts.queues_id == destination.facts.queues_id:
         return task_ids
+
     if destination.admin is not None and destination.facts.cancels:
         for batch in batched(sorted(task_ids), _BATCH):
             destination.admin.cancel(batch)
         return task_ids
+
     if task_ids:
         log.warning(
             "The destination cannot store the source's %d revoked ids. Their messages are left out, but a revoked later "
@@ -452,15 +466,18 @@ def move(
         # The destination may be one of the queues that are being read.
         if (message.message.queue, body["id"]) in arrivals:
             return
+
         target = predicate(body, message)
         if not target:
             return
+
         target = target if transform is None else transform(target)
         if target is True or isinstance(target, tuple):
             to_exchange, to_key = (exchange, routing_key) if target is True else target[:2]
             address = router.address_of({"exchange": to_exchange, "routing_key": to_key or message.message.queue})
         else:
             address = router.address_of({"queue": target})
+
         republish(conn, message, address.exchange, address.routing_key if address.exchange else address.queue)
         arrivals.update((queue, body["id"]) for queue in (queues if address.exchange else [address.queue]))
         message.ack()

@@ -51,20 +51,24 @@ def review_app(app: _ReviewedApp, tasks: Mapping[str, Any]) -> Iterator[Remark]:
         yield Remark(f"the broker is {broker}: {doubt.text}", setting="broker_url")
     if unread := app._celeriac.doubt_django_settings():
         yield Remark(unread)
+
     for signal, fix in (
         (app.on_after_configure, "use app.on_after_finalize"),
         (app.on_after_finalize, "connect it before the first use of app.tasks or app.finalize()"),
     ):
         for name in signal.late_receivers():
             yield Remark(f"{name} is never called, because it was connected after {signal.name} was sent; {fix}")
+
     yield from _review_settings(app.conf)
     for name, task in tasks.items():
         yield from (Remark(f"task {name}: {text}", task=name) for text in _review_task(app, task))
+
     yield from _review_task_names("task_routes", app._celeriac.router().exact_names(), tasks)
     annotated = [name for table in _mappings_in(app.conf["task_annotations"]) for name in table if name != ALL_TASKS]
     yield from _review_task_names("task_annotations", annotated, tasks)
     timed = [name for table in _mappings_in(app.conf["warning_run_time_s"]) for name in table if "*" not in name]
     yield from _review_task_names("warning_run_time_s", timed, tasks)
+
     routed = sorted(app._celeriac.router().queues)
     for name in (name for table in _mappings_in(app.conf["warning_queue_age_s"]) for name in table):
         if name not in routed and "*" not in name and (suggestion := nearest(name, routed)):
@@ -86,10 +90,12 @@ def _review_settings(conf: Settings) -> Iterator[Remark]:
     if soft_s and hard_s and soft_s > hard_s:
         text = f"task_soft_time_limit ({soft_s:g} s) is above task_time_limit ({hard_s:g} s); lower it"
         yield Remark(text, setting="task_soft_time_limit")
+
     for name in conf["accept_content"]:
         if find_serializer(name) is None and (suggestion := nearest(name, SERIALIZERS)):
             text = f"accept_content has {name!r}, which is not a serializer; did you mean {suggestion!r}?"
             yield Remark(text, setting="accept_content")
+
     yield from (Remark(text, setting="task_routes") for text in _review_route_options(conf["task_routes"]))
     for name, entry in (conf["beat_schedule"] or {}).items():
         schedule = entry.get("schedule") if isinstance(entry, Mapping) else None
@@ -122,16 +128,19 @@ def _review_call_options(names: Iterable[str], known_names: frozenset[str] = CAL
 def _review_task(app: AppLike, task: Any) -> Iterator[str]:
     with suppress(CeleriacError, TypeError, ValueError):  # an invalid annotation raises again at the next use
         task._celeriac.annotate()
+
     soft_s = task.soft_time_limit or app.conf.seconds("task_soft_time_limit")
     hard_s = task.time_limit or app.conf.seconds("task_time_limit")
     if soft_s and hard_s and soft_s > hard_s and (task.soft_time_limit or task.time_limit):
         yield f"soft_time_limit ({soft_s:g} s) is above time_limit ({hard_s:g} s), so it is never raised; lower it"
+
     has_only_hard_limit = task._celeriac.option("time_limit") and not task._celeriac.option("soft_time_limit")
     if has_only_hard_limit and soft_s and hard_s and soft_s < hard_s:
         yield (
             f"it has a time_limit of {hard_s:g} s, but the app's task_soft_time_limit interrupts it after {soft_s:g} s; "
             "give it a soft_time_limit too"
         )
+
     if has_unused_backoff(task):
         yield UNUSED_BACKOFF
     retry_options = autoretry_option(task, "retry_kwargs") or ()

@@ -66,6 +66,7 @@ def publish_call(
     """
     if "task_id" in options:
         options = with_own_headers(options)
+
     policy = resolved.policy
     is_in_task = peek_run() is not None
     own_producer = app._celeriac.producer
@@ -73,6 +74,7 @@ def publish_call(
     # Tested by name, because every member of a group comes here with options.
     if options and ("connection" in options or "producer" in options or "publisher" in options):
         producer = producer_for(app, options)
+
     if resolved.is_stamped and task is not None:
         _refuse_if_futile(task, options)
 
@@ -158,13 +160,16 @@ def _send_compared(
     uniqueness = resolved.policy.unique
     order = CallOrder(task, options)
     order.look_up(args, kwargs)
+
     takes_shortcut = not any(map(options.get, _NEEDS_OWN_MESSAGE)) and producer.publishes_at_once()
     if uniqueness is not None and uniqueness.until_finished and order.stamp.finished_run_id:
         takes_shortcut = False  # the state store does not show yet that the run of this hook has finished
     if takes_shortcut:
         options = order.delay_until_due()
+
     encoded = make_call(app, resolved, args, kwargs, options, task, stamp=order.stamp)
     message = encoded.message
+
     key = None
     if uniqueness is not None and takes_shortcut:
         key = call_key("unique_for", uniqueness.by, task, args, kwargs)

@@ -179,11 +179,13 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             with self.app._celeriac.batch(options.pop("transaction")):
                 # Not `self.apply_async`, because an override has already run.
                 return TaskBase.apply_async(self, args, kwargs, task_id, producer, link, link_error, shadow, **options)
+
         args, kwargs = _call_arguments(self.name, args, kwargs)
         internals = self._celeriac
         resolved = internals.resolved()
         if internals.checks_arguments and (kwargs or len(args) not in internals.check_arguments.counts):
             internals.check_arguments(args, kwargs)
+
         if resolved.names_shadow and not shadow:
             shadow = self.shadow_name(args, kwargs, options)
         if task_id is not None:
@@ -192,15 +194,18 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             options.update(link=link, link_error=link_error)
         if shadow:
             options["shadow"] = shadow
+
         if blocking_detector.is_on:
             warn_if_send_blocks()
         if resolved.always_eager:
             return internals.apply_eagerly(args, kwargs, options)
+
         if producer is not None:
             options["producer"] = producer
         if self.app.send_task != self.app._default_send_task:  # noqa: SLF001 - our own class
             return internals.send_through_app(args, kwargs, {"producer": producer, "shadow": shadow, **options})
         result = publish_call(self.app, resolved, args, kwargs, options, self)
+
         has_own_results = resolved.policy.has_own_backend or self.app._celeriac.has_own_results
         if type(self).AsyncResult is _DEFAULT_ASYNC_RESULT and not has_own_results:
             return result
@@ -425,9 +430,11 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         current_error = sys.exc_info()[1]
         durable_run = durable_run_of(request)
         has_new_arguments = args is not None or kwargs is not None
+
         step = None
         if durable_run is not None and not has_new_arguments:
             step = durable_run.running_step()
+
         if request.called_directly and step is None:
             if self._celeriac.batching is None:
                 self._celeriac.end_direct_call(exc, current_error)
@@ -435,6 +442,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
                 raise TypeError(f"{self.name}: retry() in a batch takes no args or kwargs; each call keeps its item")
             retry = partial(TaskBase.retry, self, eta=eta, countdown=countdown, max_retries=max_retries, **options)
             return retry_in_batch(self, retry, current_error if exc is None else exc, throw=throw)
+
         terms = retry_terms_of(self, max_retries) if step is None else step.retry_terms(max_retries)
         attempt = Attempt(
             name=self.name,
@@ -449,16 +457,19 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         decision = decide_retry(attempt, exc, countdown_s=countdown, eta=eta, default_delay_s=terms.default_delay_s)
         if isinstance(decision, GiveUp):
             raise decision.error from decision.cause
+
         when = {"eta": decision.eta} if decision.eta is not None else {"countdown": decision.delay_s}
         retry_error = Retry(
             exc=exc if exc is not None else current_error, when=decision.when, is_eager=request.is_eager
         )
+
         if step is not None:
             step.request_retry({**options, **when}, exc or current_error)
         else:
             collect_retry(self, args, kwargs, {**options, **when}, exc or current_error)
             if durable_run is not None:
                 durable_run.end_with(retry_error)
+
         if throw:
             raise retry_error
         return retry_error

@@ -141,9 +141,11 @@ class TaskInternals:
         self.is_durable = False
         self.is_atomic = False
         self._has_checked_backoff = False
+
         self.batching: Batching | None = None
         self.batch_buffer: Any = None
         """The `BatchBuffer` of a batch task, from its first item in this process on."""
+
         self.checks_arguments = False
         self._is_first_unclear = False
         """Whether the first parameter is only assumed to get the task, which a wrapper may keep to itself."""
@@ -154,12 +156,14 @@ class TaskInternals:
         self._pydantic_options: Mapping[str, Any] = {}
         self._validated_run: Any = None
         """The wrapper that `_pydantic_options` have made the task's `run`."""
+
         self.own_hooks: frozenset[str] = frozenset()
         """The names of the hooks that the task or its class overrides.
 
         They are detected when the task is bound and when a hook is set on the instance. A hook added to the class later
         is not called, unless it replaces another override.
         """
+
         self.custom_call: CustomCall | None = None
         """Runs a coroutine task whose class has a plain `__call__`. None for all other tasks."""
         self.preload_function: Callable[[], object] | None = None
@@ -167,18 +171,22 @@ class TaskInternals:
         self.retried_errors: tuple[type[BaseException], ...] = ()
         """The classes in `autoretry_for`."""
         self._dont_autoretry_for: tuple[type[BaseException], ...] = ()
+
         self._base = base
         self._calls_itself = False
         """Whether the task's class overrides `__call__`."""
+
         self._resolved: ResolvedOptions | None = None
         self._policy: tuple[int, TaskPolicy] | None = None
         self._named_limits: TaskLimits | None = None
         """The limits of `policy`, if a `Limit` is among them."""
         self._annotations: Any = None
         """The `task_annotations` value that `annotate` last applied."""
+
         self._models: TaskModels | None = None
         self._read_models: Callable[[], TaskModels] | None = None
         """Reads the models from the annotations on first use; None afterwards."""
+
         self._find_kind()  # a task need not be bound to be called
 
     # Binding to an app
@@ -197,17 +205,20 @@ class TaskInternals:
         task = self.task
         if vars(task).get("run", False) is self._validated_run:
             vars(task)["run"] = self._validated_run.__wrapped__
+
         body = task.run
         function = getattr(body, "__func__", body)
         # The first parameter of a method is the task, not an argument of the call.
         is_method = function is not body and not wrapper_keeps_self(body)
         is_wrapped = self.batching is None and passes_arguments_on(body)
         self.check_arguments = ArgumentCheck(function, task.name, skip_first=is_method, is_wrapped=is_wrapped)
+
         self._apply_pydantic()
         self._choose_body()
         self.hides_signature = self.batching is None and (self._calls_itself or passes_arguments_on(body))
         if not self.hides_signature:  # or else the values may be injected
             refuse_dependencies(task.name, function)
+
         self._models = None
         self._read_models = None
         if may_name_models(function):
@@ -255,6 +266,7 @@ class TaskInternals:
         self.custom_call = None
         self._calls_itself = call is not None
         self._body = call or body
+
         if call is not None and self.batching is not None:
             if inspect.iscoroutinefunction(body) != self.runs_on_loop:
                 raise ValueError(
@@ -278,17 +290,21 @@ class TaskInternals:
         self._resolved = None
         self._policy = None
         self._argument_names = None
+
         check_task(self.task)
         if self.pydantic_options() != self._pydantic_options:
             self._read_body()
         self._find_kind()
+
         checks = self._wants_check()
         may_keep_task = wrapper_may_keep_self(self.task.run)
         self.checks_arguments = checks and not self._calls_itself and not may_keep_task
         self._is_first_unclear = checks and may_keep_task and not wrapper_keeps_self(self.task.run)
+
         self.retried_errors = error_classes(self.task, "autoretry_for")
         self._dont_autoretry_for = error_classes(self.task, "dont_autoretry_for")
         self.task.throws = error_classes(self.task, "throws")
+
         self._find_hooks()
         self._find_preload()
         self._has_unread_options = False
@@ -320,9 +336,11 @@ class TaskInternals:
             self.bind_on_use()
         if self._has_unread_options:
             self.read_options()
+
         annotations_setting = self.task.app.conf["task_annotations"]
         if annotations_setting is self._annotations:
             return
+
         earlier = self._annotations
         self._annotations = annotations_setting
         if annotations_setting or earlier:
@@ -588,9 +606,11 @@ class TaskInternals:
         if self._named_limits is not None and (run := get_current_run()) is not None:
             is_eager = bool(run.context.is_eager or run.context.called_directly)
             run.limited_call = LimitedCall(self.task.app, self._named_limits, args, kwargs, is_eager=is_eager)
+
         integration = self.task.app._celeriac.integration
         if not self.retried_errors and integration is None and not self.is_atomic:
             return self._body(*args, **kwargs)
+
         try:
             # The integration encloses a batch, not each item.
             if (integration is None and not self.is_atomic) or self.policy.batch is not None:
@@ -605,6 +625,7 @@ class TaskInternals:
             if retry_error is exc:
                 raise
             raise retry_error from exc
+
         return self._awaited(value) if type(value) is CoroutineType else value
 
     def now(self) -> datetime:
@@ -619,9 +640,11 @@ class TaskInternals:
             # An overriding __call__ delegated to this one, so this is still the run that the worker started.
             run.context.update(_entered=True)
             return self.task.run(*args, **kwargs)
+
         run = Run(self.task, context_of_call(self.task, args, kwargs))
         if self.is_durable:
             return self._call_durable(run, partial(self.task.run, *args, **kwargs))
+
         token = enter_run(run)
         try:
             app: Celeriac | None = getattr(self.task, "app", None)  # a task need not be registered to be called
@@ -689,6 +712,7 @@ class TaskInternals:
         requested_max_retries = vars(request).get("_max_retries")  # a mock of the request has every attribute
         if requested_max_retries is not None:
             options["max_retries"] = requested_max_retries
+
         backoff = autoretry_option(self.task, "retry_backoff")
         if backoff and "eta" not in options:
             chance = random.random() if autoretry_option(self.task, "retry_jitter") else None
@@ -696,6 +720,7 @@ class TaskInternals:
             retries = counted_retries(self.task, self.task.max_retries if limit is None else limit)
             backoff_max_s = autoretry_option(self.task, "retry_backoff_max")
             options["countdown"] = backoff_s(float(backoff), retries, backoff_max_s, chance)
+
         try:
             return self.task.retry(exc=error, **options)  # an override or a mock expects only these arguments
         except Retry as again:
@@ -910,10 +935,12 @@ def _problem_of_preload(value: Any) -> str | None:
         return "is a generator function; decorate it with @contextlib.contextmanager"
     if inspect.isasyncgenfunction(value):
         return "is a generator function; decorate it with @contextlib.asynccontextmanager"
+
     try:
         hash(value)
     except TypeError:
         return "is not hashable; call it from a function, and pass that"
+
     try:
         signature_of(value).bind()
     except TypeError:

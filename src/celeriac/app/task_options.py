@@ -145,6 +145,7 @@ def find_ineffective_task_options(
         is_unrelated = name != "backend" and hasattr(value, "__get__")
         if value and not is_task_backend(value) and not is_unrelated:
             yield name, advice
+
     for name, value in options.items():
         advice = _advice_on_task_option(name)
         has_meant_option = any(meaning != name and meaning in options for meaning in meanings_of(name))

@@ -73,13 +73,16 @@ class AppWorker(WorkController):
         if self._is_forbidden:
             sys.stderr.write(f"{_UNGUARDED}\n")
             exit_now(_EXIT_CONFIG)  # an exception could be caught, by the command line too
+
         hostname = full_node_name(options.get("hostname"), socket.gethostname())
         super().__init__(app, hostname, {**dict.fromkeys(_USUAL_OPTIONS), **options})
         self.on_before_init(**options)
+
         if include:
             self.setup_includes(include)
         app._celeriac.load_tasks()  # task modules connect receivers too
         celeryd_init.send(self.hostname, instance=self, conf=app.conf, options=self.options)
+
         beat, filename, scheduler = (options.pop(name, None) for name in ("beat", "schedule_filename", "scheduler"))
         if beat:
             from celeriac.beat.program import EmbeddedBeat  # imported lazily: rarely needed
@@ -87,10 +90,12 @@ class AppWorker(WorkController):
             self.beat = EmbeddedBeat(app, filename, scheduler)
         elif filename or scheduler:
             warn_no_effect("--schedule and --scheduler have no effect without -B; add it to send periodic tasks")
+
         user_option_names = {option.name for command in ("worker", "preload") for option in app.user_options[command]}
         self.config = app._celeriac.worker_config(
             **{name: value for name, value in options.items() if name not in user_option_names}
         )
+
         try:
             _ = app.timezone
         except ImproperlyConfigured as exc:
@@ -99,6 +104,7 @@ class AppWorker(WorkController):
             check_single_process_tasks(
                 app._celeriac.router(), app.tasks.values(), app._celeriac.queue_selection.apply(self.config.queues)
             )
+
         worker_init.send(self)
         self.on_after_init(**options)
 
@@ -169,11 +175,13 @@ class AppWorker(WorkController):
 
     def _after_logging_setup(self, banner: Callable[[WorkerConfig], str] | None) -> WorkerConfig:
         celeryd_after_setup.send(self.hostname, instance=self, conf=self.app.conf)
+
         if not any(cls.__module__ == "celery.app.base" for cls in type(self.app).__mro__):
             warn_of_unconnected_agents()
         for remark in review_app(self.app, self.app.tasks):
             log.warning("%s", remark.text, extra={"action": "likely_mistake"})
         copy_secret_to_new_keys(self.app)
+
         queues = self.app._celeriac.queue_selection.apply(self.config.queues)
         if not queues:
             raise ImproperlyConfigured("app.queue_selection leaves the worker no queue to consume from")

@@ -83,6 +83,7 @@ def worker_config(
     # A single process starts no others, so it runs the tasks wherever it is.
     in_children = spawns_all(start) and not single_process
     pool_selection = PoolSelection(conf, pool, concurrency, async_slots, autoscale, in_children=in_children)
+
     policy = EnginePolicy(
         pools=pool_selection.pools,
         time_limit_s=_first(time_limit, conf.seconds("task_time_limit")) or None,
@@ -94,6 +95,7 @@ def worker_config(
         crash_limit=conf["task_crash_limit"],
         single_process=single_process,
     )
+
     name = _hostname(full_node_name(hostname, socket.gethostname()))
     fields: dict[str, Any] = {
         "hostname": name,
@@ -121,9 +123,11 @@ def worker_config(
     }
     if loglevel is not None:
         fields["loglevel"] = str(loglevel)
+
     unknown = others.keys() - set(WorkerConfig.__struct_fields__)
     if unknown:
         raise TypeError(f"worker_config() has no option {min(unknown)!r}")
+
     conf.warn_once(find_ineffective_options(conf))  # before the worker forks, or else each process would warn
     config = WorkerConfig(**{**fields, **others})
     if single_process:
@@ -143,6 +147,7 @@ def _check_single_process(config: WorkerConfig, concurrency: int | str | None, a
         (config.memory_per_child_max_kib, "worker_max_memory_per_child", "pass --max-memory-per-child 0"),
         (asks_for_spawning, "spawning (worker_start, worker_pool_start_method)", "pass --pool-start-method fork"),
     )
+
     for is_present, subject, fix in conflicts:
         if is_present:
             raise ImproperlyConfigured(_NOT_IN_ONE_PROCESS.format(subject, fix))
@@ -294,6 +299,7 @@ def result_policy(conf: Settings) -> ResultPolicy:
     """Return the policy for writing results. Raises ImproperlyConfigured for an unusable compression method."""
     if "encrypted" in {conf["task_serializer"], conf["result_serializer"], *conf["accept_content"]}:
         app_serializer(conf, "encrypted")  # without a key, every message would become a dead letter
+
     return ResultPolicy(
         serializer=result_serializer_name(conf),
         accept=tuple(sorted(accepted_content(conf))),

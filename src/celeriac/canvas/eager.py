@@ -169,11 +169,13 @@ class _EagerSession:
         self.metas = EagerOutcomes()
         self.error: BaseException | None = None
         """The exception of the first task that failed."""
+
         conf = app.conf
         self.tasks = app.tasks
         self.clock = _CLOCK
         self.counter = _counter.get() or _ChordCounter()
         self.environment = RunEnvironment(hostname=app._celeriac.producer.origin)
+
         self.accept = accepted_content(conf)
         self.serializes = bool(conf["task_eager_serializes"])
         self.deferred = None
@@ -203,6 +205,7 @@ class _EagerSession:
                 given = waiting.popleft()
                 fields = self._read(given) if isinstance(given, Message) else given
                 task = self.app.tasks[fields.task]
+
                 if (
                     isinstance(given, Message) and task._celeriac.resolved().own_apply
                 ):  # a first call has passed it already
@@ -260,9 +263,11 @@ class _EagerSession:
             if not run.retry_calls:
                 break
             fields = self.fields_of(run.retry_calls[-1])
+
         if isinstance(outcome.raised, Replaced):
             self.counter.register_chords(outcome.raised.headers)
             return outcome.raised.messages
+
         if not task._celeriac.stores_before_hooks(outcome.state):
             _store(task, resolved, fields, outcome)
         self.metas[fields.id] = _meta(task, fields, run, outcome, self.serializer)
@@ -270,6 +275,7 @@ class _EagerSession:
             self.error = outcome.error
             if self.app._celeriac.follows_celery and (fields.chain or fields.chord):
                 self._propagates = True
+
         if workflow is None:
             return ()
         for record in workflow.records:
@@ -295,11 +301,13 @@ class _EagerSession:
             run.eager_pages = self.metas.streams.setdefault(fields.id, [])
         if task._celeriac.is_durable:
             run.durable = task._celeriac.open_eager_journal(run, earlier)
+
         workflow = read_workflow(self, self.tasks, run, fields) if fields.is_linked else None
 
         def finalize(outcome: Outcome) -> Outcome:
             nonlocal workflow
             encoded = self._round_trip(run, outcome)
+
             try:
                 if not LINKS.isdisjoint(vars(context)):
                     workflow = read_workflow(self, self.tasks, run, amend_fields(fields, context))
@@ -308,6 +316,7 @@ class _EagerSession:
             except Exception as error:  # noqa: BLE001 - the task fails if its next steps cannot be sent
                 if encoded.state == states.SUCCESS:
                     encoded = raised_outcome(error, outcome.runtime_s)
+
             self._raise_before_hooks(encoded)
             if task._celeriac.stores_before_hooks(encoded.state):
                 _store(task, resolved, fields, encoded)
@@ -317,6 +326,7 @@ class _EagerSession:
         run.hooks = RunHooks(runner)
         signals = RunSignals(run, fields)
         signals.prerun()
+
         try:
             outcome = execute(run, fields.args, fields.kwargs, _CLOCK, finalize=finalize, run_coroutine=runner)
             if workflow is not None and outcome.state != states.SUCCESS:
@@ -359,6 +369,7 @@ def _store(task: TaskLike, resolved: ResolvedOptions, fields: RequestFields, out
         or not task._celeriac.result_app()._celeriac.result_consumer.keeps_results()
     ):
         return
+
     conf = task.app.conf
     head = RecordHead(
         fields.id,
@@ -367,6 +378,7 @@ def _store(task: TaskLike, resolved: ResolvedOptions, fields: RequestFields, out
         serializer=result_serializer(conf, hides_all(fields)),
         compression=conf["result_compression"],
     )
+
     if outcome.state == states.SUCCESS:
         task._celeriac.write_record(encode_success(head, outcome.value, time.time()))
     elif outcome.state == states.FAILURE and outcome.error is not None:

@@ -48,6 +48,7 @@ def _options_of_caller(map_task: TaskLike, fields: RequestFields) -> dict[str, A
     inherited = map_options(map_task.app, fields.task, fields.kwargs, {})
     # The second is the map of a sender that does not know the task.
     defaults = [_call_with(map_task, fields, inherited), _call_with(map_task, fields, {})]
+
     serializer = by_content_type(fields.content_type).name
     headers = strip_broker_headers(fields.headers)
     options = {
@@ -61,6 +62,7 @@ def _options_of_caller(map_task: TaskLike, fields: RequestFields) -> dict[str, A
         "ignore_result": fields.ignore_result or None,
         "headers": {name: value for name, value in headers.items() if not name.startswith(OWN_HEADER_PREFIX)} or None,
     }
+
     return _without_unset(options)
 
 

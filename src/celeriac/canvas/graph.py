@@ -31,6 +31,7 @@ class _GraphBuilder:
                 for link in links:
                     self.draw(link, [number], name)
             return [number]
+
         ends = list(before)
         if isinstance(node, (Chain, Chord)):
             for part in parts_of(node):

@@ -107,6 +107,7 @@ def _end_with(task: TaskLike, actions: Iterable[StartAction]) -> NoReturn:
     sends, headers = split_start_actions(task.app, actions)
     if headers and not is_eager:
         task.app._celeriac.result_consumer.require_chords()
+
     cancel_scope = _scope_of_replacement(task)
     messages = [
         message
@@ -115,6 +116,7 @@ def _end_with(task: TaskLike, actions: Iterable[StartAction]) -> NoReturn:
             send.leaf.task, send.leaf.args, send.leaf.kwargs, options_of(send, cancel_scope)
         )
     ]
+
     run = get_current_run()
     if run is not None and run.durable is not None and run.durable.is_in_body:
         raise Replacing from Replaced(messages, headers)
@@ -187,29 +189,35 @@ def add_to_chord(task: TaskLike, sig: Mapping[str, Any], lazy: bool) -> Signatur
     fields = task.request.fields
     if fields is None or not fields.chord or not fields.group:
         raise ValueError(f"{task.name}: add_to_chord() can only be called by a task in the header of a chord")
+
     request_attributes = task.request.__dict__
     added_count = request_attributes.get("_added", 0) + 1
     request_attributes["_added"] = added_count
     frozen = freeze(as_node(sig), _derived_ids(task, fields.id, f"ADDED {added_count}"), None, fields.reply_to)
+
     position = {"group_id": fields.group, "chord": fields.chord, "group_index": fields.group_index}
     if fields.content_type == ENCRYPTED:  # its messages carry the chord's body
         frozen = as_encrypted(frozen)
     if cancel_scope := scope_of_next_step(fields):
         frozen = with_tasks(frozen, lambda leaf: replace(leaf, options={**leaf.options, "cancel_scope": cancel_scope}))
+
     node = as_part(frozen, position)
     signature = Signature.of(node, task.app)
+
     if task.request.is_eager:
         from celeriac.canvas.eager import add_to_eager_chord
 
         for _ in part_ids(node):
             add_to_eager_chord(fields.group)
         return signature if lazy else signature.apply(throw=False)
+
     store = task.app._celeriac.result_consumer.chord_store()
     if not store.is_counting(fields.group):
         raise NotImplementedError(
             f"{task.name}: add_to_chord() cannot extend a chord in Celery's form on this result store; "
             "send the chord from Celeriac, with result_chord_interop=False"
         )
+
     for task_id in part_ids(node):
         store.add_header_task(fields.group, task_id, chord_life_s(task.app.conf.seconds("result_expires")))
     return signature if lazy else signature.delay()

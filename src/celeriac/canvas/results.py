@@ -31,15 +31,18 @@ def build_result(
             if node.task in MAP_TASKS:
                 ignored = {**inherited_options(app, node.kwargs), **node.options}.get("ignore_result", ignored)
             return AsyncResult(task_id, task_name=node.task, app=app, parent=parent, ignored=ignored)
+
         meta = known.get(task_id) or ResultMeta(task_id=task_id, status=states.PENDING)
         eager: EagerResult[Any] = EagerResult.of(meta, node.task, app, known)
         eager.parent = parent
         return eager
+
     if isinstance(node, Group):
         members = [result for member in node.members if (result := build_result(member, app, known)) is not None]
         elsewhere = [member for member in members if member.app is not app]
         app = app._celeriac.with_backends([leaf.app.backend for member in elsewhere for leaf in member.leaves()])
         return GroupResult(node.options["task_id"], members, parent=parent, app=app)
+
     steps = (node.header, node.body) if isinstance(node, Chord) else node.steps
     for step in steps:
         parent = build_result(step, app, known, parent)

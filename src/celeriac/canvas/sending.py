@@ -97,6 +97,7 @@ def send_node(
     if "transaction" in options:
         with BatchBlock(app._celeriac.producer, options["transaction"]):
             return send_node(node, app, args, kwargs, without(options, "transaction"))
+
     if isinstance(node, Leaf):
         leaf = with_links(node, options)
         assert isinstance(leaf, Leaf)
@@ -104,15 +105,18 @@ def send_node(
         if leaf.task in MAP_TASKS:
             check_maps(app, leaf)
         return send_leaf(app, SendCall(leaf), args, kwargs, without(options, "link", "link_error"))
+
     if app.conf.derived(_workflow_settings).always_eager:
         return apply_node(node, app, args, kwargs, options)
     if blocking_detector.is_on:
         warn_if_send_blocks()
+
     if isinstance(node, Chain) and not (options or node.options or node.immutable):
         is_short = len(node.steps) <= _LONG_CHAIN_STEPS
         result = _send_flat_chain(node.steps, app, args, kwargs) if is_short else None
         if result is not None:
             return result
+
     ready = _prepare_workflow(node, app, args, kwargs, options)
     if ready is None:
         return None
@@ -131,6 +135,7 @@ def _send_flat_chain(
     tasks = app.tasks
     next_id = DerivedIds.random()
     reply_to = app._celeriac.result_consumer.address()
+
     frozen: list[Node] = []
     result: AsyncResult[Any] | None = None
     for step in steps:
@@ -139,6 +144,7 @@ def _send_flat_chain(
         task = tasks.get(step.task)
         if task is None:
             return None
+
         policy = task._celeriac.policy
         if policy.has_own_backend or (task._celeriac.hides_signature and policy.key_arguments):
             return None
@@ -146,6 +152,7 @@ def _send_flat_chain(
             return None
         if step.options:
             check_node_options(step, app)
+
         leaf = freeze(step, next_id, None, reply_to)
         frozen.append(leaf)
         result = AsyncResult(
@@ -155,6 +162,7 @@ def _send_flat_chain(
             parent=result,
             ignored=policy.ignore_result,
         )
+
     if frozen:
         first = apply_partial(frozen[0], tuple(args), kwargs) if args or kwargs else frozen[0]
         assert isinstance(first, Leaf)
@@ -218,18 +226,22 @@ def _prepare_workflow(
     frozen, has_chords = validate_and_freeze(node, app, options, ids)
     if app.conf.derived(_workflow_settings).is_indexed and ends_in_group(frozen):
         frozen = with_final_group_options(frozen, {SEED_PROPERTY: ids.seed})
+
     result = build_result(frozen, app)
     if result is None:
         return None
+
     if has_chords:
         app._celeriac.result_consumer.require_chords()
     check_maps(app, frozen)
     if "serializer" in options and has_encrypted_task(app, (frozen,)):
         options = without(options, "serializer")
+
     actions = starts(frozen, tuple(args), kwargs, options=options and without(options, *WORKFLOW_OPTIONS))
     sends, headers = split_start_actions(app, share_chords(app, actions) if has_chords else actions)
     if headers or (has_chords and any(send.leaf.task == UNLOCK_TASK for send in sends)):
         check_chord(app, options)
+
     return _PreparedWorkflow(result, sends, headers, isinstance(node, Chain), new_cancel_scope(app, frozen))
 
 
@@ -255,20 +267,24 @@ async def aapply_node(
     """Send a workflow like `send_node`, without blocking the event loop. Concurrent sends are published together."""
     if app.conf["task_always_eager"]:
         return await run_in_thread(lambda: send_node(node, app, args, kwargs, options))
+
     if "transaction" in options:
         async with BatchBlock(app._celeriac.producer, options["transaction"]):
             return await aapply_node(node, app, args, kwargs, without(options, "transaction"))
+
     if isinstance(node, Leaf):
         if resolve_options_by_name(app, node.task).policy.sender_reads_state(has_id=True):
             return await app._celeriac.producer.run_sync(lambda: send_node(node, app, args, kwargs, options))
         return await app._celeriac.producer.sending(
             lambda: send_node(node, app, args, kwargs, options), is_overridden=_is_overridden(app, node.task)
         )
+
     ready = _prepare_workflow(node, app, args, kwargs, options)
     if ready is None:
         return None
     if ready.headers:
         await app._celeriac.producer.run_sync(lambda: ready.register_chords(app))
+
     is_overridden = any(_is_overridden(app, name) for name in {send.leaf.task for send in ready.sends})
     return await app._celeriac.producer.sending(lambda: ready.send(app, options), is_overridden=is_overridden)
 
@@ -294,16 +310,19 @@ def apply_node(
 
     throw = options.get("throw")
     options = without(options, "throw")
+
     if isinstance(node, Leaf):
         leaf = apply_partial(node, tuple(args), kwargs, options)
         assert isinstance(leaf, Leaf)
         task = app.tasks[leaf.task]
         options = with_signatures(app, options_of(SendCall(leaf)))
         return cast("ResultBase", task.apply(leaf.args, dict(leaf.kwargs), throw=throw, **options))
+
     ids = DerivedIds.random()
     frozen, _ = validate_and_freeze(node, app, options, ids)
     if handle_of(frozen) is None:
         return None
+
     sends, headers = split_start_actions(app, starts(frozen, tuple(args), kwargs, without(options, *WORKFLOW_OPTIONS)))
     messages = [
         make_message(app, send.leaf.task, send.leaf.args, send.leaf.kwargs, options_of(send), is_sent=False)
@@ -378,10 +397,12 @@ def check_node_options(node: Node, app: AppLike) -> bool:
             serializer_named(serializer)
         if compression:
             get_compression(compression)
+
     if isinstance(node, Chain) and len(node.steps) > _LONG_CHAIN_STEPS:
         long_chain_warner.warn(node)
     if isinstance(node, Leaf):
         check_errbacks(app, node.errlinks)
+
     has_chords = isinstance(node, Chord) and not is_empty(node.body)
     for part in node.links + node.errlinks if isinstance(node, Leaf) else parts_of(node):
         if not isinstance(part, Leaf) or part.options or part.links or part.errlinks:

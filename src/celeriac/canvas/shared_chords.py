@@ -77,6 +77,7 @@ def _unlock_options(app: AppLike, chord: BeginChord) -> dict[str, object]:
     own_route = {name: value for name, value in body.options.items() if name in ROUTE_OPTIONS}
     args = body.args if body.immutable else ([], *body.args)
     lane = declared_fair_lane(resolve_options_by_name(app, body.task).policy, args, body.kwargs)
+
     return {
         **routed_as(app, body.task, args, body.kwargs, own_route),
         "headers": ServedTask(body.task, fair_lane=lane).as_headers(),

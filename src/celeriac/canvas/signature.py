@@ -117,9 +117,11 @@ class Signature(NodeMapping, Generic[R_co]):
             name = task if isinstance(task, str) else task.name
             given = dict(zip(KEYS, (name, args, kwargs, options, subtask_type, immutable), strict=True))
             self._app = app if app is not None or isinstance(source, str) else source.app
+
         if more:
             before: Mapping[str, Any] = given.get("options") or {}
             given["options"] = {**before, **more}
+
         self.stored_node = as_node(given)
         if more or options:
             self._follow_callbacks(given.get("options") or {})
@@ -473,9 +475,11 @@ class Signature(NodeMapping, Generic[R_co]):
             "parent_id": parent_id,
             "group_index": group_index,
         }
+
         make: NewId = new_id
         node = apply_partial(self.node, options={name: value for name, value in position.items() if value is not None})
         self.set_node(freeze(node, make, None if keeps_own_id(node) else _id))
+
         if isinstance(node, Group):
             self.linked_sources = ()  # as in Celery, a frozen group has copies of its members
         return cast("AsyncResult[R_co]", build_result(self.node, self.app))
@@ -533,16 +537,19 @@ def _with_options(node: Node, options: Mapping[str, Any], *, replace_links: bool
     """Return the node with `options` applied. Callbacks are added; with `replace_links` they replace a task's own."""
     if not options:
         return node
+
     own = dict(options)
     callbacks = own.pop("link", None)
     errbacks = own.pop("link_error", None)
     node = apply_partial(node, options=own)
+
     if replace_links and isinstance(node, Leaf):
         node = replace(
             node,
             links=node.links if callbacks is None else (),
             errlinks=node.errlinks if errbacks is None else (),
         )
+
     for callback in as_signatures(callbacks):
         node = add_link(node, as_node(callback))
     for errback in as_signatures(errbacks):
@@ -564,6 +571,7 @@ def find_app(parts: Iterable[Any]) -> AppLike | None:
             continue
         if app is None or app == found:  # either may be a proxy
             continue
+
         if not _names_queues(part.node) or broker_url(app.conf) != broker_url(found.conf):
             warnings.warn(
                 f"{part.task} belongs to another app than the first task of its workflow, so its own app's broker and "

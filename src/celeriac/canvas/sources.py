@@ -135,6 +135,7 @@ def sources_of(
                     holder = holder.container
             elif part.linked_sources:
                 sources += _group_sources(part, position)
+
         position += 1 if type(node) is Leaf else count_tasks(node)
     return sources
 
@@ -198,11 +199,13 @@ def _apply_changes(workflow: LinkedNode) -> None:
     changes: TaskChanges = {}
     sources: list[LinkedSource] = []
     overrules_tasks = False
+
     for source in old_sources:
         new_node = source.signature.stored_node
         if new_node is source.node:
             sources.append(source)
             continue
+
         if source.callback_option:
             node = with_changed_callback(node, source.callback_option, source.node, new_node)
         elif count_tasks(new_node) == count_tasks(source.node):
@@ -213,6 +216,7 @@ def _apply_changes(workflow: LinkedNode) -> None:
             warnings.warn(text, NoEffectWarning, stacklevel=count_internal_frames() + 1)
             continue
         sources.append(replace(source, node=new_node))
+
     if overrules_tasks:  # the old options of a nested workflow would take precedence over the new ones of its tasks
         node = replace(with_options_on_tasks(replace(node, options={})), options=node.options)
     _store(workflow, with_changed_tasks(node, changes))

@@ -115,8 +115,10 @@ class _Stamper:
             node, given = self._visit(replace(node, links=links, errlinks=errlinks), given, visitor.on_signature)
             stamped: Node = replace(node, options=_stamp_options(node.options, given, self._append))
             return stamped
+
         if isinstance(node, Chord):
             return self._chord(node, given)
+
         is_chain = isinstance(node, Chain)
         start = visitor.on_chain_start if is_chain else visitor.on_group_start
         node, given = self._visit(node, given, start)

@@ -89,11 +89,13 @@ class _Outbox:
         """Send everything. If this raises, what was not yet published is dropped."""
         producer = self._app._celeriac.producer
         is_shared = producer.broker().facts.shared
+
         # A second thread would publish outside the caller's transaction.
         has_flusher = is_shared and not producer.open_transaction()
         flusher = threading.Thread(target=self._keep_flushing, name="celeriac-chord-header", daemon=True)
         if has_flusher:
             flusher.start()
+
         batch_size = _FIRST_BATCH
         members_until_flush = batch_size
         try:
@@ -111,6 +113,7 @@ class _Outbox:
             if has_flusher:
                 flusher.join()
             self._batch.end()
+
         self._flush()
 
     def _add(self, actions: Sequence[StartAction]) -> None:
@@ -130,9 +133,11 @@ class _Outbox:
         with self._lock:
             if self._error is not None:  # later members may need what the failed flush did not store
                 raise self._error
+
             messages, on_published = self._batch.take()
             headers = self._headers
             self._headers = {}
+
             try:
                 if headers:
                     self._app._celeriac.result_consumer.chord_store().register_chords(list(headers.values()))
@@ -169,9 +174,11 @@ def stream_chord(
     """
     if blocking_detector.is_on:
         warn_if_send_blocks()
+
     ids = DerivedIds.random()
     frozen_chord, _ = validate_and_freeze(chord, app, options, ids)
     app._celeriac.result_consumer.require_chords()
+
     header, _ = split_chord(chord)
     members: list[Node] = []
     is_encrypted = options.get("serializer") == "encrypted" or has_encrypted_task(app, (chord,))
@@ -188,6 +195,7 @@ def stream_chord(
     sent_chord = apply_partial(frozen_chord, options=without(options, *WORKFLOW_OPTIONS))
     assert isinstance(sent_chord, Chord)
     _Outbox(app, new_cancel_scope(app, sent_chord)).send(streamed_starts(sent_chord, members_to_send()))
+
     full_header = replace(sent_chord.header, members=tuple(members))
     result = build_result(replace(sent_chord, header=full_header), app)
     assert result is not None, "a chord with a body has a result"

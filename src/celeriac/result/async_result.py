@@ -109,6 +109,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
             id = str(id)  # noqa: A001 - as above
         if not id.isascii():
             require_text("id", id)  # a backend would reject it, and with it every id in the same request
+
         self.id = id
         self._app: AppLike | None = app if backend is None else backend.app._celeriac.with_backends([backend])
         self._name = task_name
@@ -197,10 +198,12 @@ class AsyncResult(ResultBase, Generic[R_co]):
             return None  # type: ignore[return-value]
         if disable_sync_subtasks and self._final is None and peek_run() is not None:
             assert_will_not_block()
+
         follows = follow_parents and propagate
         header = watch_header(self) if self.parent is not None and follows else None
         if header is not None:
             on_interval = header.polling(on_interval)
+
         try:
             meta = self._final or self._wait(timeout, interval, on_message, on_interval, follows)
             if meta.status == states.SUCCESS:
@@ -211,6 +214,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
             if header is not None:
                 header.explain(error, timeout)
             raise
+
         value: R_co = self.value_of(meta)
         if callback is not None:
             callback(self.id, value)
@@ -247,8 +251,10 @@ class AsyncResult(ResultBase, Generic[R_co]):
         """
         if self._ignored:
             return None  # type: ignore[return-value]
+
         follows = follow_parents and propagate
         header = watch_header(self) if self.parent is not None and follows else None
+
         try:
             meta = self._final
             if meta is None:
@@ -262,6 +268,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
             if header is not None:
                 await header.aexplain(error, timeout)
             raise
+
         value: R_co = self.value_of(meta)
         if callback is not None:
             callback(self.id, value)
@@ -386,12 +393,14 @@ class AsyncResult(ResultBase, Generic[R_co]):
         app = self._app or self.app
         if current_batch() is not None:
             self.check_sent()
+
         followed = self._followed(follows)
         is_plain_wait = not followed and on_message is None and peek_run() is None
         if is_plain_wait and self.member_of is not None:
             self._read_with_group(*self.member_of)
             if self._final is not None:
                 return self._final
+
         if is_plain_wait and self._sent:  # its result is unlikely to exist yet, so a first read would be wasted
             record = app._celeriac.result_consumer.wait(self.id, timeout_s, None, on_interval, interval_s)
         else:
@@ -400,6 +409,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
                 record = wait_for_end(app, self.id, followed, timeout_s, on_message, on_interval, interval_s)
             elif on_message is not None:
                 on_message(as_dict(app._celeriac.decode_result(record)))
+
         if record is None:
             last = app._celeriac.result_consumer.read(self.id, 0)
             raise self._timeout_error(timeout_s, states.PENDING if last is None else last.state)
@@ -592,6 +602,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
             results = [leaf for leaf in leaves if isinstance(leaf, AsyncResult)]
             durable_results = [result for result in results if result._is_durable()]  # noqa: SLF001 - same class
             candidates = durable_results or [result for result in results if result._is_durable() is None]  # noqa: SLF001 - as above
+
         if len(candidates) == 1:
             return candidates[0]
         if not candidates:
@@ -719,12 +730,14 @@ class AsyncResult(ResultBase, Generic[R_co]):
         """
         queue: deque[tuple[ResultBase | None, ResultBase]] = deque([(None, self)])
         seen_results: set[ResultBase] = set()
+
         while queue:
             parent, result = queue.popleft()
             yield parent, result
             if result in seen_results:
                 continue
             seen_results.add(result)
+
             if result.ready():
                 queue.extend((result, child) for child in result.children or ())
             elif not intermediate:

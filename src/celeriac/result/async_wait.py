@@ -49,13 +49,16 @@ async def await_end(
         record = await asyncio.to_thread(app._celeriac.result_consumer.read, task_id)
         state = states.PENDING if record is None else record.state
         return (record if state in states.READY_STATES else None), state
+
     if followed or on_message is not None:
         return await _await_end_following(app, task_id, followed, timeout_s, on_message)
+
     if get_worker_run() is not None:
         first_s = _QUICK_WAIT_S if timeout_s is None else min(timeout_s, _QUICK_WAIT_S)
         record, state = await wait_for_record(listener, task_id, first_s)
         if record is not None or first_s == timeout_s:
             return record, state
+
     with waiting((task_id,)):
         return await wait_for_record(listener, task_id, timeout_s)
 
@@ -66,6 +69,7 @@ async def _await_end_following(
     """Implement `await_end` for waits that also follow parent tasks or report intermediate states."""
     notify = make_record_callback(app, on_message, (task_id,))
     seen = states.PENDING
+
     async with aclosing(_stream_records(app, (task_id, *followed), timeout_s, follows=notify is not None)) as batches:
         async for records in batches:
             for record in records:
@@ -73,6 +77,7 @@ async def _await_end_following(
                     seen = record.state
                     if notify is not None:
                         notify(record)
+
             final_record = pick_record(
                 app, task_id, [record for record in records if record.state in states.READY_STATES]
             )
@@ -93,6 +98,7 @@ async def _stream_records(
     deadline = None if timeout_s is None else loop.time() + timeout_s
     pending_ids = set(ids)
     arrivals = RecordStream(app._celeriac.result_consumer.listener, pending_ids, follows)
+
     try:
         if get_worker_run() is not None:
             records = await arrivals.next(_QUICK_WAIT_S)
@@ -100,6 +106,7 @@ async def _stream_records(
             yield records
         if not pending_ids:
             return
+
         with waiting(pending_ids) if single_wait else nullcontext():
             while pending_ids:
                 with nullcontext() if single_wait else waiting(pending_ids):
@@ -122,9 +129,11 @@ async def await_ends(
     """Yield the id and outcome of each task as it finishes. Raises TimeoutError after `timeout_s` in total."""
     if not pending.ids:
         return
+
     notify = make_record_callback(app, on_message, pending.ids)
     missing = set(pending.ids)
     watched_ids = (*pending.ids, *pending.followed)
+
     async with aclosing(
         _stream_records(app, watched_ids, timeout_s, follows=notify is not None, single_wait=pending.single_wait)
     ) as batches:
@@ -132,12 +141,14 @@ async def await_ends(
             if notify is not None:
                 for record in records:
                     notify(record)
+
             for end in pick_results(
                 app, missing, [record for record in records if record.state in states.READY_STATES]
             ):
                 yield end
             if not missing:
                 return
+
     raise make_timeout_error(app, missing, pending, timeout_s)
 
 

@@ -123,6 +123,7 @@ def make_record_head(app: AppLike, task_id: str, request: Any) -> RecordHead:
     conf = app.conf
     if request is not None and not isinstance(request, Context):
         request = _context_like(request)
+
     extended = None
     if request is not None and conf["result_extended"]:
         queue = queue_of_request(request)
@@ -134,6 +135,7 @@ def make_record_head(app: AppLike, task_id: str, request: Any) -> RecordHead:
             retries=request.retries,
             queue=queue,
         )
+
     return RecordHead(
         task_id,
         request.group if request is not None else None,

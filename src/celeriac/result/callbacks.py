@@ -85,16 +85,19 @@ def call_when_ended(app: AppLike, leaves: Sequence[SingleResult], callbacks: Res
     def arrived(record: Record | None, error: BaseException | None) -> None:
         if not missing:
             return
+
         if record is not None:
             try:
                 metas[record.id] = app._celeriac.decode_result(record)
             except CeleriacError as exc:  # the record cannot be decoded, for example because of `result_accept_content`
                 error = exc
+
         if record is None or error is not None:
             missing.clear()
             assert error is not None
             callbacks.on_read_error(error)
             return
+
         missing.discard(record.id)
         if not missing:
             end()

@@ -70,8 +70,10 @@ class HeaderWatch:
         if not isinstance(error, ChordError):
             self._check()
             return
+
         failures, missing = self._read()
         _raise_own(failures)
+
         if missing:
             wait_s = _COMMIT_WAIT_S if timeout_s is None else min(timeout_s, _COMMIT_WAIT_S)
             with closing(self._app._celeriac.result_consumer.wait_many(missing, wait_s)) as batches:
@@ -106,6 +108,7 @@ class HeaderWatch:
         records: dict[str, Record | None] = {}
         if unknown:
             records.update(zip(unknown, self._app._celeriac.result_consumer.read_many(unknown, timeout_s), strict=True))
+
         failures: list[ResultMeta] = []
         missing: list[str] = []
         for task_id, meta in metas.items():

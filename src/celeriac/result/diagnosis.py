@@ -133,10 +133,12 @@ def ask_workers(
 
     if broker.bus is None or not app.conf["worker_enable_remote_control"]:
         return {}, False
+
     default_channel = make_control_channel(app, broker.bus)
     accept = frozenset(default_channel.accept) - RUNS_CODE
     if not accept:
         return {}, False
+
     channel = ControlChannel(broker.bus, default_channel.clock, default_channel.name, accept)
     answers = request_replies(channel, Request(command, arguments, destination), timeout_s)
     for reply in answers.replies:
@@ -325,12 +327,14 @@ class Explainer:
         self._broker = broker
         assert broker.admin is not None
         self._admin = broker.admin
+
         self._searched_in_part: dict[str, None] = {}
         self._ids = ids
         self._wanted = {*ids, *before}
         self._is_thorough = is_thorough
         self._messages_max = _MESSAGES_MAX * (_THOROUGH_FACTOR if is_thorough else 1)
         self._queues_max = _QUEUES_MAX * (_THOROUGH_FACTOR if is_thorough else 1)
+
         self._depths: Sequence[Depth] = ()
         self._others: list[tuple[Message, Callable[[], Reason]]] = []
         """The other messages that the search has seen, each with a function that describes it."""
@@ -340,15 +344,18 @@ class Explainer:
         message_reason = self.find_message(queue) or (None if queue else self._find_earlier_step())
         if message_reason is not None:
             return message_reason
+
         if len(self._ids) == 1 and (wait := self._features.describe_wait(self._app, min(self._ids))):
             return Reason("suspended", f"it {wait}")
         if eta_at is not None and eta_at > time.time():
             return Reason("not_due", f"it is delayed until {_format_timestamp(eta_at)}")
+
         # A running task has no message that could be found on RabbitMQ, or with `acks_late=False`.
         if self._is_thorough:
             node, _ = self._node_running(self._ids)
             if node:
                 return Reason("running", f"it is running on {node}")
+
         reason = self._explain_by_queues(queue)
         if self._searched_in_part or not self._broker.facts.admin_sees_all:
             return reason.with_pause_hint(self._paused_tasks())
@@ -368,11 +375,14 @@ class Explainer:
             amount = f"at least {depth.ready}" if _is_cut(depth) else f"{self._counted(depth).ready} ready"
             sent = f"it was sent to queue {queue!r}, which has {amount} messages"
             return self._obstacle(unsearched) or Reason("queued", sent)
+
         # What holds up one of several long queues may have nothing to do with this task.
         is_ambiguous = admin_sees_all and len(unsearched) > 1
         obstacle = None if is_ambiguous else self._obstacle([depth for depth in unsearched if depth.ready])
+
         if not self._is_thorough:
             return obstacle or Reason("not_found", "")
+
         if self._searched_in_part:
             text = (
                 f"it may be waiting in {_name_queues([*self._searched_in_part])}, which could be searched only in part"
@@ -380,6 +390,7 @@ class Explainer:
             if obstacle:
                 return Reason(obstacle.kind, f"{text}; {obstacle.text}")
             return Reason("not_searched", text)
+
         if obstacle is None:
             return Reason("not_found", "")
         return Reason(obstacle.kind, f"its message is not among those that could be searched, but {obstacle.text}")
@@ -398,10 +409,12 @@ class Explainer:
             yield from (
                 (letter.message, partial(self._describe_letter, letter)) for letter in letters if not letter.failed
             )
+
         if self._is_thorough and self._broker.backlog is not None:
             for depth in self._admin.depth_up_to(queues, CountLimits())[: self._queues_max]:
                 for view in self._seek(self._broker.backlog, depth.queue):
                     yield view.message, partial(self._describe, depth, view)
+
         self._depths = self._admin.depth_up_to(queues, _COUNTED)
         nonempty_depths = [
             depth
@@ -409,6 +422,7 @@ class Explainer:
             if depth.ready or depth.delayed or depth.claimed or depth.parked or depth.dead
         ]
         self._searched_in_part = dict.fromkeys(depth.queue for depth in nonempty_depths[self._queues_max :])
+
         for depth in nonempty_depths[: self._queues_max]:
             if self._broker.facts.admin_sees_all:  # on RabbitMQ, looking at a message would mark it as redelivered
                 yield from self._queued_messages(depth)
@@ -467,11 +481,13 @@ class Explainer:
         message = peeked_message.message
         if peeked_message.state == "claimed":
             return self._describe_claimed(depth.queue, message)
+
         is_timer = peeked_message.state == "delayed" and COPY_BYTES in message.properties
         if is_timer:
             wait = self._features.describe_timer(self._app, message)
             if wait is not None:
                 return Reason("suspended", wait)
+
         if later_id := self._superseded_by(message):
             return Reason("superseded", f"was superseded by the later call {later_id} (debounce), and will not run")
         if paused := self._paused_tasks() & _tasks_called_by(self._app, message):
@@ -480,9 +496,11 @@ class Explainer:
         if label := self._paused_as(depth.queue, message):
             text = f"is waiting in queue {depth.queue!r}, where the key {label} is paused"
             return Reason("paused", text, paused_lane=label)
+
         lane = self._lane_of(depth.queue, message)
         if lane is not None and message.ordered and lane.first is not None and lane.first.message.id != message.id:
             return self._describe_behind(depth, lane.first, lane.is_parked)
+
         if peeked_message.state == "delayed" and peeked_message.due_at is not None:
             word = "suspended" if is_timer else "delayed"
             return self._describe_delayed(peeked_message, word, _format_timestamp(peeked_message.due_at))
@@ -538,12 +556,14 @@ class Explainer:
         if self._broker.backlog is not None:  # `_seek` has counted nothing
             (depth,) = self._admin.depth_up_to([depth.queue], replace(_COUNTED, delayed=0))
         waiting = f"is waiting in queue {depth.queue!r} ({self._length_of(depth)})"
+
         if obstacle := self._obstacle([depth]):
             return Reason(obstacle.kind, f"{waiting}, and {obstacle.text}")
         if message.ordered and (limit := self._limit_of(message)):
             return Reason("limited", f"is held back by {limit}; it {waiting}")
         if lane is None or message.ordered:
             return Reason("queued", waiting)
+
         in_lane = (
             f"as one of about {lane.waiting} with its key"
             if lane.is_estimate

@@ -85,6 +85,7 @@ class EagerResult(AsyncResult[R_co]):
             if isinstance(step, GroupResult):
                 before = GroupResult(step.id, [self._as_known(member) for member in step.results], before, self._app)
                 continue
+
             meta = self._metas.get(step.id) if isinstance(step, AsyncResult) else None
             if meta is None:
                 before = step
@@ -92,6 +93,7 @@ class EagerResult(AsyncResult[R_co]):
                 eager_result: EagerResult[Any] = EagerResult.of(meta, meta.name, self._app, self._metas)
                 eager_result.parent = before
                 before = eager_result
+
         assert before is not None
         return before
 

@@ -26,6 +26,7 @@ def describe_holding_limits(app: AppLike, message: Message, limits: TaskLimits, 
     """
     keys = keys_of_message(message, limits, accept) or {}
     shared = [(limit, keys.get(key_label(limit.by), NO_KEY)) for limit in limits.shared]
+
     with suppress(CeleriacError):  # the definitions are still worth naming
         if shared:
             table = LimitTable(app._celeriac.state_store.open("a cluster-wide limit"))
@@ -38,6 +39,7 @@ def describe_holding_limits(app: AppLike, message: Message, limits: TaskLimits, 
             ]
             if used_up:
                 return " and ".join(used_up)
+
     own_rate = [_own_rate(limits.interval_s)] if limits.interval_s else []
     return " or ".join([*own_rate, *(_describe(message.task, limit, key) for limit, key in shared)])
 

@@ -34,8 +34,10 @@ def rebuild_error(meta: ResultMeta) -> Exception:
         error = TaskRevokedError(str(meta.result or "revoked"))
     else:
         error = Exception(meta.result)
+
     if meta.traceback:
         BaseException.__setattr__(error, "__cause__", RemoteTraceback(meta.traceback))  # it may be frozen
+
     if not isinstance(error, Exception):
         wrapper = TaskError(f"the task ended with {format_exception(error)}")
         wrapper.__cause__ = error

@@ -156,13 +156,16 @@ class ResultSet(ResultBase, Generic[R_co]):
         self._read_span = (position, position + size)
         if size == 1:
             return
+
         members = self.results[position : position + size]
         if not members:
             return
+
         app = members[0].app
         unread = [
             member for member in members if isinstance(member, AsyncResult) and member.app is app and not member.known()
         ]
+
         for member, record in zip(
             unread, app._celeriac.result_consumer.read_many([member.id for member in unread]), strict=True
         ):
@@ -248,11 +251,13 @@ class ResultSet(ResultBase, Generic[R_co]):
         """
         if disable_sync_subtasks and get_current_run() is not None:
             assert_will_not_block()
+
         values: dict[str, Any] = {}
         followed = self.unfinished_before() if follow_parents and propagate else ()
         header = watch_header(self) if follow_parents and propagate else None
         if header is not None:
             on_interval = header.polling(on_interval)
+
         try:
             with closing(
                 self._ends(timeout, interval, on_message, on_interval, single_wait=True, followed=followed)
@@ -263,6 +268,7 @@ class ResultSet(ResultBase, Generic[R_co]):
             if header is not None:
                 header.explain(error, timeout)
             raise
+
         return cast("list[R_co]", self._in_order(values))
 
     join = get

@@ -70,9 +70,11 @@ def wait_for_end(
         record = app._celeriac.result_consumer.read(task_id)
         if record is not None and record.state in states.READY_STATES:
             return record
+
     with waiting((task_id,)):
         if not followed:
             return app._celeriac.result_consumer.wait(task_id, timeout_s, notify, on_interval, interval_s)
+
         for records in app._celeriac.result_consumer.wait_many(
             (task_id, *followed), timeout_s, notify, on_interval, interval_s
         ):
@@ -124,10 +126,12 @@ def wait_for_ends(
         yield from pick_results(app, missing, final_records)
     if not missing:
         return
+
     watched_ids = (*missing, *pending.followed)
     batches = app._celeriac.result_consumer.wait_many(
         watched_ids, timeout_s, make_record_callback(app, on_message, pending.ids), on_interval, interval_s
     )
+
     with closing(batches), waiting(missing) if single_wait else nullcontext():
         while missing:
             with nullcontext() if single_wait else waiting(missing):

@@ -65,10 +65,12 @@ def created_at(task_id: str) -> float | None:
     """Return the POSIX time at which Celeriac generated an id, or None for any other id."""
     if len(task_id) != 36 or task_id[14] not in "78":
         return None
+
     try:
         at_ms = int(task_id[:8] + task_id[9:13], 16)
     except ValueError:
         return None
+
     now = time.time()
     if task_id[14] == "8":  # see `derived_ids`
         short_time = at_ms >> 12
@@ -76,6 +78,7 @@ def created_at(task_id: str) -> float | None:
             return None
         latest_ms = int(now * 1000) + _SKEW_MAX_MS
         at_ms = latest_ms - (latest_ms - short_time) % SHORT_TIME_MS
+
     at = at_ms / 1000
     return at if abs(now - at) < _AGE_MAX_S else None
 

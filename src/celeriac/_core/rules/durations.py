@@ -45,6 +45,7 @@ def _parse_duration(duration: str) -> float:
     seconds = 0.0
     at = 0
     text = duration.strip()
+
     while at < len(text):
         part = _PART.match(text, at)
         number, name = part.groups() if part is not None else ("", "")
@@ -53,8 +54,10 @@ def _parse_duration(duration: str) -> float:
             raise ValueError(
                 f"{duration!r} is not a valid duration; use a form like '3 days', '1h 30m' or '90 seconds'"
             )
+
         seconds += float(number) * UNITS_S[unit]
         at = part.end()
+
     if not text:
         raise ValueError("an empty string is not a valid duration; use a form like '3 days', '1h 30m' or '90 seconds'")
     return seconds

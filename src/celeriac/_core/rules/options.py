@@ -70,6 +70,7 @@ def merge_options(base: Mapping[str, Any], options: Mapping[str, Any]) -> dict[s
     stamped = options.get("stamped_headers") or ()
     if not ADDRESS.isdisjoint(options):
         drop_conflicting(chosen, options)
+
     for name, value in options.items():
         if name not in _KNOWN and name not in stamped:
             _check_property_name(name)
@@ -82,6 +83,7 @@ def merge_options(base: Mapping[str, Any], options: Mapping[str, Any]) -> dict[s
             chosen[name] = value
         elif name in _CLEARABLE:
             chosen.pop(name, None)
+
     if chosen.get("eta") is not None and chosen.get("countdown"):
         if options.get("eta") is not None and options.get("countdown"):
             refuse_or_warn(TypeError("eta and countdown are both given; give one of them"), "countdown is used")
@@ -146,8 +148,10 @@ def check_lane_options(policy: TaskPolicy, options: Mapping[str, Any]) -> None:
         keys = [own, *(name for name in keys if name != same)]
     elif policy.limits is not None and policy.limits.by:
         keys.append("limit_by")
+
     if len(keys) > 1:
         raise ValueError(f"task {policy.name}: {keys[0]} cannot be combined with {keys[1]}; use one of them")
+
     is_ordered = "ordered_by" in keys or "order_key" in keys
     if not is_ordered:
         return
@@ -272,9 +276,11 @@ def nearest(name: str, known: Iterable[str]) -> str | None:
         allowed = _edits_allowed(min(len(name), len(candidate)))
         if candidate in ADDED_OPTIONS:  # add-ons use similar names, such as `unique_on`
             allowed = min(allowed, 1)
+
         # An edit changes the set of characters by at most two, which rules out most candidates cheaply.
         if not allowed or abs(len(name) - len(candidate)) > allowed or len(letters ^ set(candidate)) > 2 * allowed:
             continue
+
         distance = _edit_distance(name, candidate)
         if distance <= allowed and distance < best_distance:
             best = candidate

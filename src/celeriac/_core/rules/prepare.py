@@ -165,6 +165,7 @@ def prepare(
     template = defaults.template
     if not options and parent is None and not defaults.is_timed and template.priority is None:
         return structs.replace(template, id=template.id or new_id(), args=args, kwargs=kwargs)
+
     fields: dict[str, Any] = {"args": args, "kwargs": kwargs}
     dependent_options = _set_independent_options(fields, options)
     if dependent_options or defaults.is_timed:
@@ -175,11 +176,13 @@ def prepare(
             merged_options = merge_options(default_options, options)
             fields.update(_delivery_fields(merged_options, defaults.router.address_of(merged_options)))
         _set_times(fields, merged_options, now)
+
     if parent is not None:
         _set_lineage(fields, template, parent)
     _set_priority(fields, defaults, parent)
     if not fields.get("id"):
         fields["id"] = template.id or new_id()
+
     return structs.replace(template, **fields)
 
 
@@ -327,6 +330,7 @@ def prepare_retry(
         **carried_properties(fields.properties),
     }
     original_options = {name: value for name, value in original_options.items() if value is not None}
+
     keeps_queue = ADDRESS.isdisjoint(options)
     defaults = SendDefaults(
         fields.task,
@@ -338,9 +342,11 @@ def prepare_retry(
         is_transient=keeps_queue and router.address_of(original_options).is_transient,
     )
     call = prepare(defaults, args, kwargs, options, parent=None, now=now, new_id=lambda: fields.id)
+
     if keeps_queue:
         # Send it only to the original queue, because an exchange could route it to other queues too.
         call = structs.replace(call, queue=fields.queue, exchange="", routing_key="", routing=fields.routing)
+
     return structs.replace(
         call,
         id=fields.id,
@@ -375,11 +381,13 @@ class ArgumentCheck:
         self._function = function
         self._name = name
         self._skip = int(skip_first)
+
         code: CodeType | None = getattr(function, "__code__", None)
         is_plain = not hasattr(function, "__wrapped__") and not hasattr(function, "__signature__")
         self._is_plain = False
         self.counts = range(0)
         """Numbers of positional arguments that are known to fit if there are no keyword arguments."""
+
         if code is not None and is_plain and not code.co_flags & (inspect.CO_VARARGS | inspect.CO_VARKEYWORDS):
             defaults = getattr(function, "__defaults__", None) or ()
             keyword_only = code.co_varnames[code.co_argcount : code.co_argcount + code.co_kwonlyargcount]

@@ -191,9 +191,11 @@ class Router:
         if exchange is not None and key:
             is_bound = self._entities.bound(exchange.name, key) is not None
             return self._address(exchange, None if is_bound else queue, key, options)
+
         is_direct = (options.get("exchange_type") or target.main_exchange.type) == "direct"
         if exchange is not None and not is_direct:
             return self._address(exchange, queue, key, options)
+
         if queue is None and is_direct and (exchange is not None or key not in (None, "", target.routing_key)):
             warn_no_effect(
                 f"exchange and routing_key have no effect without each other, so the task goes to the queue "
@@ -205,6 +207,7 @@ class Router:
         """Return the destination of a call that names no exchange, or one that the broker does not have."""
         if queue is not None:
             return self._to_queue(self._known(queue), key, options)
+
         if key:
             name = self._keys.get(str(key)) or (str(key) if key in self.queues else None)
             default = self._entities.default_exchange
@@ -219,6 +222,7 @@ class Router:
                     NoEffectWarning,
                     stacklevel=2,
                 )
+
         return self._to_queue(self._known(self.default_queue, is_named=False), None, options)
 
     def name_of(self, queue: str) -> str:
@@ -233,6 +237,7 @@ class Router:
                 f"queue {name!r} is not in task_queues ({', '.join(self.queues)}) and "
                 "task_create_missing_queues is False; add it there or choose one of these"
             )
+
         try:
             if not isinstance(value, str) and not is_there and hasattr(value, "exchange"):
                 return self._entities.add(as_queue(value))

@@ -132,13 +132,16 @@ class TaskModels:
     ) -> None:
         self._hidden = hidden
         self._name = name
+
         hints = resolved_hints(function)
         codec_for = partial(_task_codec, has_pydantic_option=has_pydantic_option)
         self.result = codec_for(hints.pop("return", None))
         if has_pydantic_option and self.result is not None and self.result.names_models:
             self.result = None  # the option dumps it
+
         codecs = {key: codec for key, annotation in hints.items() if (codec := codec_for(annotation)) is not None}
         self.has_parameters = bool(codecs)
+
         self._by_name: dict[str, _Parameter | None] = {}
         self._by_position: list[_Parameter | None] = []
         self._annotations: list[Any] = []
@@ -146,6 +149,7 @@ class TaskModels:
         self._var_positional: _Parameter | None = None
         self._var_keyword: _Parameter | None = None
         self._is_variadic = False
+
         if codecs:
             for declared in list(signature_of(function).parameters.values())[int(skip_first) :]:
                 self._add(declared, codecs.get(declared.name))
@@ -411,6 +415,7 @@ def pydantic_validators(
     context = {**(options.get("pydantic_context") or {}), **extra_context}
     pydantic = import_pydantic()
     is_strict = options.get("pydantic_strict", False)
+
     validators: dict[str, Converter] = {}
     for name, annotation in hints.items():
         if (cls := _only_model(annotation, pydantic.BaseModel)) is not None:

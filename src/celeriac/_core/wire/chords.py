@@ -100,8 +100,10 @@ def _deserialize(data: bytes, formats: ResultFormats, require_shape: Callable[[A
             pass  # the result may date from other settings
         else:
             return value
+
     if data.startswith(COMPRESSED_MARK):
         data = decompress_record(data)
+
     errors: list[Exception] = []
     for candidate in formats.candidates(data):
         content_type = candidate if isinstance(candidate, str) else candidate.content_type

@@ -158,6 +158,7 @@ def encode_envelope(message: Message, *, tag: str, reply_to: str = "") -> bytes:
     eta = message.eta_at
     kind = (message.queue, message.task, priority, type(priority), message.content_type, message.content_encoding)
     template = _templates.get(kind) or _build_template(kind)
+
     headers = message.headers
     routing = template.routing
     task_id = _text("id", message.id)
@@ -170,8 +171,10 @@ def encode_envelope(message: Message, *, tag: str, reply_to: str = "") -> bytes:
         own = _celeriac_properties(message, headers)
         if properties:
             first, routing, properties = _merge_properties(first, routing, properties)
+
     if message.exchange or message.routing:
         routing = routing.replace(_direct_route(message.queue), _exchange_route(message), 1)
+
     if eta is not None and not math.isfinite(eta):
         raise BrokerRejected(f"eta_at is {eta!r}, which is not a valid time")
     return b"".join(
@@ -239,6 +242,7 @@ def _build_template(kind: _Kind) -> _Template:
     number = _number(priority)
     stated = priority is not None and (priority != number or not number)
     own = b'"celeriac_priority": %b, ' % _encode(priority) if stated else b""
+
     template = _Template(
         b'{"lang":"py","task":%b,"id":' % _text("task", task),
         b'", "content-encoding": %b, "content-type": %b, "headers": '
@@ -246,6 +250,7 @@ def _build_template(kind: _Kind) -> _Template:
         b', %b"delivery_info": {%b}, "priority": %d, "body_encoding": "base64", %b'
         % (_MODE, _direct_route(queue), number, own),
     )
+
     if len(_templates) >= _TEMPLATES_MAX:
         _templates.clear()
     _templates[kind] = template
@@ -280,10 +285,12 @@ def _merge_properties(first: bytes, routing: bytes, properties: bytes) -> tuple[
     for name in given:
         if name in RESERVED:
             raise BrokerRejected(f"the property {name!r} is reserved for the broker; use another name")
+
     if "correlation_id" in given:
         first = b""
     if "delivery_mode" in given:
         routing = routing.replace(_MODE, b"", 1)
+
     inner = properties.strip()[1:-1]
     return first, routing, b", " + inner if inner.strip() else b""
 
@@ -355,9 +362,11 @@ def decode_envelope(raw: bytes, queue: str) -> Envelope:
         sent, custom = _split_properties(strict, names.id)
     except (msgspec.DecodeError, DecodeError, ValueError, RecursionError):
         return _decode_lenient(raw, queue)
+
     mark = strict.celeriac or (_NEW_MARK if names.eta is None and strict.lane is None else None)
     if mark is None or names.task is None or sent.celeriac_id is not None or sent.celeriac_priority is not None:
         return _envelope(_parts(strict, sent, headers, body, custom), raw, queue)
+
     _, eta_at, attempts, crashes, history = mark
     info = sent.delivery_info
     message = Message(
@@ -374,11 +383,13 @@ def decode_envelope(raw: bytes, queue: str) -> Envelope:
         custom,
         routing=Routing(info.exchange, info.routing_key) if info.exchange else None,
     )
+
     if strict.lane is not None:
         message = _in_lane(message, raw)
     if info.redelivered:
         attempts = attempts or 1
         history = history or _RESTORED
+
     return Envelope(message, attempts, crashes, history, info.exchange, info.routing_key or queue)
 
 
@@ -455,6 +466,7 @@ def _envelope(parts: EnvelopeFields, raw: bytes, queue: str) -> Envelope:
     eta_at: float | None = None
     if task is None and parts.task is None:
         task, task_id, eta_at = identity_from_body(parts)
+
     if mark is not None:
         _, eta_at, attempts, crashes, history = mark
     else:
@@ -463,11 +475,13 @@ def _envelope(parts: EnvelopeFields, raw: bytes, queue: str) -> Envelope:
         history = 0
         if eta is not None:
             eta_at = _parse_eta(eta)
+
     known_as = parts.id or task_id or parts.correlation_id
     if not known_as and not (parts.task or task):  # a message for a custom consumer needs no id
         known_as = f"message-{sha256(raw).hexdigest()[:_DIGEST_CHARS]}"
     if not known_as:
         return _unreadable(raw, queue, "message has no id: header 'id' is missing and so is the correlation id")
+
     message = Message(
         id=known_as,
         task=parts.task or task or "",
@@ -482,6 +496,7 @@ def _envelope(parts: EnvelopeFields, raw: bytes, queue: str) -> Envelope:
         properties=parts.properties,
         routing=Routing(parts.exchange, parts.routing_key) if parts.exchange else None,
     )
+
     return Envelope(
         message=message if mark is None else _in_lane(message, raw),
         attempts=attempts or int(parts.redelivered),

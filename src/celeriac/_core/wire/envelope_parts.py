@@ -106,6 +106,7 @@ def identity_from_body(parts: EnvelopeFields) -> tuple[str | None, str | None, f
         most = _YAML_MAX if "yaml" in parts.content_type else NODE_DECOMPRESSED_MAX
         if most == _YAML_MAX and len(parts.body) > most:
             return None, None, None
+
         body = load_body(
             parts.body, parts.content_type, parts.content_encoding, _text(compression), _NODE_SAFE_SERIALIZERS, most
         )
@@ -151,6 +152,7 @@ def _split_lenient(text: str, what: str) -> dict[str, bytes]:
         raise DecodeError(f"{what} is a JSON {type(value).__name__}, not an object")
     if _skip_whitespace(text, end) != len(text):
         raise ValueError("extra data after the object")
+
     members: dict[str, bytes] = {}
     at = _skip_whitespace(text, start + 1)
     while text[at] == '"':
@@ -174,11 +176,13 @@ def _parts(pieces: Mapping[str, bytes]) -> EnvelopeFields:
     text = pieces.get("properties", b"null")
     properties = split_json_object(text, "the field 'properties' of the envelope") if text != b"null" else {}
     sent = {name: decode(piece) for name, piece in properties.items() if name in _STANDARD_PROPERTIES}
+
     info = sent.get("delivery_info")
     if not isinstance(info, dict):
         info = {}
     number = sent.get("priority")
     headers = pieces.get("headers", b"null")
+
     return EnvelopeFields(
         body=_body(decode(pieces.get("body", b'""')), sent.get("body_encoding")),
         content_type=_text(decode(pieces.get("content-type", b"null"))) or "application/json",

@@ -252,10 +252,12 @@ def stand_in(
         cls = make_class(module, name, tuple(bases))
     except TypeError:  # a base is final, or conflicts with another
         return None
+
     error = _allocate(cls, args)
     if error is None:
         error = _allocate(cls, _BLANK_ARGS)
         origin = origin._replace(absent=origin.absent.union(public_names(_compiled_bases(cls)[0])))
+
     if error is not None:
         set_args(error, args)
         vars(error)[_ORIGIN] = origin

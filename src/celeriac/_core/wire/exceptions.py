@@ -210,13 +210,16 @@ def _record(exc: BaseException, args: Sequence[Any], attributes: Mapping[str, An
     """Return the class of an exception, and the corrections for a reader that has these arguments and attributes."""
     if origin := origin_of(exc):
         return {key: value for key, value in origin.record.items() if str(key).startswith("exc_")}
+
     cls = type(exc)
     record = identity_of(cls)
     if cls.__module__ == OWN_MODULE and isinstance(exc, (errors.TaskPredicate, errors.TimeoutError)):
         return record  # their further attributes, and the diagnosis in the text, concern only this process
+
     trial = instantiate(cls, _copied(args)) if _may_call(cls, record) else None
     if trial is not None:
         set_attributes(trial, attributes)
+
     text = text_of(exc)
     if text is not None and not _shows_text(trial, exc, text):
         record["exc_text"] = text
@@ -330,12 +333,14 @@ def _read(record: Any, attributes: Mapping[str, Any], pickled: BaseException | N
     name = record.get("exc_type")
     if not isinstance(name, str) or not name:
         raise DecodeError("an exception record has no 'exc_type'")
+
     if not isinstance(record.get("exc_module"), str):
         record = {**record, "exc_module": ""}
     message = record.get("exc_message")
     if message is None:
         message = ()
     args = message if isinstance(message, (list, tuple)) else (message,)
+
     try:
         if "exc_group" in record:
             title, members = record["exc_group"]
@@ -364,18 +369,21 @@ def _caught_record(exc: BaseException, encodable: Callable[[Any], object], paren
         except Exception:  # noqa: BLE001 - hooks are user code
             args.append(saferepr(arg, _TEXT_CHARS_MAX))
             tagged_args.append(["plain", args[-1]])
+
     attributes = {}
     tagged_attributes = {}
     for name, value in attributes_of(exc).items():
         with suppress(Exception):  # it cannot be encoded
             tagged_attributes[name] = _tagged(value, encodable, parents)
             attributes[name] = value
+
     record = _record(exc, args, attributes)
     if origin_of(exc) is None:
         record |= _lineage_of(type(exc))
     if exc.__cause__ is not None:
         with suppress(ValueError, RecursionError):  # the causes form a cycle, or a very long chain
             record["cause"] = _tagged(exc.__cause__, encodable, parents)
+
     message = [_encodable_or_text(arg, encodable) for arg in args]
     return {**record, "exc_message": message, "args": tagged_args, "attributes": tagged_attributes}
 
@@ -384,9 +392,11 @@ def _tagged(value: Any, encodable: Callable[[Any], object], parents: tuple[int, 
     """Return a value as a list that begins with its kind. Raises if a part cannot be encoded or contains itself."""
     if id(value) in parents:
         raise ValueError("the value contains itself")
+
     parents = (*parents, id(value))
     inner = partial(_tagged, encodable=encodable, parents=parents)
     cls = type(value)
+
     if isinstance(value, BaseException):
         return ["error", _caught_record(value, encodable, parents)]
     if isinstance(value, Enum):
@@ -396,10 +406,12 @@ def _tagged(value: Any, encodable: Callable[[Any], object], parents: tuple[int, 
     if is_model(cls):
         with suppress(TypeError, ValueError):  # it has no plain form, but the serializer may still know it
             return ["class", inner(plain_model(value)), cls.__module__, cls.__qualname__]
+
     if cls is dict:
         return ["dict", [inner(pair) for pair in value.items()]]
     if cls in _CONTAINERS.values():
         return [cls.__name__, [inner(item) for item in value]]
+
     encodable(value)
     return ["plain", value]
 
@@ -410,12 +422,14 @@ def _untagged(tagged: Sequence[Any]) -> Any:
         return content
     if kind == "error":
         return caught_error_from(content)
+
     if kind != "class":
         items = [_untagged(item) for item in content]
         try:
             return _CONTAINERS[kind](items)
         except TypeError:  # a key or a member of a set has stayed plain, and is not hashable
             return items
+
     plain = _untagged(content)
     cls = loaded(*class_name)
     is_allowed = isinstance(cls, type) and (issubclass(cls, Enum) or is_model(cls) or _is_named_tuple(cls))
@@ -452,6 +466,7 @@ def _rebuilt(
     """Return an instance of the recorded class if that shows the error as it was, and otherwise one of a stand-in."""
     text = str(record["exc_text"]) if "exc_text" in record else None
     origin = ErrorOrigin(record, exception_from, text, frozenset(map(str, record.get("exc_absent", ()))), pickled)
+
     classes = classes_of(record)
     error = instantiate(classes[-1], _copied(args)) if classes and _may_call(classes[-1], record) else None
     if error is not None:
@@ -461,6 +476,7 @@ def _rebuilt(
         if len(classes) == 1 and _is_intact(error, origin):
             return error
         attributes = attributes_of(error)
+
     error = _stand_in_for(classes, args, origin)
     set_attributes(error, attributes, origin.absent)
     return error

@@ -234,11 +234,13 @@ class FrameReader:
             data = b"".join(self._parts)
             self._parts = []
             self.wanted = _RECEIVE_BYTES
+
         frames: list[Any] = []
         start = 0
         end = len(data)
         decode = self._decoder.decode
         view = memoryview(data)
+
         try:
             while start < end:
                 begin = start + _HEAD.size
@@ -248,11 +250,13 @@ class FrameReader:
                     if length ^ _CHECK_MASK != check:
                         raise DecodeError("unexpected data was written to the socket between the node and its child")
                     stop += length
+
                 if stop > end:
                     self._parts = [data[start:]]
                     self._missing = stop - end
                     self.wanted = max(_RECEIVE_BYTES, min(self._missing, _RECEIVE_BYTES_MAX))
                     break
+
                 frames.append(decode(view[begin:stop]))
                 start = stop
         except (DecodeError, msgspec.MsgspecError, UnicodeDecodeError) as exc:
@@ -261,4 +265,5 @@ class FrameReader:
             if isinstance(exc, DecodeError):
                 raise
             raise DecodeError(f"broken frame: {exc}") from exc
+
         return frames

@@ -49,12 +49,14 @@ def encode_call(call: Call, serializer: Serializer | None = None) -> Message:
     if serializer is None:
         serializer = serializer_named(call.serializer)
     body = serializer.dumps(body_of(call))
+
     # A header "task" would make it a message of protocol 2.
     headers = {name: value for name, value in call.headers.items() if name not in _NOT_HEADERS}
     if call.cancel_scope:
         headers["cancel_scope"] = call.cancel_scope
     if call.compression:
         body, headers["compression"] = compress(body, call.compression)
+
     return Message(
         id=call.id,
         task=call.task,
@@ -101,6 +103,7 @@ def _callbacks(call: Call) -> list[Mapping[str, Any]] | None:
     callbacks = plain_list(call.callbacks)
     if not call.chain:
         return callbacks
+
     step: dict[str, Any] | None = None
     for signature in call.chain:  # the last step comes first
         before = dict(plain(signature))
@@ -113,6 +116,7 @@ def _callbacks(call: Call) -> list[Mapping[str, Any]] | None:
             options["link"] = [*as_signatures(options.get("link")), step]
             before["options"] = options
         step = before
+
     return [*(callbacks or ()), *([] if step is None else [step])]
 
 
@@ -121,6 +125,7 @@ def decode_head(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -> H
     check_readable(message)
     if by_content_type(message.content_type).name == "pickle":
         raise ContentDisallowed("a pickled protocol 1 message cannot be read outside a child process")
+
     fields, body = _read(message, accept, NODE_DECOMPRESSED_MAX)
     time_limit_s, soft_time_limit_s = fields.timelimit or (None, None)
     return Head(
@@ -149,8 +154,10 @@ def decode_request(
     time_limit_s, soft_time_limit_s = fields.timelimit or (None, None)
     args, kwargs = check_arguments(body.get("args"), body.get("kwargs"))
     check_links(body)
+
     # A signature does not cover headers.
     headers = {} if message.content_type == SIGNED else decode_mapping("headers", message.headers)
+
     return RequestFields(
         id=fields.id or message.id,
         task=fields.task or "",
@@ -184,6 +191,7 @@ def _read(
     """Decode the body and return its typed fields and its raw mapping."""
     if message.content_type == ENCRYPTED:
         raise DecodeError("an encrypted message has no header 'task'")
+
     headers = decode_mapping("headers", message.headers)
     compression = compression_of(headers)
     body = load_body(
@@ -191,12 +199,14 @@ def _read(
     )
     if not isinstance(body, dict) or not isinstance(body.get("task"), str):
         raise DecodeError("unknown message: no header 'task', and the body is not a mapping with 'task'")
+
     named: dict[str, Any] = {name: body[name] for name in HeaderFields.__struct_fields__ if name in body}
     if body.get("taskset"):
         named["group"] = body["taskset"]
     if compression:
         named["compression"] = compression
     named["cancel_scope"] = headers.get("cancel_scope")
+
     fields = parse_headers_lenient(named)
     if not fields.id and not message.id:
         raise DecodeError("message has no id: 'id' is missing in the body and so is the correlation id")

@@ -118,12 +118,14 @@ def encode_call(call: Call, serializer: Serializer | None = None, protocol: int 
     """
     if serializer is None:
         serializer = SERIALIZERS["json"] if call.serializer == "json" else serializer_named(call.serializer)
+
     if serializer.content_type == ENCRYPTED:
         if protocol == 1:
             raise EncodeError("the serializer 'encrypted' needs task_protocol=2")
         call = ALL_HIDDEN.in_fields(call)
     if protocol == 1:
         return protocol1.encode_call(call, serializer)
+
     compression = None
     try:
         body = _encode_json_body(call) if serializer is JSON else _encode_body(call, serializer)
@@ -131,6 +133,7 @@ def encode_call(call: Call, serializer: Serializer | None = None, protocol: int 
         raise name_body_path(exc) from exc.__cause__
     if call.compression:
         body, compression = compress(body, call.compression)
+
     headers = _encode_headers(call, compression)
     eta = call.eta
     return Message(
@@ -166,8 +169,10 @@ def _encode_headers(call: Call, compression: str | None) -> bytes:
                 headers = b"%b,%b" % (headers[:-1], more[1:])
         except (ValueError, TypeError):
             headers = None  # lone surrogates, which JSON escapes can carry, or an invalid value, reported below
+
     if headers is None:
         headers = encode_mapping("headers", headers_of(call, compression))
+
     if len(headers) > HEADERS_BYTES_MAX:
         raise EncodeError(
             f"headers have {len(headers)} bytes, over the limit of {HEADERS_BYTES_MAX}: pass large data as arguments"
@@ -184,6 +189,7 @@ def _header_fields(call: Call, compression: str | None) -> HeaderFields:
         argsrepr = saferepr(call.args) if call.args else "()"  # also for an empty list, as in Celery
     if kwargsrepr is None:
         kwargsrepr = "{}" if type(call.kwargs) is dict and not call.kwargs else saferepr(call.kwargs)
+
     # In the order of the fields: Python passes more than 15 keywords in a dict, which makes this call 7 times as slow.
     return HeaderFields(
         "py",
@@ -243,8 +249,10 @@ def _chord_links(call: Call) -> bytes | None:
     known, encoded = _last_chord
     if chord is known:
         return encoded
+
     if not isinstance(chord, NODES):
         return None
+
     try:
         encoded = b", %b]" % encode_text(links_of(call)).encode("ascii")
     except EncodeError as exc:
@@ -271,6 +279,7 @@ def _chain_links(chain: Sequence[Linked]) -> bytes | None:
                 immutable=step.immutable,
             )
         )
+
     data = encode_simple(steps, values)
     return data and b', {"callbacks": null, "errbacks": null, "chain": %b, "chord": null}]' % data
 
@@ -281,14 +290,17 @@ def _encode_json_body(call: Call) -> bytes:
     kwargs = call.kwargs
     if type(args) not in _LISTS or type(kwargs) is not dict:
         return _encode_body(call, JSON)
+
     end = None
     if call.callbacks is None and call.errbacks is None:
         if call.chain is None:
             end = NO_LINKS if call.chord is None else _chord_links(call)
         elif call.chord is None:
             end = _chain_links(call.chain)
+
     if end is None:
         return encode_bytes((args, kwargs, links_of(call)))
+
     if not args and not kwargs:
         return b"[[], {}" + end
     if not kwargs:
@@ -297,6 +309,7 @@ def _encode_json_body(call: Call) -> bytes:
                 break
         else:  # only integers, such as ids, which Python prints as JSON does
             return b"[%r, {}%b" % (list(args), end)
+
     return b"".join((memoryview(encode_bytes((args, kwargs)))[:-1], end))
 
 
@@ -359,6 +372,7 @@ def head_of(task_id: str, task: str, fields: HeaderFields, body: bytes, has_spec
     time_limit_s, soft_time_limit_s = fields.timelimit or _NO_LIMITS
     # A cheap, conservative test: a differently formatted or compressed body counts as linked.
     linked = True if fields.compression else body[NO_LINKS_SLICE] != NO_LINKS
+
     # In the order of the fields, because keywords make this call twice as slow.
     return Head(
         task_id,
@@ -425,6 +439,7 @@ def decode_request(
     fields, custom = _decode_headers(message.headers)
     if fields.task is None:
         return protocol1.decode_request(message, accept, decompressed_max)
+
     compression = fields.compression or None
     if BY_CONTENT_TYPE.get(message.content_type) is JSON and "json" in accept and message.content_encoding == "utf-8":
         body: Any = decode(
@@ -434,6 +449,7 @@ def decode_request(
         body = load_body(
             message.body, message.content_type, message.content_encoding, compression, accept, decompressed_max
         )
+
     if isinstance(body, dict):
         if "args" not in body:
             raise DecodeError("body is a mapping without 'args'; protocol 2 expects [args, kwargs, links]")
@@ -442,6 +458,7 @@ def decode_request(
     if type(body) is not list or [*map(type, body)] != _PLAIN_PARTS:
         body = _body_parts(body)
     args, kwargs, links = body
+
     request = _request(message, fields, custom, args, kwargs, links)
     if message.content_type == ENCRYPTED:
         return ALL_HIDDEN.in_fields(check_signed_headers(request, links, is_required=True))
@@ -490,11 +507,13 @@ def decode_lazily(message: Message, accept: Collection[str]) -> LazyRequest | No
     is_own_json = BY_CONTENT_TYPE.get(message.content_type) is JSON  # an app may register its own decoder
     if not is_own_json or message.content_encoding != "utf-8" or "json" not in accept:
         return None
+
     # `decode_head` has skipped the values of custom headers, and the properties.
     if len(message.headers) > _LAZY_BYTES_MAX or not message.headers.isascii():
         return None
     if message.properties and message.properties.find(TYPE_MARK) >= 0:
         return None
+
     try:
         args, kwargs = decode(message.body[_BEFORE_LINKS] + b"]")
     except (DecodeError, ValueError):
@@ -526,6 +545,7 @@ def _request(
 ) -> RequestFields:
     time_limit_s, soft_time_limit_s = fields.timelimit or _NO_LIMITS
     callbacks, errbacks, chain, chord = _checked_links(links)
+
     # In the order of the fields, because matching this many keywords would take as long as decoding the headers.
     return RequestFields(
         fields.id or _id_of(message),

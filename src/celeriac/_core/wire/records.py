@@ -116,23 +116,28 @@ def encode_success(head: RecordHead, result: Any, done_at: float) -> Record:
             text = str(result)
         else:
             text = encode_text(result)
+
         tail = "" if head.group_id is None else f'"group_id": {escape(head.group_id)}, '
         if head.parent_id is not None:
             tail += f'"parent_id": {escape(head.parent_id)}, '
+
         if head.children is None:
             children = "null"
         elif not head.children:
             children = "[]"
         else:
             children = encode_text(head.children)
+
         payload = (
             f'{{"status": "SUCCESS", "result": {text}, "traceback": null, '
             f'"children": {children}, '
             f'"date_done": "{done}", {tail}"task_id": {escape(head.task_id)}}}'
         ).encode("ascii")
+
         if head.compression:
             payload = _compressed(payload, head.compression)
         return Record(head.task_id, SUCCESS, payload, head.expires_s, head.reply_to)
+
     return _record(head, SUCCESS, result, traceback=None, done_at=done_at)
 
 
@@ -196,6 +201,7 @@ def _record(head: RecordHead, state: str, result: Any, traceback: str | None, do
     done = None
     if done_at is not None and state in READY_STATES:
         done = utc_iso(done_at)
+
     meta: dict[str, Any] = {
         "status": state,
         "result": result,
@@ -203,6 +209,7 @@ def _record(head: RecordHead, state: str, result: Any, traceback: str | None, do
         "children": head.children,
         "date_done": done,
     }
+
     if head.group_id is not None:
         meta["group_id"] = head.group_id
     if head.parent_id is not None:
@@ -211,11 +218,13 @@ def _record(head: RecordHead, state: str, result: Any, traceback: str | None, do
         # Keep this key order, and do not let a stamp overwrite the task's outcome.
         meta = {**meta, **_extended(head.extended), **meta}
     meta["task_id"] = head.task_id
+
     serializer = head.serializer
     dumps = head.serializer.dumps
     if serializer.content_type == ENCRYPTED:
         dumps = partial(_dumps_encrypted, serializer)
         serializer = JSON
+
     try:
         payload = dumps(meta)
     except EncodeError:
@@ -224,6 +233,7 @@ def _record(head: RecordHead, state: str, result: Any, traceback: str | None, do
         # The arguments were sent with another serializer, and the result serializer cannot encode them.
         meta.update(args=[saferepr(head.extended.args)], kwargs={"repr": saferepr(head.extended.kwargs)})
         payload = dumps(meta)
+
     payload = _compressed(payload, head.compression)
     return Record(
         id=head.task_id,
@@ -309,11 +319,13 @@ def decode_record(record: Record, accept: Collection[str] = ACCEPT_DEFAULT, decr
     if payload.startswith(COMPRESSED_MARK):
         payload = decompress_record(payload)
     meta = _load_meta(record, payload, accept)
+
     status = meta.get("status")
     if not isinstance(status, str):
         if not record.id.startswith(SAVED_GROUP):
             raise DecodeError("a result record has no 'status'")
         status = _GROUP
+
     result = meta.get("result")
     token = None
     if decrypts:
@@ -323,18 +335,22 @@ def decode_record(record: Record, accept: Collection[str] = ACCEPT_DEFAULT, decr
             result = meta.get("result")
         elif not record.id.startswith(SAVED_GROUP):
             check_clear_result(accept)
+
     if status in EXCEPTION_STATES and result is not None:
         result = exception_from(result)
     stored = result
     if type(result) in (dict, list) and (token or UNSET_BYTES in payload):
         result = without_marks(stored)
+
     children = meta.get("children")
     if children:
         children = _result_tuples(children)
     elif children != []:
         children = None
+
     names = meta.get("stamped_headers")
     stamped = names if isinstance(names, (list, tuple)) else None
+
     return ResultMeta(
         task_id=str(meta.get("task_id") or record.id),
         status=status,

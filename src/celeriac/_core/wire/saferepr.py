@@ -37,6 +37,7 @@ def saferepr(value: Any, chars_max: int = CHARS_MAX, depth_max: int = DEPTH_MAX)
                 break
         else:
             return repr(value)  # fast path for short, flat containers
+
     text = _shown(value, depth_max, chars_max, chars_max)
     return text if len(text) <= chars_max else text[: max(chars_max, 0)] + "..."
 
@@ -58,9 +59,11 @@ def _shown(value: Any, depth: int, chars_left: int, chars_max: int) -> str:
     shape: Any = type(value).__repr__
     if shape not in _BRACKETS or not len(value):
         return _leaf(value, chars_max)
+
     opening, closing = _BRACKETS[shape]
     if depth <= 0:
         return f"{opening}...{closing}"
+
     depth -= 1
     is_dict = shape is dict.__repr__
     parts: list[str] = []
@@ -72,15 +75,18 @@ def _shown(value: Any, depth: int, chars_left: int, chars_max: int) -> str:
                 text = f"{item!r}"
             else:
                 text = _shown(item, depth, chars_left, chars_max)
+
             if is_dict:
                 is_short = type(key) is str and len(key) <= chars_max
                 text = f"{key!r}: {text}" if is_short else f"{_shown(key, depth, chars_left, chars_max)}: {text}"
+
             parts.append(text)
             chars_left -= len(text) + 2
             if chars_left < -2:
                 break
     except (RuntimeError, KeyError):  # another thread modified the container
         parts.append("...")
+
     if shape is tuple.__repr__ and len(value) == 1:
         closing = ",)"
     return f"{opening}{', '.join(parts)}{closing}"
@@ -91,11 +97,13 @@ def _leaf(value: Any, chars_max: int) -> str:
         cls = type(value)
         if cls in _SHORT:
             return repr(value)
+
         shape: Any = cls.__repr__
         if shape is str.__repr__ or shape is bytes.__repr__:
             return repr(value) if len(value) <= chars_max else repr(value[:chars_max]) + "..."
         if shape is int.__repr__ and value.bit_length() > _INT_BITS_MAX:
             return f"<int of {value.bit_length()} bits>"
+
         if (
             cls.__module__ in _SIZED_MODULES
             and cls is not range
@@ -103,6 +111,7 @@ def _leaf(value: Any, chars_max: int) -> str:
             and len(value) > _SIZED_ITEMS_MAX
         ):
             return f"<{cls.__name__} of {len(value)} items>"
+
         return repr(value)
     except Exception as exc:  # noqa: BLE001 - __repr__ is user code and may raise anything
         return f"<{type(value).__name__} whose repr raises {type(exc).__name__}>"

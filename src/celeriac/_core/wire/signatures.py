@@ -58,6 +58,7 @@ def _mapping_of(node: Node) -> dict[str, Any]:
         options["chain"] = [*map(_plain, options["chain"])]
     if "chord" in options and options["chord"] is not None:
         options["chord"] = _plain(options["chord"])
+
     if isinstance(node, Leaf):
         if node.links:
             options["link"] = [_mapping_of(link) for link in node.links]
@@ -71,6 +72,7 @@ def _mapping_of(node: Node) -> dict[str, Any]:
             "subtask_type": None,
             "immutable": node.immutable,
         }
+
     if isinstance(node, Chord):
         parts: dict[str, Any] = {"kwargs": {}, "header": _mapping_of(node.header), "body": _mapping_of(node.body)}
         if isinstance(node.body, Chain):
@@ -79,6 +81,7 @@ def _mapping_of(node: Node) -> dict[str, Any]:
         if "task_id" in node.header.options:
             options = {"task_id": node.header.options["task_id"], **options}
         return _mapping("celery.chord", [], parts, options, "chord", node.immutable)
+
     kind, members = ("chain", node.steps) if isinstance(node, Chain) else ("group", node.members)
     tasks = {"tasks": [_mapping_of(part) for part in members]}
     return _mapping(f"celery.{kind}", [], tasks, options, kind, node.immutable)
@@ -143,11 +146,13 @@ def _node_of(signature: object) -> Node:
     kind = signature.get("subtask_type")
     if kind is not None and not isinstance(kind, str):
         raise DecodeError(f"a signature has the unknown type {str(kind)[:60]!r}")
+
     args = _part(signature, "args", Sequence)
     kwargs = _part(signature, "kwargs", Mapping)
     options = _part(signature, "options", Mapping)
     immutable = bool(signature.get("immutable"))
     own = {name: value for name, value in options.items() if name not in _NOT_OPTIONS}
+
     node: Node
     if kind in _LEAF_KINDS:
         name = signature.get("task")
@@ -162,6 +167,7 @@ def _node_of(signature: object) -> Node:
         node = _chunks_of(kwargs, own)
     else:
         raise DecodeError(f"a signature has the unknown type {str(kind)[:60]!r}")
+
     return with_links(node, options) if len(own) != len(options) else node
 
 
@@ -240,6 +246,7 @@ def iter_task_ids(signature: object) -> Iterator[tuple[str, Mapping[str, Any]]]:
     while waiting and seen < _PARTS_MAX:
         seen += 1
         part = waiting.pop()
+
         if isinstance(part, (list, tuple)):
             waiting.extend(reversed(part))
         elif isinstance(part, Mapping):

@@ -55,6 +55,7 @@ def _from_origin(extra: str) -> list[str]:
         url = urlsplit(origin["url"])
     except (metadata.PackageNotFoundError, ValueError, KeyError):
         return []
+
     folder = origin.get("subdirectory", "")
     if vcs := origin.get("vcs_info"):
         source = f"{vcs['vcs']}+{origin['url']}@{vcs['commit_id']}"
@@ -64,6 +65,7 @@ def _from_origin(extra: str) -> list[str]:
         return ["-e", f"{path}[{extra}]"] if origin.get("dir_info", {}).get("editable") else [f"{path}[{extra}]"]
     else:
         return []
+
     return [f"celeriac[{extra}] @ {source}{f'#subdirectory={folder}' if folder else ''}"]
 
 

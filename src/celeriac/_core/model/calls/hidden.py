@@ -85,24 +85,30 @@ class HiddenArguments(Struct, frozen=True):
         depth = 0
         index = 0
         hidden_depth = None  # the depth of the value that is being skipped
+
         for token in _TOKEN.finditer(text):
             mark = token[0]
             (string, colon, word, equals) = token.groups()
             is_closing = mark in {")", "]", "}"}
+
             if hidden_depth == depth and (is_closing or mark == ","):
                 hidden_depth = None
                 copied = token.start()
             depth += (mark in {"(", "[", "{"}) - is_closing
             if hidden_depth is not None:
                 continue
+
             if has_positions and depth == 1 and (mark == "," or token.start() == 0):
                 index += mark == ","
                 hides = self._has_position(index) and text[token.end() :] not in {")", "]", "...)"}
             else:
                 hides = self.has_name(string[1:-1] if colon else equals and word)
+
             if hides:
                 parts += text[copied : token.end()], " " * (mark == ","), repr(MASK)
                 hidden_depth = depth
+
+        # A text that was cut off inside a hidden value ends with the mask.
         return "".join(parts) + (text[copied:] if hidden_depth is None else "")
 
 

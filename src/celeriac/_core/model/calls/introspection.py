@@ -137,12 +137,14 @@ def resolved_hints(owner: Any) -> dict[str, Any]:
         else:
             scope = getattr(one, "__globals__", {})
         type_params = {param.__name__: param for param in getattr(one, "__type_params__", ())}
+
         # Decorators copy annotations, and may change them.
         for name, annotation in _annotations(one if isinstance(one, type) else owner).items():
             try:
                 hints[name] = _resolved(annotation, scope, type_params)
             except Exception:  # noqa: BLE001 - annotations are user code
                 hints.pop(name, None)
+
     convert = getattr(owner, "__dict__", {}).get(CONVERT_HINTS)
     return hints if convert is None else convert(hints)
 

@@ -185,11 +185,13 @@ class Context:
             else:
                 make = _FROM_MESSAGE.get(name)
                 value = make(source) if make is not None else getattr(source.fields, name)
+
             if value is None and name == "due_at":
                 return self._unscheduled_due_time()
             if value is not None or name not in LINKS:  # `cleared_links` must tell reading from assigning
                 own[name] = value
             return value
+
         if name not in _PROTOCOL_METHODS:
             headers = self.headers
             if headers and name in headers:
@@ -640,6 +642,7 @@ async def await_body(run: Run, coroutine: Coroutine[Any, Any, Any]) -> Any:
         if (limit := soft_limit_in(error)) is not None:
             raise limit from None
         raise
+
     if run.subtasks is not None and run.interrupted_by is not None:
         await run.subtasks.cancel(run)
     return value

@@ -92,22 +92,27 @@ class LogTail:
         """Keep a line, and drop the oldest beyond the limits."""
         if not self._lines_max:
             return
+
         if self._of_seq != self.seq:
             self._data = b""
             self._kept = 0
             self._count = 0
             self._of_seq = self.seq
+
         if len(text) > LINE_CHARS_MAX:
             text = f"{text[: LINE_CHARS_MAX // 2 - 2]} ... {text[3 - LINE_CHARS_MAX // 2 :]}"
         if not text.isascii():
             text = text.encode("utf-8", "replace").decode()  # lone surrogates
+
         self._count += 1
         line = _encode(LogLine(self._count, at, level[:20], text)) + b"\n"
         data = self._data + line
         kept = self._kept + 1
+
         while kept > self._lines_max or len(data) > LOG_BYTES_MAX:
             data = data[data.find(b"\n") + 1 :]
             kept = kept - 1
+
         self._data = data
         self._kept = kept
         self._share(self._of_seq, data)

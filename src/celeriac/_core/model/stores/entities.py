@@ -291,10 +291,12 @@ class Entities:
                 changes["exchange"] = self._exchanges.get(exchange) or Exchange(exchange)
             if not queue.routing_key and not queue.is_broadcast:
                 changes["routing_key"] = self.default_routing_key
+
         kind = queue.kind
         limit = self._max_priority
         if limit is not None and kind == "classic" and "x-max-priority" not in queue.arguments:
             changes["max_priority"] = limit
+
         return replace(queue, **changes) if changes else queue
 
 
@@ -312,12 +314,14 @@ def queue_of(value: Any, name: str | None = None) -> Queue:
         return _from_mapping(str(name or value.get("name") or ""), value)
     if not isinstance(getattr(value, "name", None), str):
         raise ImproperlyConfigured(f"setting task_queues: {value!r} is not a queue; give a Queue or its name")
+
     fields = {field: getattr(value, field, None) for field in _COPIED}
     given = {field: one for field, one in fields.items() if one is not None}
     bindings = [
         Binding(exchange_of(each.exchange), each.routing_key or "", each.arguments or _NOTHING)
         for each in getattr(value, "bindings", None) or ()
     ]
+
     return Queue(
         value.name,
         exchange_of(value.exchange) if getattr(value, "exchange", None) else None,
@@ -346,6 +350,7 @@ def exchange_of(value: Any, kind: str | None = None) -> Exchange:
         return Exchange(value, kind or "direct")
     if not isinstance(getattr(value, "name", None), str):
         raise ImproperlyConfigured(f"{value!r} is not an exchange; give an Exchange or its name")
+
     return Exchange(
         value.name,
         getattr(value, "type", None) or kind or "direct",
@@ -372,15 +377,18 @@ def _from_mapping(name: str, options: Mapping[str, Any]) -> Queue:
                 delivery_mode=options.get("delivery_mode"),
                 arguments=options.get("exchange_arguments") or _NOTHING,
             )
+
     fields = {field: options[field] for field in _COPIED if options.get(field) is not None}
     for field in ("durable", "exclusive", "auto_delete"):
         if f"queue_{field}" in options:
             fields[field] = bool(options[f"queue_{field}"])
     fields["routing_key"] = options.get("routing_key") or options.get("binding_key") or name
+
     bindings = tuple(
         each if isinstance(each, Binding) else Binding(exchange_of(each.exchange), each.routing_key, each.arguments)
         for each in options.get("bindings") or ()
     )
+
     return Queue(name, exchange, bindings=bindings, **fields)
 
 

@@ -85,10 +85,12 @@ def parse_urls(text: str) -> list[Url]:
         return [Url(text.lower(), None, None, None, None, "", {}, text)]
     if text.strip().lower().startswith(_AZURE_QUEUES):
         return [_azure_account(text.strip())]
+
     entries = _entries(text)
     scheme = entries[0]["scheme"] if entries else None
     if scheme is None:
         raise ImproperlyConfigured(f"{mask_url(text)!r} is not a URL; write scheme://host/path")
+
     urls = _parsed(entries, scheme)
     if urls is None:
         raise ImproperlyConfigured(
@@ -117,12 +119,14 @@ def mask_url(text: str) -> str:
     if found:
         is_valid = not before.strip() and _AZURE_ACCOUNT.fullmatch(rest.strip())
         return f"{found}{_MASK}@{text.strip().rpartition('@')[2]}" if is_valid else f"{found}{_MASK}"
+
     entries = _entries(text)
     scheme = entries[0]["scheme"] if entries else None
     if scheme is None:
         return _MASK if "@" in text or "//" in text or _SECRET_PARAMETER.search(text) else text
     if _parsed(entries, scheme) is None:
         return f"{scheme}://{_MASK}"
+
     masked = ";".join(map(_without_password, entries))
     secret = _SECRET_PARAMETER.search(masked)
     return masked if secret is None else masked[: secret.end()] + _MASK
@@ -139,6 +143,7 @@ def _azure_account(text: str) -> Url:
             f"{_AZURE_QUEUES}KEY@https://ACCOUNT.queue.core.windows.net, with the AccountKey and AccountName of a "
             "connection string, or with a SAS token as the key"
         )
+
     return Url(
         scheme=_AZURE_QUEUES.removesuffix("://"),
         user=None,
@@ -176,6 +181,7 @@ def _is_ambiguous(entries: list[re.Match[str]], scheme: str) -> bool:
             may_end_password = "@" in entry[0] and ":" in before
             if may_end_password or _SECRET_PARAMETER.search(before):
                 return True
+
         tail = _TEXT_PARAMETER.sub("", entry["tail"])
         if "@" in tail and ":" in before + text.rpartition("@")[0]:
             return True
@@ -192,6 +198,7 @@ def _url(entry: re.Match[str], first_scheme: str) -> Url:
     scheme = entry["scheme"] or first_scheme
     user, _, password = (entry["credentials"] or "").partition(":")
     parts = urlsplit(f"//{entry['hosts'].partition(',')[0]}{entry['tail']}")
+
     return Url(
         scheme=scheme.lower(),
         user=unquote(user) or None,

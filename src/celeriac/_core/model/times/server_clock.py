@@ -53,10 +53,12 @@ class ServerClock:
             before = time.time()
             server_time = self._read()
             after = time.time()
+
             # The server has read its clock at some moment of the request. A slow one, such as the first on a new
             # connection, therefore gives only wide bounds.
             offset_s = max(offset_s, server_time - after)
             offset_s = min(offset_s, server_time - before)
+
             has_changed = abs(offset_s - self.offset_s) > _TOLERANCE_S
             if not has_changed or after - before <= _PRECISE_S:
                 break

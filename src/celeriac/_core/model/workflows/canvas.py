@@ -144,14 +144,17 @@ def add_link(node: Node, callback: Node) -> Node:
     """
     if isinstance(node, Leaf):
         return node if callback in node.links else replace(node, links=(*node.links, callback))
+
     _require_parts(node)
     if isinstance(node, Chord):
         if is_empty(node.body):
             return replace(node, header=add_link(node.header, callback))
         return replace(node, body=add_link(node.body, callback))
+
     if isinstance(node, Chain):
         at = max(index for index, step in enumerate(node.steps) if not is_empty(step))
         return replace(node, steps=_exchanged(node.steps, at, add_link(node.steps[at], callback)))
+
     at = min(index for index, member in enumerate(node.members) if not is_empty(member))
     first = add_link(node.members[at], set_immutable(callback, True))
     return replace(node, members=_exchanged(node.members, at, first))
@@ -168,6 +171,7 @@ def add_error_link(node: Node, errback: Node, *, on_headers: bool = False) -> No
     """
     if isinstance(node, Leaf):
         return node if errback in node.errlinks else replace(node, errlinks=(*node.errlinks, errback))
+
     _require_parts(node)
     if isinstance(node, Chord):
         if on_headers or is_empty(node.body):
@@ -182,6 +186,7 @@ def add_error_link(node: Node, errback: Node, *, on_headers: bool = False) -> No
             if is_empty(node.body)
             else replace(node, body=add_error_link(node.body, errback, on_headers=on_headers))
         )
+
     parts = node.steps if isinstance(node, Chain) else node.members
     parts = tuple(part if is_empty(part) else add_error_link(part, errback, on_headers=on_headers) for part in parts)
     return replace(node, steps=parts) if isinstance(node, Chain) else replace(node, members=parts)

@@ -81,6 +81,7 @@ def expand_text(field: CronField, spec: str | int) -> frozenset[int]:
             if " " in part.strip():
                 problem += "; for a whole line of cron, use crontab.from_string()"
             raise ParseException(problem)
+
         if found["single"]:
             first = last = _number(field, text, found["single"])
         elif found["first"]:
@@ -89,12 +90,14 @@ def expand_text(field: CronField, spec: str | int) -> frozenset[int]:
         else:
             first = field.lowest
             last = field.highest
+
         wrapped = [*range(first, field.highest + 1), *range(field.lowest, last + 1)]
         selected = list(range(first, last + 1)) if first <= last else wrapped
         step = int(found["step"] or 1)
         if step > field.highest - field.lowest + 1:
             warn_no_effect(f"{field.name}={text!r}: a step of {step} is longer than the field; use an interval instead")
         values.update(selected[::step])
+
     return frozenset(value % 7 for value in values) if field is DAY_OF_WEEK else frozenset(values)
 
 
@@ -134,9 +137,11 @@ def next_match(spec: CronSpec, zone: tzinfo, after: float) -> float:
     is_cached = zone.__hash__ is not None  # dateutil's zones have no hash
     lowest_offset_s = _lowest_offset_s if is_cached else _lowest_offset_s.__wrapped__
     instants = _instants if is_cached else _instants.__wrapped__
+
     # Near a clock change, an earlier local time can belong to a later instant, so start at the earliest one possible.
     minute_at = int(after // 60) * 60
     day, second = divmod(int(after) + lowest_offset_s(zone, minute_at), _DAY_S)
+
     best = float("inf")
     for local in _local_matches(spec, _EPOCH_ORDINAL + day, second // 60 + 1):
         first, again = instants(zone, *local)

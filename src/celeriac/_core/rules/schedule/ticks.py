@@ -49,6 +49,7 @@ def plan_ticks(
         else:
             at = latest if missed == "once" else next_after(oldest)
     dropped = at != first
+
     while at is not None and at <= now and len(due) < TICKS_MAX:
         due.append(at)
         cursor = at

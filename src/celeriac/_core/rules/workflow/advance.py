@@ -66,6 +66,7 @@ def after_success(links: Links, value: Any, new_id: NewId) -> SuccessActions:
             begin(node)
     if len(together) > 1:
         begin(Group(tuple(together)))
+
     callbacks = tuple(actions)
     actions.clear()
     for step in links.next_step:

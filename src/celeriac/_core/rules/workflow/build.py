@@ -122,15 +122,18 @@ def concatenate(left: Node, right: Node) -> Node:
         steps = left.steps
         if steps and isinstance(steps[-1], Leaf):  # fast path for building a long chain step by step
             return Chain((*steps, right))
+
     before = strip_empty_group(left)
     after = strip_empty_group(right)
     is_open = after is not right or (before is not left and is_empty(after))
     if before is not left and not is_empty(after):
         after = Chord(Group(), after)
+
     header = _as_group(before)
     chain = chain_of((before, after) if header is None else (Chord(header, after),))
     if is_open:
         return Chain((*chain.steps, Group()))
+
     if isinstance(left, Chain) or not chain.steps or not isinstance(chain.steps[0], Chord):
         return chain
     first = chain.steps[0]
@@ -154,9 +157,11 @@ def _as_steps(node: Node) -> tuple[Node, ...]:
     """Return the steps that the node contributes to a chain."""
     if isinstance(node, Leaf):
         return (node,)
+
     if isinstance(node, Group):
         members = flat_members(node)
         return (node,) if len(members) > 1 else tuple(step for member in members for step in _as_steps(member))
+
     if isinstance(node, Chord):
         # Move the steps after the body's first task out of the chord, so that no header carries them twice.
         header, body = split_chord(node)
@@ -165,9 +170,11 @@ def _as_steps(node: Node) -> tuple[Node, ...]:
         wide = _as_group(body)  # a body is never unrolled
         first, *more = _as_steps(body) if wide is None else (wide,)
         return (Chord(header, first, immutable=node.immutable), *more)
+
     node = strip_empty_group(node)
     if not node.steps:
         return ()
+
     # The options of the nested chain still apply within the longer one.
     steps = (apply_partial(node.steps[0], options=_but(node.options, _OF_THE_END)), *node.steps[1:])
     if node.immutable:

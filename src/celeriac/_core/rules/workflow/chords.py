@@ -43,8 +43,10 @@ def results_of(entries: Sequence[HeaderEntry], saved: Any = None) -> list[Any]:
     for entry in entries:
         if entry.state in PROPAGATE_STATES:
             raise ChordError(f"Dependency {entry.task_id} raised {entry.value!r}")
+
     if saved is None:
         return [entry.value for entry in entries]
+
     values = {entry.task_id: entry.value for entry in entries}
     try:
         found = _nested(saved, values)

@@ -81,15 +81,18 @@ def freeze(node: Node, new_id: NewId, task_id: str | None = None, reply_to: str 
         if reply_to:
             options.setdefault("reply_to", reply_to)
         return Leaf(node.task, node.args, node.kwargs, options, node.immutable, node.links, node.errlinks)
+
     chosen = task_id or node.options.get("task_id")
     if chosen and not isinstance(node, Group) and keeps_own_id(node):
         chosen = None
+
     if isinstance(node, Chain):
         steps = [*strip_empty_group(node).steps]
         last = len(steps) - 1
         for at, step in enumerate(steps):
             steps[at] = freeze(step, new_id, chosen if at == last else None, reply_to)
         return Chain(tuple(steps), node.options and _without_id(node.options), node.immutable)
+
     if isinstance(node, Chord):
         header, body = split_chord(node)
         if is_empty(body):
@@ -97,6 +100,7 @@ def freeze(node: Node, new_id: NewId, task_id: str | None = None, reply_to: str 
         frozen = freeze(header, new_id, None, reply_to)
         assert isinstance(frozen, Group)
         return Chord(frozen, freeze(body, new_id, chosen, reply_to), immutable=node.immutable)
+
     members = tuple(freeze_members(flat_members(node), new_id, reply_to))
     # The group's options have already been applied to its members. Without any, its delay is left for a chord's body.
     delay = {} if members else delay_of(node)
@@ -272,11 +276,13 @@ def streamed_starts(chord: Chord, members: Iterable[Node]) -> Iterator[Sequence[
     if not seen:
         yield tuple(_begin_body(header, body, rest=None))
         return
+
     place = _header_place(group_id, body, rest=None)
     yield (BeginChord(group_id, SIZE_UNKNOWN, (), place["chord"]),)
     for member in flat:
         yield tuple(starts(as_part(seen[-1], place)))
         seen.append(member)
+
     yield (_join_of(group_id, seen, place["chord"]), *starts(as_part(seen[-1], place)))
 
 

@@ -77,11 +77,13 @@ def unwrapped(annotation: Any) -> Any:
         return type(None)
     if isinstance(annotation, typing.NewType):
         return unwrapped(annotation.__supertype__)
+
     if is_alias(annotation):
         aliased = annotation.__value__
         given = dict(zip(annotation.__type_params__, arguments, strict=False))
         filled = tuple(given.get(parameter, Any) for parameter in getattr(aliased, "__parameters__", ()))
         return unwrapped(aliased[filled] if given and filled else aliased)
+
     is_awaitable = getattr(origin, "__module__", "") == "collections.abc" and issubclass(origin or object, Awaitable)
     if arguments and (is_awaitable or getattr(origin, "_name", None) in _QUALIFIERS):
         return unwrapped(arguments[-1])

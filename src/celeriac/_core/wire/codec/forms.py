@@ -81,6 +81,7 @@ def form_of(annotation: Any, *, by_schema: bool = False) -> Form:
     read = partial(form_of, by_schema=by_schema)
     if is_alias(annotation):
         return _Alias(annotation, read)
+
     annotation = unwrapped(annotation)
     origin = typing.get_origin(annotation)
     if origin is typing.Annotated:
@@ -89,6 +90,7 @@ def form_of(annotation: Any, *, by_schema: bool = False) -> Form:
         return _Union(annotation, read)
     if origin is typing.Literal:
         return _Literal(annotation)
+
     cls = origin or annotation
     if cls in (Any, object) or not isinstance(cls, type) or getattr(cls, "_is_protocol", False):
         return _ANY
@@ -142,6 +144,7 @@ def _checked_dump(value: Any, load: Converter, transmit: Transmit, path: str, *,
         data = marked_value(value, may_omit=may_omit)
     except (TypeError, ValueError, RecursionError):  # the serializer knows more types, or else names the culprit
         data = value
+
     try:
         received = transmit(data)
     except EncodeError:
@@ -149,6 +152,7 @@ def _checked_dump(value: Any, load: Converter, transmit: Transmit, path: str, *,
             raise
         data = with_plain_keys(data)
         received = transmit(data)
+
     is_data = _is_data(value, received)
     loaded = load(received)
     if not is_data:
@@ -462,6 +466,7 @@ class _Union(Form):
             if not (holds_model(value) and _drops_fields(without_marks(data), value)):
                 return value
             incomplete.append(value)
+
         if not incomplete:
             raise ValueError("; ".join(reasons))
         return incomplete[0]
@@ -471,6 +476,7 @@ class _Union(Form):
             return None
         if self._only is not None:
             return self._only.dump(value, transmit, path)
+
         problem: Exception = ValueError(f"{path}, of type {type(value).__name__}, fits no member of its union")
         for member in self._members:
             try:
@@ -486,6 +492,7 @@ class _Union(Form):
                 problem = exc
             except ValueError:
                 continue
+
         if holds_model(value):
             with suppress(ValueError, EncodeError):  # the members may differ only in the defaults that they omit
                 return _checked_dump(value, partial(self.load, path=path), transmit, path, may_omit=False)

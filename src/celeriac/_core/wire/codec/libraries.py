@@ -127,9 +127,11 @@ def _build(wanted: Any, data: Any) -> Any:
         return pydantic_from_plain(wanted.__pydantic_validator__, data)
     if not isinstance(wanted, _StandIn):
         return _build_standard(wanted, data)
+
     cls = wanted.original
     if isinstance(data, cls):
         return data
+
     instance = object.__new__(cls)
     for name, value in vars(_convert(_resolved_copy(cls), data)).items():
         object.__setattr__(instance, name, value)

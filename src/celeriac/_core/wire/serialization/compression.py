@@ -223,15 +223,18 @@ def decompress(data: bytes, method: str, bytes_max: int | None = None) -> bytes:
     """
     if bytes_max is None:
         bytes_max = DECOMPRESSED_BYTES_MAX
+
     found = _find_method(method)
     if found is None:
         raise DecodeError(f"unknown compression {method[:60]!r} in header 'compression'")
     _require_library(found, DecodeError)
+
     try:
         decompressor = found.new_decompressor()
         plain = decompressor.decompress(data, bytes_max + 1)
     except Exception as exc:  # each library has its own errors, and registered methods are user code
         raise DecodeError(f"body is not valid {found.name} data: {exc}") from exc
+
     if len(plain) > bytes_max:
         raise DecodeError(f"body decompresses to more than {bytes_max} bytes")
     if not decompressor.eof:

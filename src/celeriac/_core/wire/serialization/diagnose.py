@@ -70,6 +70,7 @@ def _find(value: Any, try_encode: Callable[[Any], object], root: str, depth_max:
                 break
         else:
             break
+
     if isinstance(value, dict):
         for key, _ in _items(value):
             if not _accepts(try_encode, {key: None}):

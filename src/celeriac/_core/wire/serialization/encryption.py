@@ -47,6 +47,7 @@ class EncryptedSerializer:
             from cryptography.fernet import Fernet, InvalidToken, MultiFernet
         except ImportError:
             raise MissingDependency("encryption_keys needs cryptography", install_command("auth")) from None
+
         fernets = []
         for index, key in enumerate(keys):
             try:
@@ -55,6 +56,7 @@ class EncryptedSerializer:
                 raise ImproperlyConfigured(
                     f"setting encryption_keys: item {index} is not 32 bytes in URL-safe base64; make a key with {_MAKE_KEY}"
                 ) from None
+
         self._fernet = MultiFernet(fernets)
         self._invalid = InvalidToken
         self.ring = f"{self.name}:{sha256(repr(list(keys)).encode()).hexdigest()[:16]}"

@@ -124,6 +124,7 @@ def _with_foreign_names(value: Any) -> bytes:
     data = pickle.dumps(value, protocol=_UNFRAMED_PROTOCOL)
     pieces: list[bytes] = []
     done = 0
+
     for opcode, argument, offset in pickletools.genops(data):
         if opcode.name != "GLOBAL" or offset is None:
             continue
@@ -133,6 +134,7 @@ def _with_foreign_names(value: Any) -> bytes:
             written = f"{module}\n{name}\n".encode()
             pieces += (data[done : offset + 1], "{}\n{}\n".format(*name_to_import(cls)).encode())
             done = offset + 1 + len(written)
+
     return b"".join((*pieces, data[done:]))
 
 

@@ -152,14 +152,17 @@ def _default(markers: list[str], written: list[str], value: Any) -> Any:
             if type(converted) is dict and _TYPE in converted:
                 markers.append(converted[_TYPE])
             return converted
+
     cls = type(value)
     if cls in _AS_TEXT and (cls is not uuid.UUID or "__json__" not in vars(cls)):
         before, text_of, after = _AS_TEXT[cls]
         written.append(f"{before}{text_of(value)}{after}")
         return _PLACEHOLDER
+
     reduce = getattr(cls, "__json__", None)
     if reduce is not None:
         return reduce(value)
+
     encode = _ENCODERS.get(cls) or _encoder_for(cls)
     if encode is not None:
         marker, inner = encode(value)
@@ -167,6 +170,7 @@ def _default(markers: list[str], written: list[str], value: Any) -> Any:
             return inner
         markers.append(marker)
         return {_TYPE: marker, _VALUE: inner}
+
     if _is_lazy_text(cls):
         return str(value)
     if is_model(cls):
@@ -225,16 +229,20 @@ def encode_text(value: Any) -> str:
     except IndexError:
         encoder = _new_encoder()
     encode, markers, written = encoder
+
     try:
         text = "".join(encode(value, 0))
     except Exception as exc:  # hooks are user code and may raise anything
         raise EncodeError(describe_encode_error(value, exc, _try_encoding, "JSON")) from exc
+
     if (markers or _TYPE_MARK_TEXT in text) and text.count(_TYPE_MARK_TEXT) != len(markers):
         _refuse_lookalikes(value)
+
     if not written:
         markers.clear()
         _idle_encoders.append(encoder)
         return text
+
     parts = [""] * (2 * len(written) + 1)
     parts[::2] = text.split(_QUOTED_PLACEHOLDER)
     parts[1::2] = written
@@ -302,11 +310,13 @@ def _inspect(value: Any, items_max: int) -> tuple[bool, int]:
         is_plain = is_plain and kinds <= _PLAIN
         if not is_plain and items > items_max:
             break
+
         dicts = [item for item in level if type(item) is dict] if dict in kinds else []
         if dicts and items > items_max and not _PLAIN.issuperset(map(type, dicts[0].values())):
             return False, items  # rows are usually alike, so the first one saves collecting the others
         arrays = [] if kinds.isdisjoint(_ARRAYS) else [item for item in level if type(item) in _ARRAYS]
         floats = [item for item in level if type(item) is float] if float in kinds else []
+
         is_plain = is_plain and isfinite(sum(floats)) and _are_plain_keys(set().union(*dicts))
         level = [*chain.from_iterable(map(dict.values, dicts)), *chain.from_iterable(arrays)]
     return is_plain, items

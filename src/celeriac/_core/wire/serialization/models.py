@@ -51,6 +51,7 @@ def holds_model(value: Any) -> bool:
         if type(item) in _SCALARS or id(item) in seen:
             continue
         seen.add(id(item))
+
         if is_model(type(item)):
             return True
         if isinstance(item, dict):
@@ -193,6 +194,7 @@ def _models_with_data(value: Any, data: Any) -> Iterator[tuple[Any, dict[str, An
         parts = zip(value.values(), _in_order_of(value, data), strict=False)
     elif isinstance(value, (list, tuple, deque)) and isinstance(data, (list, tuple)):
         parts = zip(value, data, strict=False)
+
     for part, part_data in parts:
         if type(part) not in _SCALARS:
             yield from _models_with_data(part, part_data)
@@ -263,11 +265,13 @@ def _with_input_keys(value: Any, dump: Any) -> Any:
     cls = type(value)
     if cls in _SCALARS:
         return dump
+
     if getattr(cls, "__pydantic_root_model__", False):
         return _with_input_keys(value.root, dump)
     if is_model(cls) and isinstance(dump, dict):
         fields = _fields(value)
         return {_input_key(cls, name): _with_input_keys(fields.get(name), item) for name, item in dump.items()}
+
     if isinstance(value, Mapping) and isinstance(dump, dict) and len(value) == len(dump):
         return dict(zip(dump, map(_with_input_keys, value.values(), dump.values()), strict=True))
     if isinstance(value, (list, tuple, set, frozenset)) and isinstance(dump, list) and len(value) == len(dump):
@@ -345,6 +349,7 @@ def difference(sent: Any, received: Any, path: str) -> str | None:
         return None
     else:
         return f"{path} would arrive with another value"
+
     return next(filter(None, (difference(*pair) for pair in pairs)), None)
 
 

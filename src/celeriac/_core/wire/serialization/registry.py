@@ -208,5 +208,6 @@ def _look_up(wanted: str) -> None:
                 except Exception as exc:  # noqa: BLE001 - third-party code; still load the other entry points
                     text = f"serializer {one.name!r}, an entry point of {group}, could not be loaded: {exc!r}"
                     warnings.warn(text, CeleriacWarning, stacklevel=4)
+
     # Set this last, so that a concurrent thread also scans instead of wrongly finding nothing.
     _looked_up.extend(ENTRY_POINTS)

@@ -230,6 +230,7 @@ class YamlSerializer:
         if yaml is None:
             cause = MissingDependency("serializer 'yaml' needs PyYAML", install_command("yaml"))
             raise EncodeError(str(cause)) from cause
+
         dumper = _yaml_dumper(yaml)
         try:
             data = bytes(yaml.dump(value, Dumper=dumper).encode("utf-8"))
@@ -242,6 +243,7 @@ class YamlSerializer:
                     "YAML",
                 )
             ) from exc
+
         if b"*" in data:  # no reader takes more than this
             try:
                 _count_parts(value, {})

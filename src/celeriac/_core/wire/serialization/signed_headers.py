@@ -75,10 +75,12 @@ def check_signed_headers(fields: RequestFields, links: Mapping[str, Any], is_req
                 "its headers are not signed (Celery never signs them); set security_signed_headers=False to accept it"
             )
         return fields
+
     signed = decode(text.encode()) if isinstance(text, str) else None
     names = signed.get("headers") if isinstance(signed, dict) else None
     if not isinstance(signed, dict) or not isinstance(names, dict):
         raise DecodeError("the seal in the signed body cannot be read")
+
     own = {name: fields.headers[name] for name in names if name in fields.headers}
     came: Any = decode(encode_text(_facts(fields, own)).encode("ascii"))
     for name, value in signed.items():
@@ -86,6 +88,7 @@ def check_signed_headers(fields: RequestFields, links: Mapping[str, Any], is_req
             raise SignatureError(
                 f"{name} was changed in transit: signed as {_shown(value)}, received as {_shown(came.get(name))}"
             )
+
     return replace(fields, headers=own)
 
 

@@ -91,11 +91,14 @@ def read_store(pattern: str) -> dict[str, Certificate]:
             raise SecurityError(
                 f"{path}: another certificate in the store has the same issuer and number: {one.name!r}"
             )
+
         if one.is_expired():
             text = f"certificate {one.name!r} in {path} has expired: messages signed with it are rejected"
             warnings.warn(text, CeleriacWarning, stacklevel=3)
+
         found[one.name] = one
         seen[one.name] = data
+
     if not found:
         raise SecurityError(f"security_cert_store: no certificate matches {pattern!r}")
     return found
@@ -145,6 +148,7 @@ class SignedSerializer:
         self.inner = serializer_named(inner)
         self._accept = frozenset(accept) | {inner}
         self.requires_signed_headers = requires_signed_headers
+
         hashes = _library("hazmat.primitives.hashes")
         padding = _library("hazmat.primitives.asymmetric.padding")
         kind = getattr(hashes, digest.upper(), None)
@@ -197,15 +201,18 @@ class SignedSerializer:
             signer = name.decode()
         except ValueError:
             raise SignatureError("it is not signed") from None
+
         certificate = self._trusted.get(signer)
         if certificate is None:
             raise SignatureError(
                 f"signed by {signer[:200]!r}, whose certificate is not in security_cert_store; add it if you trust it"
             )
+
         try:
             certificate.key.verify(signature, data, self._padding, self._hash)
         except self._invalid:
             raise SignatureError(f"the signature of {signer!r} does not match {mismatch}") from None
+
         if certificate.is_expired():
             raise CertificateExpired(
                 f"signed by {signer!r}, whose certificate expired on {certificate.ends_at:%Y-%m-%d}"
