@@ -221,6 +221,7 @@ class AsyncProducer:
         wait_s = min((pending.due_at for pending in self._retrying), default=now + _IDLE_S) - now
 
         sends: list[_PendingSend] = []
+        # An empty list is how `close` asks the thread to exit.
         closes = False
         try:
             if wait_s > 0:
@@ -273,6 +274,7 @@ class AsyncProducer:
                 pending.fail(error, now)
             return
 
+        # The broker has stored the others, and names the refused messages by their index in the whole batch.
         if isinstance(error, BrokerRejected) and error.refused is not None:
             end = 0
             for pending in sends:
@@ -286,6 +288,7 @@ class AsyncProducer:
 
         # One message was refused and nothing was stored. Publish each send alone to find out which.
         for pending in sends:
+            # Once the broker is unavailable, the remaining sends get that error without an attempt of their own.
             if not isinstance(error, BrokerUnavailable):
                 error = self._try_publish((pending,))
             if error is not None:

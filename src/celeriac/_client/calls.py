@@ -135,6 +135,8 @@ def make_call(
         if call.task in INTERNAL_TASKS:
             call = scheduled_as_served(call)
 
+        # The signal comes after the masking, so that its receivers get the masked reprs, and before the lane is chosen,
+        # because they may change the arguments.
         call, serializer = _for_serializer(app, resolved, call)
         if is_sent and has_publish_receivers():
             call, on_published = before_publish(app, call, resolved.protocol, routed_options.get("retry_policy"))
@@ -170,6 +172,7 @@ def _stamped(app: AppLike, resolved: ResolvedOptions, call: Call, stamp: SendSta
     """Add what workers need to compare a call with others that have its id or equal arguments."""
     policy = resolved.policy
     if policy.is_durable:
+        # For example: "1798958663.31:01a2da4a-c68e-78b7-8e1b-8e45dcd8ed16"
         call = replace(call, properties={**call.properties, SENT_PROPERTY: f"{time.time()!r}:{new_id()}"})
 
     if not policy.compares_calls or (call.retries and STAMP_PROPERTY in call.properties):

@@ -141,6 +141,8 @@ class _Embedded:
         if leaf.task in MAP_TASKS:
             return replace(leaf, kwargs=_dump_map(self._app, leaf.task, leaf.kwargs, _serializer_of(self._app, leaf)))
 
+        # Results of earlier steps will be put before the arguments. Placeholders keep each argument at its final
+        # position.
         unknown = [] if leaf.immutable else [None] * leading
         if _may_shift_keys(self._app, leaf.task):
             self._app.tasks[leaf.task]._celeriac.require_unshifted_keys([*unknown, *leaf.args], leaf.kwargs)

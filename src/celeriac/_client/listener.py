@@ -220,6 +220,7 @@ class ResultListener:
                 self._thread = None
                 self._watch = None
 
+        # Outside the lock, because callbacks without a loop run on this thread and may subscribe again.
         dispatch_calls(calls_due)
         return goes_on
 

@@ -35,7 +35,7 @@ def dispatch_calls(calls: Iterable[tuple[AbstractEventLoop | None, DeferredCall]
 
         try:
             loop.call_soon_threadsafe(run_calls, its_calls)
-        except RuntimeError:
+        except RuntimeError:  # the loop is closed
             continue
 
 

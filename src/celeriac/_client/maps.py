@@ -33,6 +33,7 @@ def check_maps(app: AppLike, workflow: Node) -> None:
     if app._celeriac.result_consumer.has_chord_store() or app.conf["task_always_eager"]:
         return
 
+    # The list grows during the loop, which therefore also visits the parts and callbacks of each node.
     nodes = [workflow]
     for node in nodes:
         if not isinstance(node, Leaf):

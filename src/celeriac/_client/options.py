@@ -460,6 +460,7 @@ def _resolve_send_defaults(app: AppLike, name: str, task: TaskLike | None) -> Se
     task_options = {key: value for key, value in task_options.items() if value is not None}
     task_options = checked_options(task_options)
 
+    # In increasing precedence: the settings, the static route and the task's own options.
     options: dict[str, Any] = {"serializer": conf["task_serializer"]}
     for key, setting in (("compression", "task_compression"), ("priority", "task_default_priority")):
         if conf[setting] is not None:

@@ -97,6 +97,7 @@ class PolledWatch:
             now = time.monotonic()
 
             with self._changed:
+                # The default of `get` leaves out an id that was discarded during the read.
                 changed_records = [
                     record
                     for record in records

@@ -97,6 +97,8 @@ class Settings(MutableMapping[str, Any]):
 
     def __getitem__(self, key: str) -> Any:
         name = OLD_NAMES.get(key, key)
+        # In decreasing precedence: the environment, assignments, the configuration source, added defaults and built-in
+        # defaults.
         for variable in ENVIRONMENT.get(name, ()):
             value = os.environ.get(variable)
             if value:

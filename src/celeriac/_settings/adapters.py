@@ -110,6 +110,7 @@ def _apply_transport(url: str, transport: object) -> str:
     row = broker_row(url)
     if row.name and row == broker_row(transport):  # the scheme may ask for TLS
         return url
+    # The scheme is replaced, so its request for TLS moves into the query.
     if scheme == "https":
         location += "&ssl=true" if "?" in location else "?ssl=true"
     return f"{transport}://{location}"

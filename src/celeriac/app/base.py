@@ -181,6 +181,7 @@ class Celeriac(MissingAttributeHints):
             "result_backend": backend,
             "include": include,
         }
+        # An argument of None must not hide the setting of a configuration that is loaded later.
         argument_settings = {name: value for name, value in argument_settings.items() if value is not None}
 
         if not hasattr(type(self), "on_configure"):  # a subclass may define a method instead

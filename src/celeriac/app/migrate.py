@@ -247,6 +247,7 @@ class _Claims:
                 for delivery in deliveries
                 if not delivery.cancelled or not self._included_ids.isdisjoint(revocable_ids(delivery.message))
             ]
+            # A batch of only revoked messages does not end the wait, because others may be behind them.
             if claims or (not deliveries and time.monotonic() >= deadline):
                 return claims
 
@@ -478,6 +479,7 @@ def move(
         else:
             address = router.address_of({"queue": target})
 
+        # The copy is published before the original is acknowledged, so a crash in between loses nothing.
         republish(conn, message, address.exchange, address.routing_key if address.exchange else address.queue)
         arrivals.update((queue, body["id"]) for queue in (queues if address.exchange else [address.queue]))
         message.ack()

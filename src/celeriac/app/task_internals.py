@@ -341,6 +341,7 @@ class TaskInternals:
         if annotations_setting is self._annotations:
             return
 
+        # The setting is recorded before it is applied, so that a use of the task meanwhile does not apply it again.
         earlier = self._annotations
         self._annotations = annotations_setting
         if annotations_setting or earlier:

@@ -122,6 +122,7 @@ def send_node(
         return None
     if ready.headers:
         ready.register_chords(app)
+    # Only now, so that a header task that ends at once finds its chord registered.
     return ready.send(app, options)
 
 
@@ -166,6 +167,7 @@ def _send_flat_chain(
     if frozen:
         first = apply_partial(frozen[0], tuple(args), kwargs) if args or kwargs else frozen[0]
         assert isinstance(first, Leaf)
+        # A message holds the rest of its chain in reverse order, with the next step last.
         send = SendCall(first, tuple(frozen[:0:-1]) or None)
         add_to_parent_task(send_call(app, send, new_cancel_scope(app, frozen[-1])), {})
     return result

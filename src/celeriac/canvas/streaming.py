@@ -139,6 +139,7 @@ class _Outbox:
             self._headers = {}
 
             try:
+                # The chords are registered first, so that a member that ends at once finds its chord.
                 if headers:
                     self._app._celeriac.result_consumer.chord_store().register_chords(list(headers.values()))
                 self._app._celeriac.producer.send_many(messages, self._batch.retries, on_published)

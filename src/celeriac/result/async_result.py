@@ -206,7 +206,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
 
         try:
             meta = self._final or self._wait(timeout, interval, on_message, on_interval, follows)
-            if meta.status == states.SUCCESS:
+            if meta.status == states.SUCCESS:  # a failure is not cached, because the task may be requeued
                 self._final = meta
             elif propagate:
                 throw(meta, PROPAGATE_STATES)
@@ -260,7 +260,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
             if meta is None:
                 ending = self._await_end(timeout, on_message, follows)
                 meta = await (ending if header is None else header.apolling(ending))
-            if meta.status == states.SUCCESS:
+            if meta.status == states.SUCCESS:  # a failure is not cached, because the task may be requeued
                 self._final = meta
             elif propagate:
                 throw(meta)

@@ -54,6 +54,7 @@ async def await_end(
         return await _await_end_following(app, task_id, followed, timeout_s, on_message)
 
     if get_worker_run() is not None:
+        # A result that arrives at once is not worth telling the pool that the slot is free.
         first_s = _QUICK_WAIT_S if timeout_s is None else min(timeout_s, _QUICK_WAIT_S)
         record, state = await wait_for_record(listener, task_id, first_s)
         if record is not None or first_s == timeout_s:

@@ -66,6 +66,7 @@ def wait_for_end(
     If a task in `followed` fails first, its exception is raised.
     """
     notify = make_record_callback(app, on_message, (task_id,))
+    # A result that exists already is not worth telling the pool that the slot is free.
     if get_current_run() is not None:
         record = app._celeriac.result_consumer.read(task_id)
         if record is not None and record.state in states.READY_STATES:

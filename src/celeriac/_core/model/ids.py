@@ -1,7 +1,13 @@
 """Generation and normalization of ids.
 
 Task ids are time-ordered (UUID version 7, RFC 9562), because sorted keys are several times cheaper to store than random
-ones. They are still plain UUID strings, as Celery's clients expect.
+ones. They are still plain UUID strings, as Celery's clients expect::
+
+    01a2da4a-c68e-78b7-8e1b-8e45dcd8ed16
+    ^^^^^^^^ ^^^^                           POSIX milliseconds
+                  ^    ^                    the version and the variant
+                   ^^^                      a counter
+                        ^^^ ^^^^^^^^^^^^    random
 """
 
 from __future__ import annotations
@@ -76,6 +82,7 @@ def created_at(task_id: str) -> float | None:
         short_time = at_ms >> 12
         if short_time >= SHORT_TIME_MS:
             return None
+        # The id has its time only modulo a period, so take the latest matching time that is not too far in the future.
         latest_ms = int(now * 1000) + _SKEW_MAX_MS
         at_ms = latest_ms - (latest_ms - short_time) % SHORT_TIME_MS
 

@@ -163,6 +163,7 @@ def prepare(
         NotImplementedError: The broker does not support the exchange.
     """
     template = defaults.template
+    # The plain `delay()` outside a task, for which there is nothing to check or to merge.
     if not options and parent is None and not defaults.is_timed and template.priority is None:
         return structs.replace(template, id=template.id or new_id(), args=args, kwargs=kwargs)
 

@@ -27,7 +27,10 @@ class StoredBinding(NamedTuple):
 
 
 def encode_binding(key: str, queue: str, sep: str, *, is_topic: bool = False) -> str:
-    """Encode a binding as a member of an exchange's binding set."""
+    r"""Encode a binding as a member of an exchange's binding set.
+
+    With the separator ``|``, the topic ``shop.*`` of the queue ``orders`` gives ``shop.*|^shop\.[^\.]+$|orders``.
+    """
     words = r"\.".join(_WILDCARDS.get(word) or _SPECIAL_CHAR.sub(r"\\\g<0>", word) for word in key.split("."))
     pattern = f"^{words}$" if is_topic else ""
     return f"{key}{sep}{pattern}{sep}{queue}"

@@ -2,6 +2,7 @@
 
 Stores cut a record into columns, and some of them in other projects' code. So the record stays JSON, and everything
 private goes into one token in the place of the result. No store needs a key, or to know which results are encrypted.
+The result of the task ``order-17`` becomes ``celeriac-encrypted:order-17:gAAAAA...``, which ends with a Fernet token.
 """
 
 from __future__ import annotations

@@ -7,7 +7,13 @@ other brokers without native message properties, therefore call `encode_envelope
 The format is Celery's, so that both can share a queue: one object with ``body`` (base64), ``content-encoding``,
 ``content-type``, ``headers`` and ``properties``. Headers and custom properties are preserved byte for byte. `Message`
 fields that the format cannot express (a task name that is in no header, a named priority) are stored as properties with
-the prefix ``celeriac_``.
+the prefix ``celeriac_``. This is an envelope, with its body and its headers shortened::
+
+    {"celeriac": [1, null, 0, 0, 0], "body": "W1sxN10s...", "content-encoding": "utf-8",
+     "content-type": "application/json", "headers": {"lang":"py","task":"shop.pay","id":"order-17", ...},
+     "properties": {"correlation_id": "order-17", "reply_to": "", "delivery_mode": 2,
+     "delivery_info": {"exchange": "", "routing_key": "celery"}, "priority": 0, "body_encoding": "base64",
+     "delivery_tag": "t1"}}
 
 A broker also has to know when a message is due and what has happened to it so far. Celeriac's envelopes therefore start
 with a *marker*, which Celery ignores and server-side scripts can read without parsing the rest::
@@ -156,6 +162,7 @@ def encode_envelope(message: Message, *, tag: str, reply_to: str = "") -> bytes:
     priority = message.priority
     properties = message.properties
     eta = message.eta_at
+    # The type is part of the key, because True equals 1 but is not a valid priority.
     kind = (message.queue, message.task, priority, type(priority), message.content_type, message.content_encoding)
     template = _templates.get(kind) or _build_template(kind)
 
@@ -164,6 +171,7 @@ def encode_envelope(message: Message, *, tag: str, reply_to: str = "") -> bytes:
     task_id = _text("id", message.id)
     first = b'"correlation_id": ' + task_id + b", "
     own = b""
+    # Headers that begin with this task and id, as ours do, need not be parsed.
     if properties or not headers.startswith(template.named + task_id):
         if message.content_type == UNREADABLE and not headers:
             return message.body
@@ -240,6 +248,7 @@ def _exchange_route(message: Message) -> bytes:
 def _build_template(kind: _Kind) -> _Template:
     queue, task, priority, _, content_type, content_encoding = kind
     number = _number(priority)
+    # The number alone would lose a name such as "high", and 0 would be read as no priority.
     stated = priority is not None and (priority != number or not number)
     own = b'"celeriac_priority": %b, ' % _encode(priority) if stated else b""
 

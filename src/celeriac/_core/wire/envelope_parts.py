@@ -153,6 +153,7 @@ def _split_lenient(text: str, what: str) -> dict[str, bytes]:
     if _skip_whitespace(text, end) != len(text):
         raise ValueError("extra data after the object")
 
+    # The text is known to be a valid object, so the loop need not check its punctuation.
     members: dict[str, bytes] = {}
     at = _skip_whitespace(text, start + 1)
     while text[at] == '"':

@@ -216,6 +216,7 @@ def _record(exc: BaseException, args: Sequence[Any], attributes: Mapping[str, An
     if cls.__module__ == OWN_MODULE and isinstance(exc, (errors.TaskPredicate, errors.TimeoutError)):
         return record  # their further attributes, and the diagnosis in the text, concern only this process
 
+    # The error is rebuilt here as a reader would do it, so that only what that gets wrong has to be recorded.
     trial = instantiate(cls, _copied(args)) if _may_call(cls, record) else None
     if trial is not None:
         set_attributes(trial, attributes)
@@ -389,7 +390,10 @@ def _caught_record(exc: BaseException, encodable: Callable[[Any], object], paren
 
 
 def _tagged(value: Any, encodable: Callable[[Any], object], parents: tuple[int, ...]) -> list[Any]:
-    """Return a value as a list that begins with its kind. Raises if a part cannot be encoded or contains itself."""
+    """Return a value as a list that begins with its kind. Raises if a part cannot be encoded or contains itself.
+
+    For example, ``(1,)`` becomes ``["tuple", [["plain", 1]]]``.
+    """
     if id(value) in parents:
         raise ValueError("the value contains itself")
 

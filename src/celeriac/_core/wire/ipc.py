@@ -11,7 +11,10 @@ number that the node has given to it. A *slot* is a child's capacity for one run
 
 On the socket, a frame is a length, a check value and one msgpack value. The length and the check value are 4 bytes
 each, little-endian. The check value is the length XOR a constant. It detects stray writes to the socket, such as a task
-writing to a descriptor that it does not own.
+writing to a descriptor that it does not own. This is an `OverMemoryFrame` whose three fields are 1::
+
+    0b 00 00 00   a7 41 1e c3   94 a6 6d 65 6d 6f 72 79 01 01 01
+    length 11     check value   ["memory", 1, 1, 1]
 
 Both ends run the same release, so the layout can change freely. The bodies of task messages are passed through
 undecoded.
@@ -251,6 +254,7 @@ class FrameReader:
                         raise DecodeError("unexpected data was written to the socket between the node and its child")
                     stop += length
 
+                # The frame, or even its head, is incomplete.
                 if stop > end:
                     self._parts = [data[start:]]
                     self._missing = stop - end

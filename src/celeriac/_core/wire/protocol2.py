@@ -3,7 +3,10 @@
 Celeriac uses Celery's format, so that either can run the tasks that the other sends. A message has *headers*, a JSON
 object with the task's name, its id and options such as time limits, and a *body*, which is ``[args, kwargs, links]`` in
 the task's serializer. The *links* are the calls that depend on this one: its callbacks, its error callbacks, the rest
-of its chain, and the body of its chord.
+of its chain, and the body of its chord. The call ``pay.delay(17, amount=5)`` gives::
+
+    headers  {"lang":"py","task":"shop.pay","id":"01a2da4a-c68e-78b7-8e1b-8e45dcd8ed16","shadow":null,"eta":null, ...}
+    body     [[17], {"amount": 5}, {"callbacks": null, "errbacks": null, "chain": null, "chord": null}]
 
 A sender calls `encode_call` to turn a `Call` into a `Message`. A worker decodes that in stages, so that each process
 reads only what it needs:
@@ -166,6 +169,7 @@ def _encode_headers(call: Call, compression: str | None) -> bytes:
             if custom:
                 is_text = {*map(type, custom), *map(type, custom.values())} == {str}
                 more = _encode_fields(custom) if is_text else encode_mapping("headers", custom)
+                # This joins two JSON objects: {"a":1} and {"b":2} give {"a":1,"b":2}.
                 headers = b"%b,%b" % (headers[:-1], more[1:])
         except (ValueError, TypeError):
             headers = None  # lone surrogates, which JSON escapes can carry, or an invalid value, reported below
@@ -310,6 +314,7 @@ def _encode_json_body(call: Call) -> bytes:
         else:  # only integers, such as ids, which Python prints as JSON does
             return b"[%r, {}%b" % (list(args), end)
 
+    # The links take the place of the closing bracket of ``[args, kwargs]``.
     return b"".join((memoryview(encode_bytes((args, kwargs)))[:-1], end))
 
 

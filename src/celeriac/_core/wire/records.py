@@ -8,7 +8,16 @@ The payload of a record is the mapping that Celery calls the *task meta*, so tha
 It has the keys ``status``, ``result``, ``traceback``, ``children``, ``date_done`` and ``task_id``, and more if the task
 has a group or a parent, or with the setting ``result_extended``. It is encoded with the result serializer and may be
 compressed. With the serializer ``encrypted``, the result, the traceback and the arguments are encrypted, and the other
-keys remain readable JSON.
+keys remain readable JSON. This is the payload of a task that has returned 5::
+
+    {
+        "status": "SUCCESS",
+        "result": 5,
+        "traceback": null,
+        "children": [],
+        "date_done": "2027-01-03T06:40:00.500000+00:00",
+        "task_id": "order-17",
+    }
 
 A *result tuple* is the form in which Celery stores a reference to another result: ``[[id, parent], members]``, where
 `members` is null except for a group. ``children`` is a list of them, and the record of a saved group (`encode_group`)
@@ -193,6 +202,7 @@ def _compressed(payload: bytes, method: str | None) -> bytes:
 
 def decompress_record(payload: bytes) -> bytes:
     """Decompress a payload that starts with `COMPRESSED_MARK`. May raise `DecodeError`."""
+    # For example: b"\0celery-compressed\0application/x-gzip\0<data>"
     method, _, data = payload[len(COMPRESSED_MARK) :].partition(b"\0")
     return decompress(data, method.decode("ascii", "replace"))
 

@@ -113,5 +113,5 @@ def _split_signature(stored: bytes) -> tuple[bytes, bytes]:
 
 
 def _encode_place(place: Place) -> bytes:
-    """Return a JSON array, of which none begins with another."""
+    """Return a JSON array, such as ``["result", "order-17", "SUCCESS", ""]``, of which none begins with another."""
     return json.dumps(place).encode("ascii")

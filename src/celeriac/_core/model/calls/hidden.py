@@ -80,6 +80,7 @@ class HiddenArguments(Struct, frozen=True):
         return type(value)(self._in_value(item, depth - 1) for item in value)
 
     def _in_text(self, text: str, has_positions: bool) -> str:
+        """Mask a `repr`, so that ``{'password': 'secret', 'n': 1}`` becomes ``{'password': '********', 'n': 1}``."""
         parts: list[str] = []
         copied = 0
         depth = 0

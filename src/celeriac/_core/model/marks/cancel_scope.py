@@ -13,6 +13,9 @@ The header is a text of words that are separated by spaces, so that scripts in a
 the time in POSIX milliseconds, or ``-`` if that is unknown. For a periodic run, ``due:`` precedes it. The other words
 are the percent-encoded owners, the outermost first. The word ``!`` may follow them; see `is_interruptible`.
 Last come the ids in `CancelScope.watched`, each directly after an ``@``. They have no part in revocations.
+This header has a time, the owner ``order 17``, the word ``!`` and one watched id::
+
+    1798958400500 order%2017 ! @invoice-4
 """
 
 from __future__ import annotations

@@ -59,7 +59,7 @@ class ContinuedRun(Struct, frozen=True):
     """Its task id if it has replaced itself, or "" if it retries."""
 
     def encode(self) -> bytes:
-        """Return the stored form."""
+        """Return the stored form: ``b"<id> <replaced id>"``, which ends with the space if the run retries."""
         return f"{self.id} {self.replaced_id}".encode()
 
     @classmethod

@@ -97,7 +97,7 @@ A value that is refused counts as absent. A feature that has to report it instea
 
 
 def schedule_prefix(beat_namespace: str | None, default_queue: str) -> str:
-    """Return the beginning of the keys of the periodic tasks of an app with these settings."""
+    """Return the beginning of the keys of the periodic tasks of an app with these settings, such as ``beat:celery:``."""
     if beat_namespace:
         return f"{SHARED_SCHEDULES_PREFIX}{beat_namespace}:"
     return f"{BROKER_SCHEDULES_PREFIX}{default_queue}:"

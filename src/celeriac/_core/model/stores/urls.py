@@ -127,6 +127,7 @@ def mask_url(text: str) -> str:
     if _parsed(entries, scheme) is None:
         return f"{scheme}://{_MASK}"
 
+    # For example, redis://ann:secret@host:6379/0 becomes redis://ann:**@host:6379/0.
     masked = ";".join(map(_without_password, entries))
     secret = _SECRET_PARAMETER.search(masked)
     return masked if secret is None else masked[: secret.end()] + _MASK

@@ -73,7 +73,7 @@ def parse_iso(text: str) -> datetime:
 
 
 def _zone(zone: str | None) -> str:
-    """Return the offset in the format that every version of `fromisoformat` accepts."""
+    """Return the offset in the format that every version of `fromisoformat` accepts: ``+0530`` gives ``+05:30``."""
     if not zone:
         return ""
     if zone in "Zz":

@@ -2,6 +2,7 @@
 
 An id is a version 8 UUID, ``TTTTTTTT-TBBB-8BBP-PPPP-SSSSSSSSSSSS``. The time ``T`` and the arbitrary digits ``B`` are its
 *block*, which all ids of a sequence share. ``P`` is its position in the block, and ``S`` is a hash of both and of the seed.
+For example, ``2da4ac68-ee0b-8d00-8002-0a6a8093eb16`` is at position 2 of the block ``2da4ac68-ee0b-8d0``.
 """
 
 from __future__ import annotations

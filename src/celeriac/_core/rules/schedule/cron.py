@@ -91,6 +91,7 @@ def expand_text(field: CronField, spec: str | int) -> frozenset[int]:
             first = field.lowest
             last = field.highest
 
+        # A range may wrap around the end of its field: the hours 22-2 are 22, 23, 0, 1 and 2.
         wrapped = [*range(first, field.highest + 1), *range(field.lowest, last + 1)]
         selected = list(range(first, last + 1)) if first <= last else wrapped
         step = int(found["step"] or 1)
@@ -98,6 +99,7 @@ def expand_text(field: CronField, spec: str | int) -> frozenset[int]:
             warn_no_effect(f"{field.name}={text!r}: a step of {step} is longer than the field; use an interval instead")
         values.update(selected[::step])
 
+    # Both 0 and 7 are Sunday.
     return frozenset(value % 7 for value in values) if field is DAY_OF_WEEK else frozenset(values)
 
 
@@ -149,7 +151,7 @@ def next_match(spec: CronSpec, zone: tzinfo, after: float) -> float:
             best = min(best, first)
             if again >= first:  # not in a gap, so no later local time comes sooner
                 break
-        elif again > after and len(spec.hour) == 24:
+        elif again > after and len(spec.hour) == 24:  # a repeated hour counts twice only if every hour matches
             best = min(best, again)
     return best
 

@@ -463,6 +463,7 @@ class _Union(Form):
             except ValueError as exc:
                 reasons.append(str(exc))
                 continue
+            # A member that would drop fields of the data is used only if no other member takes them all.
             if not (holds_model(value) and _drops_fields(without_marks(data), value)):
                 return value
             incomplete.append(value)

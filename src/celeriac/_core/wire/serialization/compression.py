@@ -231,6 +231,7 @@ def decompress(data: bytes, method: str, bytes_max: int | None = None) -> bytes:
 
     try:
         decompressor = found.new_decompressor()
+        # One byte more tells output that is too large from output of exactly the limit.
         plain = decompressor.decompress(data, bytes_max + 1)
     except Exception as exc:  # each library has its own errors, and registered methods are user code
         raise DecodeError(f"body is not valid {found.name} data: {exc}") from exc

@@ -128,6 +128,7 @@ def _with_foreign_names(value: Any) -> bytes:
     for opcode, argument, offset in pickletools.genops(data):
         if opcode.name != "GLOBAL" or offset is None:
             continue
+        # In b"cbuiltins\nValueError\n", the opcode is b"c", and `genops` reports the argument "builtins ValueError".
         module, _, name = str(argument).partition(" ")
         cls = READ_AS.get((module, name)) if module == OWN_MODULE else None
         if cls is not None:

@@ -1,7 +1,8 @@
 """Celery's JSON format with typed values.
 
 A mapping with exactly the keys ``__type__`` and ``__value__`` represents a type that JSON lacks: dates, times,
-decimals, UUIDs and bytes. Tuples become arrays; ``NaN`` and ``Infinity`` are written unquoted.
+decimals, UUIDs and bytes. For example, ``Decimal("1.5")`` is written as ``{"__type__": "decimal", "__value__": "1.5"}``.
+Tuples become arrays; ``NaN`` and ``Infinity`` are written unquoted.
 """
 
 from __future__ import annotations
@@ -235,6 +236,7 @@ def encode_text(value: Any) -> str:
     except Exception as exc:  # hooks are user code and may raise anything
         raise EncodeError(describe_encode_error(value, exc, _try_encoding, "JSON")) from exc
 
+    # Each typed mapping that the encoder has made accounts for one mark. Any other mark comes from the user's data.
     if (markers or _TYPE_MARK_TEXT in text) and text.count(_TYPE_MARK_TEXT) != len(markers):
         _refuse_lookalikes(value)
 

@@ -2,6 +2,10 @@
 
 Only the body is signed. `celeriac._core.wire.serialization.signed_headers` copies the headers into it. The same key signs the values
 that are stored now and sent later (`celeriac._core.wire.sealing`).
+
+A signed body is the base64 of five parts, with the bytes 0 and 1 between them (shown here as ``|``)::
+
+    <signer in base64>|<signature in base64>|application/json|utf-8|[[17], {"amount": 5}, ...]
 """
 
 from __future__ import annotations
