@@ -142,8 +142,10 @@ def make_call(
             call, on_published = before_publish(app, call, resolved.protocol, routed_options.get("retry_policy"))
         if resolved.is_stamped:
             call = _stamped(app, resolved, call, stamp)
-        if resolved.policy.lane or resolved.policy.limits or "order_key" in options or "fair_key" in options:
-            call = with_lane(app, resolved.policy, call, options, is_sent)
+        policy = resolved.policy
+        may_have_lane = policy.lane or policy.limits or "order_key" in options or "fair_key" in options
+        if may_have_lane:
+            call = with_lane(app, policy, call, options, is_sent)
 
         message = encode_call(call, serializer, resolved.protocol)
         if call.confirm_publish is not None and is_sent:
@@ -175,8 +177,12 @@ def _stamped(app: AppLike, resolved: ResolvedOptions, call: Call, stamp: SendSta
         # For example: "1798958663.31:01a2da4a-c68e-78b7-8e1b-8e45dcd8ed16"
         call = replace(call, properties={**call.properties, SENT_PROPERTY: f"{time.time()!r}:{new_id()}"})
 
-    if not policy.compares_calls or (call.retries and STAMP_PROPERTY in call.properties):
+    if not policy.compares_calls:
         return call
+    is_stamped_retry = call.retries and STAMP_PROPERTY in call.properties
+    if is_stamped_retry:
+        return call
+
     stamp = stamp or SendStamp(
         new_id(),
         app._celeriac.times.wall(),
@@ -213,8 +219,11 @@ def _for_serializer(app: AppLike, resolved: ResolvedOptions, call: Call) -> tupl
         check_errbacks(app, (getattr(errback, "node", None) for errback in call.errbacks))
 
     is_map = call.task in MAP_TASKS
-    if resolved.models is not None or resolved.check_positions or call.callbacks or call.errbacks or is_map:
+    inspects_arguments = resolved.models is not None or resolved.check_positions
+    may_embed_models = call.callbacks or call.errbacks or is_map
+    if inspects_arguments or may_embed_models:
         call = with_models(app, resolved, call)
+
     embeds_calls = call.callbacks or call.errbacks or call.chain or is_map
     if embeds_calls and embeds_encrypted(app, call):
         call = replace(call, serializer="encrypted")
@@ -288,9 +297,11 @@ def make_follow_ups(
         resolved.own_apply_async or resolved.own_send_task or not options.keys().isdisjoint(BROKER_CHOICES)
     )
     is_eager = run is not None and run.context.is_eager
-    if not (has_custom_send or is_eager or resolved.names_shadow) and resolved.models is None:
+    is_plain = not (has_custom_send or is_eager or resolved.names_shadow) and resolved.models is None
+    if is_plain:
         return (_as_published(make_call(app, resolved, args, kwargs, options, task)),)
-    if not has_custom_send or resolved.always_eager or is_eager:
+    calls_custom_send = has_custom_send and not resolved.always_eager and not is_eager
+    if not calls_custom_send:
         return (make_message(app, name, args, kwargs, options, is_sent=not is_eager),)
 
     send = partial(app.send_task, name) if task is None else task.apply_async

@@ -55,8 +55,11 @@ def with_lane(app: AppLike, policy: TaskPolicy, call: Call, options: Mapping[str
 
     try:
         task_lane = "" if policy.lane is None else lane_of(policy, call.args, call.kwargs)
-        secret = key_secret(app.conf) if is_sent and option is not None else b""
-        lane = task_lane if option is None else _lane_of_key(policy, option, options[option], secret)
+        if option is None:
+            lane = task_lane
+        else:
+            secret = key_secret(app.conf) if is_sent else b""
+            lane = _lane_of_key(policy, option, options[option], secret)
     except TypeError as exc:
         raise TypeError(f"task {call.task}: {exc}") from None
 
@@ -124,7 +127,8 @@ def _lane_of_key(policy: TaskPolicy, option: str, key: object, secret: bytes) ->
         names = ("key",) if policy.lane is None else policy.lane.names
         values = key if len(names) > 1 and isinstance(key, (list, tuple)) else (key,)
         key = dict(zip(names, values, strict=False))
-    return keyed_lane(ORDER if option == "order_key" else FAIR, key, secret)
+    kind = ORDER if option == "order_key" else FAIR
+    return keyed_lane(kind, key, secret)
 
 
 def _with_limit_lane(policy: TaskPolicy, call: Call) -> Call:
@@ -145,4 +149,5 @@ def _with_limit_lane(policy: TaskPolicy, call: Call) -> Call:
 def _in_lane(call: Call, lane: str) -> Call:
     ordered = lane.startswith(ORDER)
     headers = {**call.headers, LANE_HEADER: lane}
-    return replace(call, lane=lane, ordered=ordered, headers=headers, priority=None if ordered else call.priority)
+    priority = None if ordered else call.priority
+    return replace(call, lane=lane, ordered=ordered, headers=headers, priority=priority)

@@ -540,12 +540,18 @@ def make_task_policy(task: TaskLike, app: AppLike) -> TaskPolicy:
     choose = partial(_policy_option, task, app)
     acks_on_either = choose("acks_on_failure_or_timeout")
     acks_on_failure = choose("acks_on_failure")
+    if acks_on_failure is None:
+        acks_on_failure = acks_on_either
     acks_on_timeout = choose("acks_on_timeout")
+    if acks_on_timeout is None:
+        acks_on_timeout = acks_on_either
+
     expires = explicit_option(task, "expires")
 
     lane = make_lane_rule(partial(explicit_option, task), task.run, conf)
     acks_late = choose("acks_late")
-    if lane is not None and lane.is_ordered and not acks_late:
+    is_ordered = lane is not None and lane.is_ordered
+    if is_ordered and not acks_late:
         acks_late = None  # the setting would let the next call start during the run
 
     return TaskPolicy(
@@ -554,8 +560,8 @@ def make_task_policy(task: TaskLike, app: AppLike) -> TaskPolicy:
         time_limit_s=explicit_option(task, "time_limit") or None,
         soft_time_limit_s=explicit_option(task, "soft_time_limit") or None,
         acks_late=acks_late,
-        acks_on_failure=acks_on_either if acks_on_failure is None else acks_on_failure,
-        acks_on_timeout=acks_on_either if acks_on_timeout is None else acks_on_timeout,
+        acks_on_failure=acks_on_failure,
+        acks_on_timeout=acks_on_timeout,
         keep_failures=bool(choose("keep_failures")),
         reject_on_worker_lost=choose("reject_on_worker_lost"),
         ignore_result=bool(choose("ignore_result")),

@@ -188,7 +188,8 @@ class Batch:
                 return False
             if sender not in self._elsewhere:
                 self._elsewhere[sender] = Batch(sender, None)
-            return self._elsewhere[sender].add((message,), retries, () if on_published is None else (on_published,))
+            callbacks = () if on_published is None else (on_published,)
+            return self._elsewhere[sender].add((message,), retries, callbacks)
 
     def take_elsewhere(self) -> Collection[Batch]:
         """Remove the messages for other brokers, and return them as one batch for each."""
@@ -441,7 +442,8 @@ class MessageProducer:
         if batch is not None:
             if batch.sender is not self:
                 batch = self._own_batch()
-            if batch is not None and batch.add((message,), retries, () if on_published is None else (on_published,)):
+            callbacks = () if on_published is None else (on_published,)
+            if batch is not None and batch.add((message,), retries, callbacks):
                 return
 
         began_at = time.monotonic()
@@ -704,7 +706,8 @@ class MessageProducer:
         write = self._transaction_writer()
         if self.on_sending is not None:
             self.on_sending()
-        write(transaction, messages if self.offload_bodies is None else self.offload_bodies(messages))
+        stored = messages if self.offload_bodies is None else self.offload_bodies(messages)
+        write(transaction, stored)
         self._notify_sent(messages)
 
     def _attempt(self, messages: list[Message]) -> None:

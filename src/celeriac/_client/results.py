@@ -108,7 +108,8 @@ class PolledWatch:
                 if changed_records:
                     self._active_at = now
 
-                if changed_records or self._woken or now >= deadline:
+                is_over = self._woken or now >= deadline
+                if changed_records or is_over:
                     self._woken = False
                     return changed_records
 
@@ -441,7 +442,8 @@ class ResultConsumer:
                     watch.discard(finished_ids)
                     yield final_records
 
-                if deadline is not None and pending_ids and self._clock.monotonic() >= deadline:
+                has_timed_out = deadline is not None and pending_ids and self._clock.monotonic() >= deadline
+                if has_timed_out:
                     return
                 if not records:
                     quiet_s = self._count_quiet(quiet_s + step_s, pending_ids)

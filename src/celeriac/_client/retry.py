@@ -85,8 +85,11 @@ def _has_grant(task: TaskLike, request: Context) -> bool:
     """Return whether an operator has retried the request's message. If that is unknown, the task fails as it would have."""
     fields = request.fields
     # Protocol 1 may lose the header of the round, and the same grant would then match again and again.
-    if fields is None or fields.protocol == 1 or request.is_eager or "_is_store_down" in vars(request):
+    if fields is None or fields.protocol == 1:
         return False
+    if request.is_eager or "_is_store_down" in vars(request):
+        return False
+
     try:
         return is_granted(fields, call_with_queries(partial(_read_grant, task, fields.id)))
     except (BackendError, OperationalError) as error:
@@ -156,7 +159,8 @@ def collect_retry(
         if (models := task._celeriac.models()) is not None:
             dumped_args, dumped_kwargs = models.dump_arguments(call.args, call.kwargs, call.serializer)
             call = replace(call, args=dumped_args, kwargs=dumped_kwargs)
-        if (hidden := ALL_HIDDEN if hides_all(fields) else task._celeriac.policy.hidden) is not None:
+        hidden = ALL_HIDDEN if hides_all(fields) else task._celeriac.policy.hidden
+        if hidden is not None:
             call = with_hidden(hidden, call)
 
         if has_publish_receivers() and not request.is_eager:
@@ -187,7 +191,8 @@ def _with_id(task: TaskLike, call: Call, fields: RequestFields, task_id: object)
     """Give a retry another id, as Celery does, unless something waits for the call under its present one."""
     if not task_id or task_id == call.id or not follows_celery():
         return call
-    if call.chord is None and not fields.lane.startswith(ORDER) and not native_options(task):
+    depends_on_id = call.chord is not None or fields.lane.startswith(ORDER) or native_options(task)
+    if not depends_on_id:
         return replace(call, id=str(task_id))
     warn_no_effect(f"{task.name}: retry(task_id=...) has no effect in a chord or with one of Celeriac's options")
     return call
@@ -239,7 +244,10 @@ def _send_elsewhere(task: TaskLike, call: Call, fields: RequestFields, options: 
     check_message(producer, message)
     if call.chord is not None:
         check_chord(app, options)
-    if message.ordered or task._celeriac.policy.compares_calls or app._celeriac.producer.is_in_transaction():
+    needs_own_broker = (
+        message.ordered or task._celeriac.policy.compares_calls or app._celeriac.producer.is_in_transaction()
+    )
+    if needs_own_broker:
         raise BrokerRejected(
             f"connection: {task.name} is ordered, unique, debounced or in a transaction, so its retry cannot go "
             "to another broker; leave the option out"

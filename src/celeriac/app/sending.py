@@ -72,7 +72,8 @@ def publish_call(
     own_producer = app._celeriac.producer
     producer = own_producer
     # Tested by name, because every member of a group comes here with options.
-    if options and ("connection" in options or "producer" in options or "publisher" in options):
+    names_broker = options and ("connection" in options or "producer" in options or "publisher" in options)
+    if names_broker:
         producer = producer_for(app, options)
 
     if resolved.is_stamped and task is not None:
@@ -112,8 +113,10 @@ def _refuse_if_futile(task: TaskLike, options: Mapping[str, Any]) -> None:
     policy = task._celeriac.policy
     if policy.debounce is not None and not options.get("retries"):
         check_times(task, policy.debounce, options)
-    if policy.is_durable and options.get("task_id") and TICK_HEADER not in (options.get("headers") or ()):
-        _refuse_cancelled_id(task.app, task.name, options["task_id"])
+    if policy.is_durable and options.get("task_id"):
+        has_tick_mark = TICK_HEADER in (options.get("headers") or ())
+        if not has_tick_mark:
+            _refuse_cancelled_id(task.app, task.name, options["task_id"])
 
 
 def _refuse_cancelled_id(app: AppLike, name: str, task_id: str) -> None:
@@ -162,7 +165,8 @@ def _send_compared(
     order.look_up(args, kwargs)
 
     takes_shortcut = not any(map(options.get, _NEEDS_OWN_MESSAGE)) and producer.publishes_at_once()
-    if uniqueness is not None and uniqueness.until_finished and order.stamp.finished_run_id:
+    is_unique_until_finished = uniqueness is not None and uniqueness.until_finished
+    if is_unique_until_finished and order.stamp.finished_run_id:
         takes_shortcut = False  # the state store does not show yet that the run of this hook has finished
     if takes_shortcut:
         options = order.delay_until_due()

@@ -183,8 +183,10 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         args, kwargs = _call_arguments(self.name, args, kwargs)
         internals = self._celeriac
         resolved = internals.resolved()
-        if internals.checks_arguments and (kwargs or len(args) not in internals.check_arguments.counts):
-            internals.check_arguments(args, kwargs)
+        if internals.checks_arguments:
+            is_known_to_fit = not kwargs and len(args) in internals.check_arguments.counts
+            if not is_known_to_fit:
+                internals.check_arguments(args, kwargs)
 
         if resolved.names_shadow and not shadow:
             shadow = self.shadow_name(args, kwargs, options)
@@ -429,6 +431,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         request = self.request
         current_error = sys.exc_info()[1]
         durable_run = durable_run_of(request)
+        cause = current_error if exc is None else exc
         has_new_arguments = args is not None or kwargs is not None
 
         step = None
@@ -441,7 +444,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             if has_new_arguments:
                 raise TypeError(f"{self.name}: retry() in a batch takes no args or kwargs; each call keeps its item")
             retry = partial(TaskBase.retry, self, eta=eta, countdown=countdown, max_retries=max_retries, **options)
-            return retry_in_batch(self, retry, current_error if exc is None else exc, throw=throw)
+            return retry_in_batch(self, retry, cause, throw=throw)
 
         terms = retry_terms_of(self, max_retries) if step is None else step.retry_terms(max_retries)
         attempt = Attempt(
@@ -459,9 +462,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             raise decision.error from decision.cause
 
         when = {"eta": decision.eta} if decision.eta is not None else {"countdown": decision.delay_s}
-        retry_error = Retry(
-            exc=exc if exc is not None else current_error, when=decision.when, is_eager=request.is_eager
-        )
+        retry_error = Retry(exc=cause, when=decision.when, is_eager=request.is_eager)
 
         if step is not None:
             step.request_retry({**options, **when}, exc or current_error)

@@ -267,19 +267,21 @@ class TaskInternals:
         self._calls_itself = call is not None
         self._body = call or body
 
-        if call is not None and self.batching is not None:
+        if call is None:
+            if inspect.isgeneratorfunction(body) or inspect.isasyncgenfunction(body):
+                text = f"task {self.task.name}: its function is a generator, which no worker iterates; remove the yield"
+                refuse_or_warn(TypeError(text), "a worker does not run its code")
+        elif self.batching is not None:
             if inspect.iscoroutinefunction(body) != self.runs_on_loop:
                 raise ValueError(
                     f"task {self.task.name}: define its batch function and its __call__ both with or without async"
                 )
             self._body = body  # `call` encloses the batch, not each item
-        elif call is not None and inspect.iscoroutinefunction(body) and not self.runs_on_loop:
-            self._body = self.custom_call = CustomCall(self.task)
-        elif call is not None and inspect.iscoroutinefunction(body):
-            warn_of_awaited_wrapper(self.task)
-        elif call is None and (inspect.isgeneratorfunction(body) or inspect.isasyncgenfunction(body)):
-            text = f"task {self.task.name}: its function is a generator, which no worker iterates; remove the yield"
-            refuse_or_warn(TypeError(text), "a worker does not run its code")
+        elif inspect.iscoroutinefunction(body):
+            if self.runs_on_loop:
+                warn_of_awaited_wrapper(self.task)
+            else:
+                self._body = self.custom_call = CustomCall(self.task)
 
     def bind_on_use(self) -> None:
         """Raise AttributeError for a task that is used without being bound. The compatibility package replaces this."""
@@ -609,19 +611,21 @@ class TaskInternals:
             run.limited_call = LimitedCall(self.task.app, self._named_limits, args, kwargs, is_eager=is_eager)
 
         integration = self.task.app._celeriac.integration
-        if not self.retried_errors and integration is None and not self.is_atomic:
+        is_enclosed = integration is not None or self.is_atomic
+        if not self.retried_errors and not is_enclosed:
             return self._body(*args, **kwargs)
 
         try:
             # The integration encloses a batch, not each item.
-            if (integration is None and not self.is_atomic) or self.policy.batch is not None:
-                value = self._body(*args, **kwargs)
-            else:
+            if is_enclosed and self.policy.batch is None:
                 value = self._enclosed(partial(self._body, *args, **kwargs))
+            else:
+                value = self._body(*args, **kwargs)
         except self.retried_errors as exc:
             run = get_current_run()
-            if run is not None and run.atomic is not None and run.atomic.release_after_s:
-                raise  # it may have committed, so it must not use up its retries and fail
+            may_have_committed = run is not None and run.atomic is not None and run.atomic.release_after_s
+            if may_have_committed:
+                raise  # it must not use up its retries and fail
             retry_error = self.retry_automatically(exc)
             if retry_error is exc:
                 raise
@@ -649,11 +653,10 @@ class TaskInternals:
         token = enter_run(run)
         try:
             app: Celeriac | None = getattr(self.task, "app", None)  # a task need not be registered to be called
-            if app is None or (app._celeriac.integration is None and not self.is_atomic):
-                value = self.task.run(*args, **kwargs)
-            else:
-                value = self._enclosed(partial(self.task.run, *args, **kwargs))
-            return value
+            is_enclosed = app is not None and (app._celeriac.integration is not None or self.is_atomic)
+            if is_enclosed:
+                return self._enclosed(partial(self.task.run, *args, **kwargs))
+            return self.task.run(*args, **kwargs)
         except self.retried_errors as exc:
             retry_error = self.retry_automatically(exc)  # raises `exc`, unless a test has replaced `retry`
             if retry_error is exc:
@@ -718,7 +721,9 @@ class TaskInternals:
         if backoff and "eta" not in options:
             chance = random.random() if autoretry_option(self.task, "retry_jitter") else None
             limit = options.get("max_retries")
-            retries = counted_retries(self.task, self.task.max_retries if limit is None else limit)
+            if limit is None:
+                limit = self.task.max_retries
+            retries = counted_retries(self.task, limit)
             backoff_max_s = autoretry_option(self.task, "retry_backoff_max")
             options["countdown"] = backoff_s(float(backoff), retries, backoff_max_s, chance)
 

@@ -22,6 +22,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Generator, Iterator, Mapping
 from contextlib import nullcontext
 from datetime import datetime, timezone
+from enum import Enum, auto
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 from uuid import UUID
@@ -55,6 +56,15 @@ if TYPE_CHECKING:
     from celeriac.result.backend import ResultStore
 
 R_co = TypeVar("R_co", covariant=True)
+
+
+class _Durability(Enum):
+    """Whether the task of a handle is durable."""
+
+    DURABLE = auto()
+    PLAIN = auto()
+    UNKNOWN = auto()
+    """The task is not registered in this process, or the handle does not have its name."""
 
 
 class AsyncResult(ResultBase, Generic[R_co]):
@@ -259,7 +269,10 @@ class AsyncResult(ResultBase, Generic[R_co]):
             meta = self._final
             if meta is None:
                 ending = self._await_end(timeout, on_message, follows)
-                meta = await (ending if header is None else header.apolling(ending))
+                if header is None:
+                    meta = await ending
+                else:
+                    meta = await header.apolling(ending)
             if meta.status == states.SUCCESS:  # a failure is not cached, because the task may be requeued
                 self._final = meta
             elif propagate:
@@ -412,7 +425,8 @@ class AsyncResult(ResultBase, Generic[R_co]):
 
         if record is None:
             last = app._celeriac.result_consumer.read(self.id, 0)
-            raise self._timeout_error(timeout_s, states.PENDING if last is None else last.state)
+            last_state = states.PENDING if last is None else last.state
+            raise self._timeout_error(timeout_s, last_state)
         return app._celeriac.decode_result(record)
 
     def _followed(self, follows: bool) -> list[str]:
@@ -595,13 +609,18 @@ class AsyncResult(ResultBase, Generic[R_co]):
 
     def _durable_target(self) -> AsyncResult[Any]:
         """Return this result, or that of the only task before it in its workflow that may be durable."""
-        if self._is_durable() or self.parent is None:
-            candidates = [] if self._is_durable() is False else [self]
-        else:
+        if self._durability() is _Durability.DURABLE:
+            return self
+
+        results: list[AsyncResult[Any]] = [self]
+        if self.parent is not None:
             leaves = (leaf for result in (self, *self.parents()) for leaf in result.leaves())
             results = [leaf for leaf in leaves if isinstance(leaf, AsyncResult)]
-            durable_results = [result for result in results if result._is_durable()]  # noqa: SLF001 - same class
-            candidates = durable_results or [result for result in results if result._is_durable() is None]  # noqa: SLF001 - as above
+
+        rated = [(result, result._durability()) for result in results]  # noqa: SLF001 - same class
+        candidates = [result for result, durability in rated if durability is _Durability.DURABLE]
+        if not candidates:
+            candidates = [result for result, durability in rated if durability is _Durability.UNKNOWN]
 
         if len(candidates) == 1:
             return candidates[0]
@@ -611,10 +630,11 @@ class AsyncResult(ResultBase, Generic[R_co]):
             f"{len(candidates)} tasks of this workflow may be durable; notify one of them, such as result.parent"
         )
 
-    def _is_durable(self) -> bool | None:
-        """Return whether the task is durable, or None if this process does not know it."""
+    def _durability(self) -> _Durability:
         task = self.app.tasks.get(self._name or "")
-        return None if task is None else task._celeriac.policy.is_durable
+        if task is None:
+            return _Durability.UNKNOWN
+        return _Durability.DURABLE if task._celeriac.policy.is_durable else _Durability.PLAIN
 
     # Forgetting and revoking
 

@@ -48,7 +48,8 @@ async def await_end(
     if timeout_s is not None and timeout_s <= 0:
         record = await asyncio.to_thread(app._celeriac.result_consumer.read, task_id)
         state = states.PENDING if record is None else record.state
-        return (record if state in states.READY_STATES else None), state
+        final_record = record if state in states.READY_STATES else None
+        return final_record, state
 
     if followed or on_message is not None:
         return await _await_end_following(app, task_id, followed, timeout_s, on_message)
@@ -111,7 +112,8 @@ async def _stream_records(
         with waiting(pending_ids) if single_wait else nullcontext():
             while pending_ids:
                 with nullcontext() if single_wait else waiting(pending_ids):
-                    records = await arrivals.next(None if deadline is None else max(0.0, deadline - loop.time()))
+                    left_s = None if deadline is None else max(0.0, deadline - loop.time())
+                    records = await arrivals.next(left_s)
                 if not records:
                     return
                 pending_ids.difference_update(_finished_ids(records))

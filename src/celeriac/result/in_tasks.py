@@ -68,10 +68,13 @@ def waiting(task_ids: Collection[str] = ()) -> AbstractContextManager[None]:
         RuntimeError: No other slot could run the awaited task, or a unique task finds its own id in `task_ids`.
     """
     run = get_worker_run()
-    if run is not None and run.task._celeriac.policy.unique is not None and run.context.id in task_ids:
+    if run is None:
+        return _NO_OP_CONTEXT
+
+    is_unique = run.task._celeriac.policy.unique is not None
+    if is_unique and run.context.id in task_ids:
         raise RuntimeError(
             f"unique_for: {run.task.name}[{run.context.id}] waits for its own result, which an equal call shares; "
             "use retry() to run again, or let unique_by tell the calls apart"
         )
-    enter = None if run is None else getattr(run, "waiting", None)
-    return _NO_OP_CONTEXT if enter is None else enter()
+    return _NO_OP_CONTEXT if run.waiting is None else run.waiting()

@@ -63,8 +63,11 @@ def as_annotated(app: AppLike, name: str, meta: ResultMeta) -> Any:
     """
     task = app.tasks.get(name)
     models = None if task is None else task._celeriac.models()
-    if models is None or models.result is None or is_pickle(serializer_named(app.conf["result_serializer"])):
+    if models is None or models.result is None:
         return meta.result
+    if is_pickle(serializer_named(app.conf["result_serializer"])):
+        return meta.result
+
     try:
         return models.result.load(meta.marked_result or meta.result)
     except ValueError:

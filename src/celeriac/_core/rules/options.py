@@ -85,9 +85,14 @@ def merge_options(base: Mapping[str, Any], options: Mapping[str, Any]) -> dict[s
             chosen.pop(name, None)
 
     if chosen.get("eta") is not None and chosen.get("countdown"):
-        if options.get("eta") is not None and options.get("countdown"):
+        gives_eta = options.get("eta") is not None
+        gives_countdown = options.get("countdown")
+        if gives_eta and gives_countdown:
             refuse_or_warn(TypeError("eta and countdown are both given; give one of them"), "countdown is used")
-        chosen.pop("countdown" if options.get("eta") is not None and not options.get("countdown") else "eta")
+        if gives_eta and not gives_countdown:
+            del chosen["countdown"]
+        else:
+            del chosen["eta"]
     return chosen
 
 
@@ -108,7 +113,8 @@ def override_route(routed: Mapping[str, Any], options: Mapping[str, Any]) -> dic
     chosen = dict(routed)
     drop_conflicting(chosen, options)
     for name, value in options.items():
-        if value is not None or name not in chosen or name in _CLEARABLE:
+        keeps_route = value is None and name in chosen and name not in _CLEARABLE
+        if not keeps_route:
             chosen[name] = value
     return chosen
 

@@ -163,8 +163,8 @@ def prepare(
         NotImplementedError: The broker does not support the exchange.
     """
     template = defaults.template
-    # The plain `delay()` outside a task, for which there is nothing to check or to merge.
-    if not options and parent is None and not defaults.is_timed and template.priority is None:
+    template_suffices = not options and parent is None and not defaults.is_timed and template.priority is None
+    if template_suffices:
         return structs.replace(template, id=template.id or new_id(), args=args, kwargs=kwargs)
 
     fields: dict[str, Any] = {"args": args, "kwargs": kwargs}
@@ -242,6 +242,9 @@ def _set_priority(fields: dict[str, Any], defaults: SendDefaults, parent: Contex
 def _delivery_fields(options: Mapping[str, Any], address: Destination) -> dict[str, Any]:
     """Return the fields of a call that hold its destination, priority, properties and stamps."""
     properties = properties_of(options)
+    if address.is_transient:
+        properties = {**properties, "delivery_mode": TRANSIENT}
+
     stamped = options.get("stamped_headers")
     return {
         "queue": address.queue,
@@ -249,7 +252,7 @@ def _delivery_fields(options: Mapping[str, Any], address: Destination) -> dict[s
         "routing_key": address.routing_key,
         "routing": address.routing,
         "priority": options.get("priority"),
-        "properties": {**properties, "delivery_mode": TRANSIENT} if address.is_transient else properties,
+        "properties": properties,
         "stamped_headers": None if stamped is None else list(stamped),
         "stamps": {name: options.get(name) for name in stamped} if stamped else _NONE,
     }
@@ -313,6 +316,9 @@ def prepare_retry(
     `options`, which include `countdown` or `eta`, override those of the original call. Raises the same errors as
     `prepare`.
     """
+    # Keep the caller's reprs for unchanged arguments, because they may mask secrets.
+    argsrepr = fields.argsrepr if args is fields.args else None
+    kwargsrepr = fields.kwargsrepr if kwargs is fields.kwargs else None
     original_options = {
         **{option.name: getattr(fields, option.field) for option in HEADER_OPTIONS},
         "task_id": fields.id,
@@ -324,9 +330,8 @@ def prepare_retry(
         "time_limit": fields.time_limit_s,
         "soft_time_limit": fields.soft_time_limit_s,
         "root_id": fields.root_id or fields.id,
-        # Keep the caller's reprs for unchanged arguments, because they may mask secrets.
-        "argsrepr": (fields.argsrepr or None) if args is fields.args else None,
-        "kwargsrepr": (fields.kwargsrepr or None) if kwargs is fields.kwargs else None,
+        "argsrepr": argsrepr or None,
+        "kwargsrepr": kwargsrepr or None,
         "headers": strip_broker_headers(fields.headers),
         **carried_properties(fields.properties),
     }
@@ -401,7 +406,8 @@ class ArgumentCheck:
     def __call__(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         """Raise TypeError, naming the task and the problem, if the function does not accept these arguments."""
         args_count = len(args)
-        if not (self._is_plain and args_count <= len(self._names) and self._names_fit(args_count, kwargs)):
+        is_known_to_fit = self._is_plain and args_count <= len(self._names) and self._names_fit(args_count, kwargs)
+        if not is_known_to_fit:
             self._check_fully(args, kwargs)
 
     def _names_fit(self, args_count: int, kwargs: Mapping[str, Any]) -> bool:

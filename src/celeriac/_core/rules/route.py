@@ -190,13 +190,15 @@ class Router:
         target = self._known(self.default_queue, is_named=False) if queue is None else self._known(queue)
         if exchange is not None and key:
             is_bound = self._entities.bound(exchange.name, key) is not None
-            return self._address(exchange, None if is_bound else queue, key, options)
+            fallback_queue = None if is_bound else queue
+            return self._address(exchange, fallback_queue, key, options)
 
         is_direct = (options.get("exchange_type") or target.main_exchange.type) == "direct"
         if exchange is not None and not is_direct:
             return self._address(exchange, queue, key, options)
 
-        if queue is None and is_direct and (exchange is not None or key not in (None, "", target.routing_key)):
+        uses_default_queue = queue is None and is_direct
+        if uses_default_queue and (exchange is not None or key not in (None, "", target.routing_key)):
             warn_no_effect(
                 f"exchange and routing_key have no effect without each other, so the task goes to the queue "
                 f"{target.name!r}, as in Celery; give both, or use the option queue"
@@ -209,7 +211,10 @@ class Router:
             return self._to_queue(self._known(queue), key, options)
 
         if key:
-            name = self._keys.get(str(key)) or (str(key) if key in self.queues else None)
+            name = self._keys.get(str(key)) or None
+            if name is None and key in self.queues:
+                name = str(key)
+
             default = self._entities.default_exchange
             if self._has_exchanges and name is None and default.type != "direct":
                 return self._to_exchange(default, None, key, options)
@@ -232,14 +237,16 @@ class Router:
     def _known(self, value: Any, is_named: bool = True) -> Queue:
         name = queue_name(value, "queue")
         is_there = self._entities.knows(name)
-        if is_named and not self.create_missing and not self._declares(name):
+        must_be_declared = is_named and not self.create_missing
+        if must_be_declared and not self._declares(name):
             raise QueueNotFound(
                 f"queue {name!r} is not in task_queues ({', '.join(self.queues)}) and "
                 "task_create_missing_queues is False; add it there or choose one of these"
             )
 
         try:
-            if not isinstance(value, str) and not is_there and hasattr(value, "exchange"):
+            is_new_queue_object = not isinstance(value, str) and not is_there and hasattr(value, "exchange")
+            if is_new_queue_object:
                 return self._entities.add(as_queue(value))
             return self._entities.queue(name)
         except ImproperlyConfigured as exc:
@@ -265,11 +272,15 @@ class Router:
         is_transient = self._transient(exchange, options)
         named = None if queue is None else self._known(queue)
         has_key = bool(key)
-        key = _key_text(key or (named.routing_key if named is not None else self._entities.default_routing_key))
+        if not has_key:
+            key = self._entities.default_routing_key if named is None else named.routing_key
+        key = _key_text(key)
+
         bound = self._entities.bound(exchange.name, key) if exchange.type == "direct" else None
         if bound is not None and not has_key:
             # As in Celery, a direct exchange is used only together with a routing key.
             return Destination(bound.name, is_transient=is_transient)
+
         named = named or bound
         label = key if named is None else named.name
         return Destination(label or exchange.name, exchange.name, key, is_transient)

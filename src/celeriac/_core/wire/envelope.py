@@ -301,7 +301,8 @@ def _merge_properties(first: bytes, routing: bytes, properties: bytes) -> tuple[
         routing = routing.replace(_MODE, b"", 1)
 
     inner = properties.strip()[1:-1]
-    return first, routing, b", " + inner if inner.strip() else b""
+    custom = b", " + inner if inner.strip() else b""
+    return first, routing, custom
 
 
 # ------------------------------------------------------------------------------------------------------ reading
@@ -350,7 +351,7 @@ _decode_strict = msgspec.json.Decoder(_StrictEnvelope).decode
 _decode_properties = msgspec.json.Decoder(_Properties).decode
 _decode_open_properties = msgspec.json.Decoder(_OpenProperties).decode
 _PERSISTENT = 2
-_NEW_MARK = (1, None, 0, 0, 0)
+_NEW_MARK: tuple[Literal[1], None, int, int, int] = (1, None, 0, 0, 0)
 _LARGE_BYTES = 4096
 _up_to_body = re.compile(rb'\{(?:"celeriac": \[[^]"]*\], (?:"celeriac_lane": "[^"]*", )?)?"body": "').match
 
@@ -372,8 +373,11 @@ def decode_envelope(raw: bytes, queue: str) -> Envelope:
     except (msgspec.DecodeError, DecodeError, ValueError, RecursionError):
         return _decode_lenient(raw, queue)
 
-    mark = strict.celeriac or (_NEW_MARK if names.eta is None and strict.lane is None else None)
-    if mark is None or names.task is None or sent.celeriac_id is not None or sent.celeriac_priority is not None:
+    mark = strict.celeriac
+    if mark is None and names.eta is None and strict.lane is None:
+        mark = _NEW_MARK
+    overrides_fields = sent.celeriac_id is not None or sent.celeriac_priority is not None
+    if mark is None or names.task is None or overrides_fields:
         return _envelope(_parts(strict, sent, headers, body, custom), raw, queue)
 
     _, eta_at, attempts, crashes, history = mark
@@ -421,12 +425,17 @@ def _split_body(raw: bytes) -> tuple[_StrictEnvelope, memoryview | None]:
     if found is None:
         strict = _decode_strict(raw)
         quoted = memoryview(strict.body)
-        return strict, quoted[1:-1] if quoted[0] == _QUOTE else None
+        if quoted[0] != _QUOTE:
+            return strict, None
+        return strict, quoted[1:-1]
+
     # Base64 has no quotes or escapes, so the parser can be spared the body.
     start = found.end()
     end = raw.index(_QUOTE, start)
     strict = _decode_strict(raw[:start] + raw[end:])
-    return strict, memoryview(raw)[start:end] if bytes(strict.body) == b'""' else None
+    if bytes(strict.body) != b'""':
+        return strict, None
+    return strict, memoryview(raw)[start:end]
 
 
 def _in_lane(message: Message, raw: bytes) -> Message:
@@ -440,7 +449,9 @@ def _in_lane(message: Message, raw: bytes) -> Message:
 
 def lane_name(text: bytes) -> str:
     """Reverse `lane_text`."""
-    return (re.sub(rb"\\(.)", rb"\1", text) if b"\\" in text else text).decode("ascii", "replace")
+    if b"\\" in text:
+        text = re.sub(rb"\\(.)", rb"\1", text)
+    return text.decode("ascii", "replace")
 
 
 def _decode_lenient(raw: bytes, queue: str) -> Envelope:
@@ -486,14 +497,15 @@ def _envelope(parts: EnvelopeFields, raw: bytes, queue: str) -> Envelope:
             eta_at = _parse_eta(eta)
 
     known_as = parts.id or task_id or parts.correlation_id
-    if not known_as and not (parts.task or task):  # a message for a custom consumer needs no id
+    task_name = parts.task or task or ""
+    if not known_as and not task_name:  # a message for a custom consumer needs no id
         known_as = f"message-{sha256(raw).hexdigest()[:_DIGEST_CHARS]}"
     if not known_as:
         return _unreadable(raw, queue, "message has no id: header 'id' is missing and so is the correlation id")
 
     message = Message(
         id=known_as,
-        task=parts.task or task or "",
+        task=task_name,
         queue=queue,
         headers=parts.headers,
         body=parts.body,
@@ -520,7 +532,9 @@ def _priority(parts: EnvelopeFields) -> Priority:
     """Return the priority as the sender gave it. A bare 0 is the encoding of "no priority"."""
     given = parts.given
     number = parts.priority
-    if (type(given) is str and given in _NUMBER_OF) or (type(given) is int and 0 <= given <= PRIORITY_MAX):
+    is_name = type(given) is str and given in _NUMBER_OF
+    is_number = type(given) is int and 0 <= given <= PRIORITY_MAX
+    if is_name or is_number:
         return cast("Priority", given)
     return min(number, PRIORITY_MAX) if number > 0 else None
 

@@ -205,7 +205,11 @@ def check_arguments(args: Any, kwargs: Any) -> tuple[Sequence[Any], Mapping[str,
         raise DecodeError(f"args are a {type(args).__name__}, not a list")
     if kwargs is not None and not isinstance(kwargs, dict):
         raise DecodeError(f"kwargs are a {type(kwargs).__name__}, not a mapping")
-    return [] if args is None else args, {} if kwargs is None else kwargs
+    if args is None:
+        args = []
+    if kwargs is None:
+        kwargs = {}
+    return args, kwargs
 
 
 def compression_of(headers: Mapping[str, Any]) -> str | None:

@@ -163,7 +163,8 @@ def _encode_headers(call: Call, compression: str | None) -> bytes:
     """Encode the standard and custom headers of a call. May raise `EncodeError`."""
     custom = call.headers
     headers = None
-    if not call.stamps and (not custom or STANDARD_HEADERS.isdisjoint(custom)):
+    fits_struct = not call.stamps and (not custom or STANDARD_HEADERS.isdisjoint(custom))
+    if fits_struct:
         try:
             headers = _encode_fields(_header_fields(call, compression))
             if custom:
@@ -409,7 +410,8 @@ def _is_valid_eta(text: str) -> bool:
 def without_eta(message: Message) -> Message:
     """Return a message whose ``eta`` header is null, unless that header is signed or cannot be read."""
     for sealed in (SIGNED, ENCRYPTED):
-        if message.content_type == sealed or (message.content_type == BLOB and sealed.encode() in message.body):
+        is_sealed_blob = message.content_type == BLOB and sealed.encode() in message.body
+        if message.content_type == sealed or is_sealed_blob:
             return message
     try:
         headers = split_json_object(message.headers, "headers")
@@ -446,10 +448,10 @@ def decode_request(
         return protocol1.decode_request(message, accept, decompressed_max)
 
     compression = fields.compression or None
-    if BY_CONTENT_TYPE.get(message.content_type) is JSON and "json" in accept and message.content_encoding == "utf-8":
-        body: Any = decode(
-            message.body if compression is None else decompress(message.body, compression, decompressed_max)
-        )
+    is_own_json = BY_CONTENT_TYPE.get(message.content_type) is JSON  # an app may register its own decoder
+    if is_own_json and "json" in accept and message.content_encoding == "utf-8":
+        data = message.body if compression is None else decompress(message.body, compression, decompressed_max)
+        body: Any = decode(data)
     else:
         body = load_body(
             message.body, message.content_type, message.content_encoding, compression, accept, decompressed_max
@@ -469,9 +471,8 @@ def decode_request(
         return ALL_HIDDEN.in_fields(check_signed_headers(request, links, is_required=True))
     if message.content_type == SIGNED:
         signed = by_content_type(SIGNED)
-        return check_signed_headers(
-            request, links, isinstance(signed, SignedSerializer) and signed.requires_signed_headers
-        )
+        is_required = isinstance(signed, SignedSerializer) and signed.requires_signed_headers
+        return check_signed_headers(request, links, is_required)
     return request
 
 
@@ -601,7 +602,8 @@ def _checked_links(links: Mapping[str, Any]) -> tuple[Any, Any, Any, Any]:
     chain = links.get("chain")
     chord = links.get("chord")
     is_plain_chain = chain is None or (type(chain) is list and _ONLY_DICTS.issuperset(map(type, chain)))
-    if not (is_plain_chain and callbacks is None and errbacks is None and chord is None):
+    has_other_links = callbacks is not None or errbacks is not None or chord is not None
+    if has_other_links or not is_plain_chain:
         check_links(links)
     return callbacks, errbacks, chain, chord
 

@@ -339,7 +339,8 @@ def decode_record(record: Record, accept: Collection[str] = ACCEPT_DEFAULT, decr
     result = meta.get("result")
     token = None
     if decrypts:
-        token = token_of(result, meta.get("task_id") or record.id) if type(result) in (str, dict) else None
+        if type(result) in (str, dict):
+            token = token_of(result, meta.get("task_id") or record.id)
         if token:
             meta |= decrypt_result(token, record.id, status, accept)
             result = meta.get("result")
@@ -349,7 +350,8 @@ def decode_record(record: Record, accept: Collection[str] = ACCEPT_DEFAULT, decr
     if status in EXCEPTION_STATES and result is not None:
         result = exception_from(result)
     stored = result
-    if type(result) in (dict, list) and (token or UNSET_BYTES in payload):
+    may_have_marks = type(result) in (dict, list) and (token or UNSET_BYTES in payload)
+    if may_have_marks:
         result = without_marks(stored)
 
     children = meta.get("children")

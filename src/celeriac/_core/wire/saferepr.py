@@ -24,8 +24,10 @@ _SIZED_ITEMS_MAX = 256
 def saferepr(value: Any, chars_max: int = CHARS_MAX, depth_max: int = DEPTH_MAX) -> str:
     """Return `repr(value)`, truncated to about `chars_max` characters and `depth_max` levels. Never raises."""
     cls = type(value)
-    if chars_max == CHARS_MAX and (cls is tuple or cls is list or cls is dict) and len(value) <= _FAST_ITEMS_MAX:
-        for item in (*value, *value.values()) if cls is dict else value:
+    is_container = cls is tuple or cls is list or cls is dict
+    if chars_max == CHARS_MAX and is_container and len(value) <= _FAST_ITEMS_MAX:
+        items = (*value, *value.values()) if cls is dict else value
+        for item in items:
             kind = type(item)
             if kind is int:
                 if not -_INT_SHORT < item < _INT_SHORT:
@@ -104,12 +106,8 @@ def _leaf(value: Any, chars_max: int) -> str:
         if shape is int.__repr__ and value.bit_length() > _INT_BITS_MAX:
             return f"<int of {value.bit_length()} bits>"
 
-        if (
-            cls.__module__ in _SIZED_MODULES
-            and cls is not range
-            and hasattr(cls, "__len__")
-            and len(value) > _SIZED_ITEMS_MAX
-        ):
+        is_sized = cls.__module__ in _SIZED_MODULES and cls is not range and hasattr(cls, "__len__")
+        if is_sized and len(value) > _SIZED_ITEMS_MAX:
             return f"<{cls.__name__} of {len(value)} items>"
 
         return repr(value)

@@ -237,7 +237,8 @@ def encode_text(value: Any) -> str:
         raise EncodeError(describe_encode_error(value, exc, _try_encoding, "JSON")) from exc
 
     # Each typed mapping that the encoder has made accounts for one mark. Any other mark comes from the user's data.
-    if (markers or _TYPE_MARK_TEXT in text) and text.count(_TYPE_MARK_TEXT) != len(markers):
+    has_marks = markers or _TYPE_MARK_TEXT in text
+    if has_marks and text.count(_TYPE_MARK_TEXT) != len(markers):
         _refuse_lookalikes(value)
 
     if not written:
