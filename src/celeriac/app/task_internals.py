@@ -141,9 +141,11 @@ class TaskInternals:
         self.is_durable = False
         self.is_atomic = False
         self._has_checked_backoff = False
+
         self.batching: Batching | None = None
         self.batch_buffer: Any = None
         """The `BatchBuffer` of a batch task, from its first item in this process on."""
+
         self.checks_arguments = False
         self._is_first_unclear = False
         """Whether the first parameter is only assumed to get the task, which a wrapper may keep to itself."""
@@ -154,12 +156,14 @@ class TaskInternals:
         self._pydantic_options: Mapping[str, Any] = {}
         self._validated_run: Any = None
         """The wrapper that `_pydantic_options` have made the task's `run`."""
+
         self.own_hooks: frozenset[str] = frozenset()
         """The names of the hooks that the task or its class overrides.
 
         They are detected when the task is bound and when a hook is set on the instance. A hook added to the class later
         is not called, unless it replaces another override.
         """
+
         self.custom_call: CustomCall | None = None
         """Runs a coroutine task whose class has a plain `__call__`. None for all other tasks."""
         self.preload_function: Callable[[], object] | None = None
@@ -167,18 +171,22 @@ class TaskInternals:
         self.retried_errors: tuple[type[BaseException], ...] = ()
         """The classes in `autoretry_for`."""
         self._dont_autoretry_for: tuple[type[BaseException], ...] = ()
+
         self._base = base
         self._calls_itself = False
         """Whether the task's class overrides `__call__`."""
+
         self._resolved: ResolvedOptions | None = None
         self._policy: tuple[int, TaskPolicy] | None = None
         self._named_limits: TaskLimits | None = None
         """The limits of `policy`, if a `Limit` is among them."""
         self._annotations: Any = None
         """The `task_annotations` value that `annotate` last applied."""
+
         self._models: TaskModels | None = None
         self._read_models: Callable[[], TaskModels] | None = None
         """Reads the models from the annotations on first use; None afterwards."""
+
         self._find_kind()  # a task need not be bound to be called
 
     # Binding to an app
@@ -197,17 +205,20 @@ class TaskInternals:
         task = self.task
         if vars(task).get("run", False) is self._validated_run:
             vars(task)["run"] = self._validated_run.__wrapped__
+
         body = task.run
         function = getattr(body, "__func__", body)
         # The first parameter of a method is the task, not an argument of the call.
         is_method = function is not body and not wrapper_keeps_self(body)
         is_wrapped = self.batching is None and passes_arguments_on(body)
         self.check_arguments = ArgumentCheck(function, task.name, skip_first=is_method, is_wrapped=is_wrapped)
+
         self._apply_pydantic()
         self._choose_body()
         self.hides_signature = self.batching is None and (self._calls_itself or passes_arguments_on(body))
         if not self.hides_signature:  # or else the values may be injected
             refuse_dependencies(task.name, function)
+
         self._models = None
         self._read_models = None
         if may_name_models(function):
@@ -255,19 +266,22 @@ class TaskInternals:
         self.custom_call = None
         self._calls_itself = call is not None
         self._body = call or body
-        if call is not None and self.batching is not None:
+
+        if call is None:
+            if inspect.isgeneratorfunction(body) or inspect.isasyncgenfunction(body):
+                text = f"task {self.task.name}: its function is a generator, which no worker iterates; remove the yield"
+                refuse_or_warn(TypeError(text), "a worker does not run its code")
+        elif self.batching is not None:
             if inspect.iscoroutinefunction(body) != self.runs_on_loop:
                 raise ValueError(
                     f"task {self.task.name}: define its batch function and its __call__ both with or without async"
                 )
             self._body = body  # `call` encloses the batch, not each item
-        elif call is not None and inspect.iscoroutinefunction(body) and not self.runs_on_loop:
-            self._body = self.custom_call = CustomCall(self.task)
-        elif call is not None and inspect.iscoroutinefunction(body):
-            warn_of_awaited_wrapper(self.task)
-        elif call is None and (inspect.isgeneratorfunction(body) or inspect.isasyncgenfunction(body)):
-            text = f"task {self.task.name}: its function is a generator, which no worker iterates; remove the yield"
-            refuse_or_warn(TypeError(text), "a worker does not run its code")
+        elif inspect.iscoroutinefunction(body):
+            if self.runs_on_loop:
+                warn_of_awaited_wrapper(self.task)
+            else:
+                self._body = self.custom_call = CustomCall(self.task)
 
     def bind_on_use(self) -> None:
         """Raise AttributeError for a task that is used without being bound. The compatibility package replaces this."""
@@ -278,17 +292,21 @@ class TaskInternals:
         self._resolved = None
         self._policy = None
         self._argument_names = None
+
         check_task(self.task)
         if self.pydantic_options() != self._pydantic_options:
             self._read_body()
         self._find_kind()
+
         checks = self._wants_check()
         may_keep_task = wrapper_may_keep_self(self.task.run)
         self.checks_arguments = checks and not self._calls_itself and not may_keep_task
         self._is_first_unclear = checks and may_keep_task and not wrapper_keeps_self(self.task.run)
+
         self.retried_errors = error_classes(self.task, "autoretry_for")
         self._dont_autoretry_for = error_classes(self.task, "dont_autoretry_for")
         self.task.throws = error_classes(self.task, "throws")
+
         self._find_hooks()
         self._find_preload()
         self._has_unread_options = False
@@ -320,9 +338,12 @@ class TaskInternals:
             self.bind_on_use()
         if self._has_unread_options:
             self.read_options()
+
         annotations_setting = self.task.app.conf["task_annotations"]
         if annotations_setting is self._annotations:
             return
+
+        # The setting is recorded before it is applied, so that a use of the task meanwhile does not apply it again.
         earlier = self._annotations
         self._annotations = annotations_setting
         if annotations_setting or earlier:
@@ -588,23 +609,28 @@ class TaskInternals:
         if self._named_limits is not None and (run := get_current_run()) is not None:
             is_eager = bool(run.context.is_eager or run.context.called_directly)
             run.limited_call = LimitedCall(self.task.app, self._named_limits, args, kwargs, is_eager=is_eager)
+
         integration = self.task.app._celeriac.integration
-        if not self.retried_errors and integration is None and not self.is_atomic:
+        is_enclosed = integration is not None or self.is_atomic
+        if not self.retried_errors and not is_enclosed:
             return self._body(*args, **kwargs)
+
         try:
             # The integration encloses a batch, not each item.
-            if (integration is None and not self.is_atomic) or self.policy.batch is not None:
-                value = self._body(*args, **kwargs)
-            else:
+            if is_enclosed and self.policy.batch is None:
                 value = self._enclosed(partial(self._body, *args, **kwargs))
+            else:
+                value = self._body(*args, **kwargs)
         except self.retried_errors as exc:
             run = get_current_run()
-            if run is not None and run.atomic is not None and run.atomic.release_after_s:
-                raise  # it may have committed, so it must not use up its retries and fail
+            may_have_committed = run is not None and run.atomic is not None and run.atomic.release_after_s
+            if may_have_committed:
+                raise  # it must not use up its retries and fail
             retry_error = self.retry_automatically(exc)
             if retry_error is exc:
                 raise
             raise retry_error from exc
+
         return self._awaited(value) if type(value) is CoroutineType else value
 
     def now(self) -> datetime:
@@ -619,17 +645,18 @@ class TaskInternals:
             # An overriding __call__ delegated to this one, so this is still the run that the worker started.
             run.context.update(_entered=True)
             return self.task.run(*args, **kwargs)
+
         run = Run(self.task, context_of_call(self.task, args, kwargs))
         if self.is_durable:
             return self._call_durable(run, partial(self.task.run, *args, **kwargs))
+
         token = enter_run(run)
         try:
             app: Celeriac | None = getattr(self.task, "app", None)  # a task need not be registered to be called
-            if app is None or (app._celeriac.integration is None and not self.is_atomic):
-                value = self.task.run(*args, **kwargs)
-            else:
-                value = self._enclosed(partial(self.task.run, *args, **kwargs))
-            return value
+            is_enclosed = app is not None and (app._celeriac.integration is not None or self.is_atomic)
+            if is_enclosed:
+                return self._enclosed(partial(self.task.run, *args, **kwargs))
+            return self.task.run(*args, **kwargs)
         except self.retried_errors as exc:
             retry_error = self.retry_automatically(exc)  # raises `exc`, unless a test has replaced `retry`
             if retry_error is exc:
@@ -689,13 +716,17 @@ class TaskInternals:
         requested_max_retries = vars(request).get("_max_retries")  # a mock of the request has every attribute
         if requested_max_retries is not None:
             options["max_retries"] = requested_max_retries
+
         backoff = autoretry_option(self.task, "retry_backoff")
         if backoff and "eta" not in options:
             chance = random.random() if autoretry_option(self.task, "retry_jitter") else None
             limit = options.get("max_retries")
-            retries = counted_retries(self.task, self.task.max_retries if limit is None else limit)
+            if limit is None:
+                limit = self.task.max_retries
+            retries = counted_retries(self.task, limit)
             backoff_max_s = autoretry_option(self.task, "retry_backoff_max")
             options["countdown"] = backoff_s(float(backoff), retries, backoff_max_s, chance)
+
         try:
             return self.task.retry(exc=error, **options)  # an override or a mock expects only these arguments
         except Retry as again:
@@ -910,10 +941,12 @@ def _problem_of_preload(value: Any) -> str | None:
         return "is a generator function; decorate it with @contextlib.contextmanager"
     if inspect.isasyncgenfunction(value):
         return "is a generator function; decorate it with @contextlib.asynccontextmanager"
+
     try:
         hash(value)
     except TypeError:
         return "is not hashable; call it from a function, and pass that"
+
     try:
         signature_of(value).bind()
     except TypeError:

@@ -22,6 +22,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Generator, Iterator, Mapping
 from contextlib import nullcontext
 from datetime import datetime, timezone
+from enum import Enum, auto
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 from uuid import UUID
@@ -55,6 +56,15 @@ if TYPE_CHECKING:
     from celeriac.result.backend import ResultStore
 
 R_co = TypeVar("R_co", covariant=True)
+
+
+class _Durability(Enum):
+    """Whether the task of a handle is durable."""
+
+    DURABLE = auto()
+    PLAIN = auto()
+    UNKNOWN = auto()
+    """The task is not registered in this process, or the handle does not have its name."""
 
 
 class AsyncResult(ResultBase, Generic[R_co]):
@@ -109,6 +119,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
             id = str(id)  # noqa: A001 - as above
         if not id.isascii():
             require_text("id", id)  # a backend would reject it, and with it every id in the same request
+
         self.id = id
         self._app: AppLike | None = app if backend is None else backend.app._celeriac.with_backends([backend])
         self._name = task_name
@@ -197,13 +208,15 @@ class AsyncResult(ResultBase, Generic[R_co]):
             return None  # type: ignore[return-value]
         if disable_sync_subtasks and self._final is None and peek_run() is not None:
             assert_will_not_block()
+
         follows = follow_parents and propagate
         header = watch_header(self) if self.parent is not None and follows else None
         if header is not None:
             on_interval = header.polling(on_interval)
+
         try:
             meta = self._final or self._wait(timeout, interval, on_message, on_interval, follows)
-            if meta.status == states.SUCCESS:
+            if meta.status == states.SUCCESS:  # a failure is not cached, because the task may be requeued
                 self._final = meta
             elif propagate:
                 throw(meta, PROPAGATE_STATES)
@@ -211,6 +224,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
             if header is not None:
                 header.explain(error, timeout)
             raise
+
         value: R_co = self.value_of(meta)
         if callback is not None:
             callback(self.id, value)
@@ -247,14 +261,19 @@ class AsyncResult(ResultBase, Generic[R_co]):
         """
         if self._ignored:
             return None  # type: ignore[return-value]
+
         follows = follow_parents and propagate
         header = watch_header(self) if self.parent is not None and follows else None
+
         try:
             meta = self._final
             if meta is None:
                 ending = self._await_end(timeout, on_message, follows)
-                meta = await (ending if header is None else header.apolling(ending))
-            if meta.status == states.SUCCESS:
+                if header is None:
+                    meta = await ending
+                else:
+                    meta = await header.apolling(ending)
+            if meta.status == states.SUCCESS:  # a failure is not cached, because the task may be requeued
                 self._final = meta
             elif propagate:
                 throw(meta)
@@ -262,6 +281,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
             if header is not None:
                 await header.aexplain(error, timeout)
             raise
+
         value: R_co = self.value_of(meta)
         if callback is not None:
             callback(self.id, value)
@@ -386,12 +406,14 @@ class AsyncResult(ResultBase, Generic[R_co]):
         app = self._app or self.app
         if current_batch() is not None:
             self.check_sent()
+
         followed = self._followed(follows)
         is_plain_wait = not followed and on_message is None and peek_run() is None
         if is_plain_wait and self.member_of is not None:
             self._read_with_group(*self.member_of)
             if self._final is not None:
                 return self._final
+
         if is_plain_wait and self._sent:  # its result is unlikely to exist yet, so a first read would be wasted
             record = app._celeriac.result_consumer.wait(self.id, timeout_s, None, on_interval, interval_s)
         else:
@@ -400,9 +422,11 @@ class AsyncResult(ResultBase, Generic[R_co]):
                 record = wait_for_end(app, self.id, followed, timeout_s, on_message, on_interval, interval_s)
             elif on_message is not None:
                 on_message(as_dict(app._celeriac.decode_result(record)))
+
         if record is None:
             last = app._celeriac.result_consumer.read(self.id, 0)
-            raise self._timeout_error(timeout_s, states.PENDING if last is None else last.state)
+            last_state = states.PENDING if last is None else last.state
+            raise self._timeout_error(timeout_s, last_state)
         return app._celeriac.decode_result(record)
 
     def _followed(self, follows: bool) -> list[str]:
@@ -585,13 +609,19 @@ class AsyncResult(ResultBase, Generic[R_co]):
 
     def _durable_target(self) -> AsyncResult[Any]:
         """Return this result, or that of the only task before it in its workflow that may be durable."""
-        if self._is_durable() or self.parent is None:
-            candidates = [] if self._is_durable() is False else [self]
-        else:
+        if self._durability() is _Durability.DURABLE:
+            return self
+
+        results: list[AsyncResult[Any]] = [self]
+        if self.parent is not None:
             leaves = (leaf for result in (self, *self.parents()) for leaf in result.leaves())
             results = [leaf for leaf in leaves if isinstance(leaf, AsyncResult)]
-            durable_results = [result for result in results if result._is_durable()]  # noqa: SLF001 - same class
-            candidates = durable_results or [result for result in results if result._is_durable() is None]  # noqa: SLF001 - as above
+
+        rated = [(result, result._durability()) for result in results]  # noqa: SLF001 - same class
+        candidates = [result for result, durability in rated if durability is _Durability.DURABLE]
+        if not candidates:
+            candidates = [result for result, durability in rated if durability is _Durability.UNKNOWN]
+
         if len(candidates) == 1:
             return candidates[0]
         if not candidates:
@@ -600,10 +630,11 @@ class AsyncResult(ResultBase, Generic[R_co]):
             f"{len(candidates)} tasks of this workflow may be durable; notify one of them, such as result.parent"
         )
 
-    def _is_durable(self) -> bool | None:
-        """Return whether the task is durable, or None if this process does not know it."""
+    def _durability(self) -> _Durability:
         task = self.app.tasks.get(self._name or "")
-        return None if task is None else task._celeriac.policy.is_durable
+        if task is None:
+            return _Durability.UNKNOWN
+        return _Durability.DURABLE if task._celeriac.policy.is_durable else _Durability.PLAIN
 
     # Forgetting and revoking
 
@@ -719,12 +750,14 @@ class AsyncResult(ResultBase, Generic[R_co]):
         """
         queue: deque[tuple[ResultBase | None, ResultBase]] = deque([(None, self)])
         seen_results: set[ResultBase] = set()
+
         while queue:
             parent, result = queue.popleft()
             yield parent, result
             if result in seen_results:
                 continue
             seen_results.add(result)
+
             if result.ready():
                 queue.extend((result, child) for child in result.children or ())
             elif not intermediate:

@@ -34,8 +34,10 @@ def rebuild_error(meta: ResultMeta) -> Exception:
         error = TaskRevokedError(str(meta.result or "revoked"))
     else:
         error = Exception(meta.result)
+
     if meta.traceback:
         BaseException.__setattr__(error, "__cause__", RemoteTraceback(meta.traceback))  # it may be frozen
+
     if not isinstance(error, Exception):
         wrapper = TaskError(f"the task ended with {format_exception(error)}")
         wrapper.__cause__ = error
@@ -61,8 +63,11 @@ def as_annotated(app: AppLike, name: str, meta: ResultMeta) -> Any:
     """
     task = app.tasks.get(name)
     models = None if task is None else task._celeriac.models()
-    if models is None or models.result is None or is_pickle(serializer_named(app.conf["result_serializer"])):
+    if models is None or models.result is None:
         return meta.result
+    if is_pickle(serializer_named(app.conf["result_serializer"])):
+        return meta.result
+
     try:
         return models.result.load(meta.marked_result or meta.result)
     except ValueError:

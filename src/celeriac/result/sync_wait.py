@@ -66,13 +66,16 @@ def wait_for_end(
     If a task in `followed` fails first, its exception is raised.
     """
     notify = make_record_callback(app, on_message, (task_id,))
+    # A result that exists already is not worth telling the pool that the slot is free.
     if get_current_run() is not None:
         record = app._celeriac.result_consumer.read(task_id)
         if record is not None and record.state in states.READY_STATES:
             return record
+
     with waiting((task_id,)):
         if not followed:
             return app._celeriac.result_consumer.wait(task_id, timeout_s, notify, on_interval, interval_s)
+
         for records in app._celeriac.result_consumer.wait_many(
             (task_id, *followed), timeout_s, notify, on_interval, interval_s
         ):
@@ -124,10 +127,12 @@ def wait_for_ends(
         yield from pick_results(app, missing, final_records)
     if not missing:
         return
+
     watched_ids = (*missing, *pending.followed)
     batches = app._celeriac.result_consumer.wait_many(
         watched_ids, timeout_s, make_record_callback(app, on_message, pending.ids), on_interval, interval_s
     )
+
     with closing(batches), waiting(missing) if single_wait else nullcontext():
         while missing:
             with nullcontext() if single_wait else waiting(missing):

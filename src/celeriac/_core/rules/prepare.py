@@ -163,8 +163,10 @@ def prepare(
         NotImplementedError: The broker does not support the exchange.
     """
     template = defaults.template
-    if not options and parent is None and not defaults.is_timed and template.priority is None:
+    template_suffices = not options and parent is None and not defaults.is_timed and template.priority is None
+    if template_suffices:
         return structs.replace(template, id=template.id or new_id(), args=args, kwargs=kwargs)
+
     fields: dict[str, Any] = {"args": args, "kwargs": kwargs}
     dependent_options = _set_independent_options(fields, options)
     if dependent_options or defaults.is_timed:
@@ -175,11 +177,13 @@ def prepare(
             merged_options = merge_options(default_options, options)
             fields.update(_delivery_fields(merged_options, defaults.router.address_of(merged_options)))
         _set_times(fields, merged_options, now)
+
     if parent is not None:
         _set_lineage(fields, template, parent)
     _set_priority(fields, defaults, parent)
     if not fields.get("id"):
         fields["id"] = template.id or new_id()
+
     return structs.replace(template, **fields)
 
 
@@ -238,6 +242,9 @@ def _set_priority(fields: dict[str, Any], defaults: SendDefaults, parent: Contex
 def _delivery_fields(options: Mapping[str, Any], address: Destination) -> dict[str, Any]:
     """Return the fields of a call that hold its destination, priority, properties and stamps."""
     properties = properties_of(options)
+    if address.is_transient:
+        properties = {**properties, "delivery_mode": TRANSIENT}
+
     stamped = options.get("stamped_headers")
     return {
         "queue": address.queue,
@@ -245,7 +252,7 @@ def _delivery_fields(options: Mapping[str, Any], address: Destination) -> dict[s
         "routing_key": address.routing_key,
         "routing": address.routing,
         "priority": options.get("priority"),
-        "properties": {**properties, "delivery_mode": TRANSIENT} if address.is_transient else properties,
+        "properties": properties,
         "stamped_headers": None if stamped is None else list(stamped),
         "stamps": {name: options.get(name) for name in stamped} if stamped else _NONE,
     }
@@ -309,6 +316,9 @@ def prepare_retry(
     `options`, which include `countdown` or `eta`, override those of the original call. Raises the same errors as
     `prepare`.
     """
+    # Keep the caller's reprs for unchanged arguments, because they may mask secrets.
+    argsrepr = fields.argsrepr if args is fields.args else None
+    kwargsrepr = fields.kwargsrepr if kwargs is fields.kwargs else None
     original_options = {
         **{option.name: getattr(fields, option.field) for option in HEADER_OPTIONS},
         "task_id": fields.id,
@@ -320,13 +330,13 @@ def prepare_retry(
         "time_limit": fields.time_limit_s,
         "soft_time_limit": fields.soft_time_limit_s,
         "root_id": fields.root_id or fields.id,
-        # Keep the caller's reprs for unchanged arguments, because they may mask secrets.
-        "argsrepr": (fields.argsrepr or None) if args is fields.args else None,
-        "kwargsrepr": (fields.kwargsrepr or None) if kwargs is fields.kwargs else None,
+        "argsrepr": argsrepr or None,
+        "kwargsrepr": kwargsrepr or None,
         "headers": strip_broker_headers(fields.headers),
         **carried_properties(fields.properties),
     }
     original_options = {name: value for name, value in original_options.items() if value is not None}
+
     keeps_queue = ADDRESS.isdisjoint(options)
     defaults = SendDefaults(
         fields.task,
@@ -338,9 +348,11 @@ def prepare_retry(
         is_transient=keeps_queue and router.address_of(original_options).is_transient,
     )
     call = prepare(defaults, args, kwargs, options, parent=None, now=now, new_id=lambda: fields.id)
+
     if keeps_queue:
         # Send it only to the original queue, because an exchange could route it to other queues too.
         call = structs.replace(call, queue=fields.queue, exchange="", routing_key="", routing=fields.routing)
+
     return structs.replace(
         call,
         id=fields.id,
@@ -375,11 +387,13 @@ class ArgumentCheck:
         self._function = function
         self._name = name
         self._skip = int(skip_first)
+
         code: CodeType | None = getattr(function, "__code__", None)
         is_plain = not hasattr(function, "__wrapped__") and not hasattr(function, "__signature__")
         self._is_plain = False
         self.counts = range(0)
         """Numbers of positional arguments that are known to fit if there are no keyword arguments."""
+
         if code is not None and is_plain and not code.co_flags & (inspect.CO_VARARGS | inspect.CO_VARKEYWORDS):
             defaults = getattr(function, "__defaults__", None) or ()
             keyword_only = code.co_varnames[code.co_argcount : code.co_argcount + code.co_kwonlyargcount]
@@ -392,7 +406,8 @@ class ArgumentCheck:
     def __call__(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         """Raise TypeError, naming the task and the problem, if the function does not accept these arguments."""
         args_count = len(args)
-        if not (self._is_plain and args_count <= len(self._names) and self._names_fit(args_count, kwargs)):
+        is_known_to_fit = self._is_plain and args_count <= len(self._names) and self._names_fit(args_count, kwargs)
+        if not is_known_to_fit:
             self._check_fully(args, kwargs)
 
     def _names_fit(self, args_count: int, kwargs: Mapping[str, Any]) -> bool:

@@ -7,7 +7,13 @@ other brokers without native message properties, therefore call `encode_envelope
 The format is Celery's, so that both can share a queue: one object with ``body`` (base64), ``content-encoding``,
 ``content-type``, ``headers`` and ``properties``. Headers and custom properties are preserved byte for byte. `Message`
 fields that the format cannot express (a task name that is in no header, a named priority) are stored as properties with
-the prefix ``celeriac_``.
+the prefix ``celeriac_``. This is an envelope, with its body and its headers shortened::
+
+    {"celeriac": [1, null, 0, 0, 0], "body": "W1sxN10s...", "content-encoding": "utf-8",
+     "content-type": "application/json", "headers": {"lang":"py","task":"shop.pay","id":"order-17", ...},
+     "properties": {"correlation_id": "order-17", "reply_to": "", "delivery_mode": 2,
+     "delivery_info": {"exchange": "", "routing_key": "celery"}, "priority": 0, "body_encoding": "base64",
+     "delivery_tag": "t1"}}
 
 A broker also has to know when a message is due and what has happened to it so far. Celeriac's envelopes therefore start
 with a *marker*, which Celery ignores and server-side scripts can read without parsing the rest::
@@ -156,13 +162,16 @@ def encode_envelope(message: Message, *, tag: str, reply_to: str = "") -> bytes:
     priority = message.priority
     properties = message.properties
     eta = message.eta_at
+    # The type is part of the key, because True equals 1 but is not a valid priority.
     kind = (message.queue, message.task, priority, type(priority), message.content_type, message.content_encoding)
     template = _templates.get(kind) or _build_template(kind)
+
     headers = message.headers
     routing = template.routing
     task_id = _text("id", message.id)
     first = b'"correlation_id": ' + task_id + b", "
     own = b""
+    # Headers that begin with this task and id, as ours do, need not be parsed.
     if properties or not headers.startswith(template.named + task_id):
         if message.content_type == UNREADABLE and not headers:
             return message.body
@@ -170,8 +179,10 @@ def encode_envelope(message: Message, *, tag: str, reply_to: str = "") -> bytes:
         own = _celeriac_properties(message, headers)
         if properties:
             first, routing, properties = _merge_properties(first, routing, properties)
+
     if message.exchange or message.routing:
         routing = routing.replace(_direct_route(message.queue), _exchange_route(message), 1)
+
     if eta is not None and not math.isfinite(eta):
         raise BrokerRejected(f"eta_at is {eta!r}, which is not a valid time")
     return b"".join(
@@ -237,8 +248,10 @@ def _exchange_route(message: Message) -> bytes:
 def _build_template(kind: _Kind) -> _Template:
     queue, task, priority, _, content_type, content_encoding = kind
     number = _number(priority)
+    # The number alone would lose a name such as "high", and 0 would be read as no priority.
     stated = priority is not None and (priority != number or not number)
     own = b'"celeriac_priority": %b, ' % _encode(priority) if stated else b""
+
     template = _Template(
         b'{"lang":"py","task":%b,"id":' % _text("task", task),
         b'", "content-encoding": %b, "content-type": %b, "headers": '
@@ -246,6 +259,7 @@ def _build_template(kind: _Kind) -> _Template:
         b', %b"delivery_info": {%b}, "priority": %d, "body_encoding": "base64", %b'
         % (_MODE, _direct_route(queue), number, own),
     )
+
     if len(_templates) >= _TEMPLATES_MAX:
         _templates.clear()
     _templates[kind] = template
@@ -280,12 +294,15 @@ def _merge_properties(first: bytes, routing: bytes, properties: bytes) -> tuple[
     for name in given:
         if name in RESERVED:
             raise BrokerRejected(f"the property {name!r} is reserved for the broker; use another name")
+
     if "correlation_id" in given:
         first = b""
     if "delivery_mode" in given:
         routing = routing.replace(_MODE, b"", 1)
+
     inner = properties.strip()[1:-1]
-    return first, routing, b", " + inner if inner.strip() else b""
+    custom = b", " + inner if inner.strip() else b""
+    return first, routing, custom
 
 
 # ------------------------------------------------------------------------------------------------------ reading
@@ -334,7 +351,7 @@ _decode_strict = msgspec.json.Decoder(_StrictEnvelope).decode
 _decode_properties = msgspec.json.Decoder(_Properties).decode
 _decode_open_properties = msgspec.json.Decoder(_OpenProperties).decode
 _PERSISTENT = 2
-_NEW_MARK = (1, None, 0, 0, 0)
+_NEW_MARK: tuple[Literal[1], None, int, int, int] = (1, None, 0, 0, 0)
 _LARGE_BYTES = 4096
 _up_to_body = re.compile(rb'\{(?:"celeriac": \[[^]"]*\], (?:"celeriac_lane": "[^"]*", )?)?"body": "').match
 
@@ -355,9 +372,14 @@ def decode_envelope(raw: bytes, queue: str) -> Envelope:
         sent, custom = _split_properties(strict, names.id)
     except (msgspec.DecodeError, DecodeError, ValueError, RecursionError):
         return _decode_lenient(raw, queue)
-    mark = strict.celeriac or (_NEW_MARK if names.eta is None and strict.lane is None else None)
-    if mark is None or names.task is None or sent.celeriac_id is not None or sent.celeriac_priority is not None:
+
+    mark = strict.celeriac
+    if mark is None and names.eta is None and strict.lane is None:
+        mark = _NEW_MARK
+    overrides_fields = sent.celeriac_id is not None or sent.celeriac_priority is not None
+    if mark is None or names.task is None or overrides_fields:
         return _envelope(_parts(strict, sent, headers, body, custom), raw, queue)
+
     _, eta_at, attempts, crashes, history = mark
     info = sent.delivery_info
     message = Message(
@@ -374,11 +396,13 @@ def decode_envelope(raw: bytes, queue: str) -> Envelope:
         custom,
         routing=Routing(info.exchange, info.routing_key) if info.exchange else None,
     )
+
     if strict.lane is not None:
         message = _in_lane(message, raw)
     if info.redelivered:
         attempts = attempts or 1
         history = history or _RESTORED
+
     return Envelope(message, attempts, crashes, history, info.exchange, info.routing_key or queue)
 
 
@@ -401,12 +425,17 @@ def _split_body(raw: bytes) -> tuple[_StrictEnvelope, memoryview | None]:
     if found is None:
         strict = _decode_strict(raw)
         quoted = memoryview(strict.body)
-        return strict, quoted[1:-1] if quoted[0] == _QUOTE else None
+        if quoted[0] != _QUOTE:
+            return strict, None
+        return strict, quoted[1:-1]
+
     # Base64 has no quotes or escapes, so the parser can be spared the body.
     start = found.end()
     end = raw.index(_QUOTE, start)
     strict = _decode_strict(raw[:start] + raw[end:])
-    return strict, memoryview(raw)[start:end] if bytes(strict.body) == b'""' else None
+    if bytes(strict.body) != b'""':
+        return strict, None
+    return strict, memoryview(raw)[start:end]
 
 
 def _in_lane(message: Message, raw: bytes) -> Message:
@@ -420,7 +449,9 @@ def _in_lane(message: Message, raw: bytes) -> Message:
 
 def lane_name(text: bytes) -> str:
     """Reverse `lane_text`."""
-    return (re.sub(rb"\\(.)", rb"\1", text) if b"\\" in text else text).decode("ascii", "replace")
+    if b"\\" in text:
+        text = re.sub(rb"\\(.)", rb"\1", text)
+    return text.decode("ascii", "replace")
 
 
 def _decode_lenient(raw: bytes, queue: str) -> Envelope:
@@ -455,6 +486,7 @@ def _envelope(parts: EnvelopeFields, raw: bytes, queue: str) -> Envelope:
     eta_at: float | None = None
     if task is None and parts.task is None:
         task, task_id, eta_at = identity_from_body(parts)
+
     if mark is not None:
         _, eta_at, attempts, crashes, history = mark
     else:
@@ -463,14 +495,17 @@ def _envelope(parts: EnvelopeFields, raw: bytes, queue: str) -> Envelope:
         history = 0
         if eta is not None:
             eta_at = _parse_eta(eta)
+
     known_as = parts.id or task_id or parts.correlation_id
-    if not known_as and not (parts.task or task):  # a message for a custom consumer needs no id
+    task_name = parts.task or task or ""
+    if not known_as and not task_name:  # a message for a custom consumer needs no id
         known_as = f"message-{sha256(raw).hexdigest()[:_DIGEST_CHARS]}"
     if not known_as:
         return _unreadable(raw, queue, "message has no id: header 'id' is missing and so is the correlation id")
+
     message = Message(
         id=known_as,
-        task=parts.task or task or "",
+        task=task_name,
         queue=queue,
         headers=parts.headers,
         body=parts.body,
@@ -482,6 +517,7 @@ def _envelope(parts: EnvelopeFields, raw: bytes, queue: str) -> Envelope:
         properties=parts.properties,
         routing=Routing(parts.exchange, parts.routing_key) if parts.exchange else None,
     )
+
     return Envelope(
         message=message if mark is None else _in_lane(message, raw),
         attempts=attempts or int(parts.redelivered),
@@ -496,7 +532,9 @@ def _priority(parts: EnvelopeFields) -> Priority:
     """Return the priority as the sender gave it. A bare 0 is the encoding of "no priority"."""
     given = parts.given
     number = parts.priority
-    if (type(given) is str and given in _NUMBER_OF) or (type(given) is int and 0 <= given <= PRIORITY_MAX):
+    is_name = type(given) is str and given in _NUMBER_OF
+    is_number = type(given) is int and 0 <= given <= PRIORITY_MAX
+    if is_name or is_number:
         return cast("Priority", given)
     return min(number, PRIORITY_MAX) if number > 0 else None
 

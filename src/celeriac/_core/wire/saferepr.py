@@ -24,8 +24,10 @@ _SIZED_ITEMS_MAX = 256
 def saferepr(value: Any, chars_max: int = CHARS_MAX, depth_max: int = DEPTH_MAX) -> str:
     """Return `repr(value)`, truncated to about `chars_max` characters and `depth_max` levels. Never raises."""
     cls = type(value)
-    if chars_max == CHARS_MAX and (cls is tuple or cls is list or cls is dict) and len(value) <= _FAST_ITEMS_MAX:
-        for item in (*value, *value.values()) if cls is dict else value:
+    is_container = cls is tuple or cls is list or cls is dict
+    if chars_max == CHARS_MAX and is_container and len(value) <= _FAST_ITEMS_MAX:
+        items = (*value, *value.values()) if cls is dict else value
+        for item in items:
             kind = type(item)
             if kind is int:
                 if not -_INT_SHORT < item < _INT_SHORT:
@@ -37,6 +39,7 @@ def saferepr(value: Any, chars_max: int = CHARS_MAX, depth_max: int = DEPTH_MAX)
                 break
         else:
             return repr(value)  # fast path for short, flat containers
+
     text = _shown(value, depth_max, chars_max, chars_max)
     return text if len(text) <= chars_max else text[: max(chars_max, 0)] + "..."
 
@@ -58,9 +61,11 @@ def _shown(value: Any, depth: int, chars_left: int, chars_max: int) -> str:
     shape: Any = type(value).__repr__
     if shape not in _BRACKETS or not len(value):
         return _leaf(value, chars_max)
+
     opening, closing = _BRACKETS[shape]
     if depth <= 0:
         return f"{opening}...{closing}"
+
     depth -= 1
     is_dict = shape is dict.__repr__
     parts: list[str] = []
@@ -72,15 +77,18 @@ def _shown(value: Any, depth: int, chars_left: int, chars_max: int) -> str:
                 text = f"{item!r}"
             else:
                 text = _shown(item, depth, chars_left, chars_max)
+
             if is_dict:
                 is_short = type(key) is str and len(key) <= chars_max
                 text = f"{key!r}: {text}" if is_short else f"{_shown(key, depth, chars_left, chars_max)}: {text}"
+
             parts.append(text)
             chars_left -= len(text) + 2
             if chars_left < -2:
                 break
     except (RuntimeError, KeyError):  # another thread modified the container
         parts.append("...")
+
     if shape is tuple.__repr__ and len(value) == 1:
         closing = ",)"
     return f"{opening}{', '.join(parts)}{closing}"
@@ -91,18 +99,17 @@ def _leaf(value: Any, chars_max: int) -> str:
         cls = type(value)
         if cls in _SHORT:
             return repr(value)
+
         shape: Any = cls.__repr__
         if shape is str.__repr__ or shape is bytes.__repr__:
             return repr(value) if len(value) <= chars_max else repr(value[:chars_max]) + "..."
         if shape is int.__repr__ and value.bit_length() > _INT_BITS_MAX:
             return f"<int of {value.bit_length()} bits>"
-        if (
-            cls.__module__ in _SIZED_MODULES
-            and cls is not range
-            and hasattr(cls, "__len__")
-            and len(value) > _SIZED_ITEMS_MAX
-        ):
+
+        is_sized = cls.__module__ in _SIZED_MODULES and cls is not range and hasattr(cls, "__len__")
+        if is_sized and len(value) > _SIZED_ITEMS_MAX:
             return f"<{cls.__name__} of {len(value)} items>"
+
         return repr(value)
     except Exception as exc:  # noqa: BLE001 - __repr__ is user code and may raise anything
         return f"<{type(value).__name__} whose repr raises {type(exc).__name__}>"

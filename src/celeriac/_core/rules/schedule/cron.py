@@ -81,6 +81,7 @@ def expand_text(field: CronField, spec: str | int) -> frozenset[int]:
             if " " in part.strip():
                 problem += "; for a whole line of cron, use crontab.from_string()"
             raise ParseException(problem)
+
         if found["single"]:
             first = last = _number(field, text, found["single"])
         elif found["first"]:
@@ -89,12 +90,16 @@ def expand_text(field: CronField, spec: str | int) -> frozenset[int]:
         else:
             first = field.lowest
             last = field.highest
+
+        # A range may wrap around the end of its field: the hours 22-2 are 22, 23, 0, 1 and 2.
         wrapped = [*range(first, field.highest + 1), *range(field.lowest, last + 1)]
         selected = list(range(first, last + 1)) if first <= last else wrapped
         step = int(found["step"] or 1)
         if step > field.highest - field.lowest + 1:
             warn_no_effect(f"{field.name}={text!r}: a step of {step} is longer than the field; use an interval instead")
         values.update(selected[::step])
+
+    # Both 0 and 7 are Sunday.
     return frozenset(value % 7 for value in values) if field is DAY_OF_WEEK else frozenset(values)
 
 
@@ -134,9 +139,11 @@ def next_match(spec: CronSpec, zone: tzinfo, after: float) -> float:
     is_cached = zone.__hash__ is not None  # dateutil's zones have no hash
     lowest_offset_s = _lowest_offset_s if is_cached else _lowest_offset_s.__wrapped__
     instants = _instants if is_cached else _instants.__wrapped__
+
     # Near a clock change, an earlier local time can belong to a later instant, so start at the earliest one possible.
     minute_at = int(after // 60) * 60
     day, second = divmod(int(after) + lowest_offset_s(zone, minute_at), _DAY_S)
+
     best = float("inf")
     for local in _local_matches(spec, _EPOCH_ORDINAL + day, second // 60 + 1):
         first, again = instants(zone, *local)
@@ -144,7 +151,7 @@ def next_match(spec: CronSpec, zone: tzinfo, after: float) -> float:
             best = min(best, first)
             if again >= first:  # not in a gap, so no later local time comes sooner
                 break
-        elif again > after and len(spec.hour) == 24:
+        elif again > after and len(spec.hour) == 24:  # a repeated hour counts twice only if every hour matches
             best = min(best, again)
     return best
 

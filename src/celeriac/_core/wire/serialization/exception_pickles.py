@@ -124,15 +124,18 @@ def _with_foreign_names(value: Any) -> bytes:
     data = pickle.dumps(value, protocol=_UNFRAMED_PROTOCOL)
     pieces: list[bytes] = []
     done = 0
+
     for opcode, argument, offset in pickletools.genops(data):
         if opcode.name != "GLOBAL" or offset is None:
             continue
+        # In b"cbuiltins\nValueError\n", the opcode is b"c", and `genops` reports the argument "builtins ValueError".
         module, _, name = str(argument).partition(" ")
         cls = READ_AS.get((module, name)) if module == OWN_MODULE else None
         if cls is not None:
             written = f"{module}\n{name}\n".encode()
             pieces += (data[done : offset + 1], "{}\n{}\n".format(*name_to_import(cls)).encode())
             done = offset + 1 + len(written)
+
     return b"".join((*pieces, data[done:]))
 
 

@@ -1,7 +1,8 @@
 """Celery's JSON format with typed values.
 
 A mapping with exactly the keys ``__type__`` and ``__value__`` represents a type that JSON lacks: dates, times,
-decimals, UUIDs and bytes. Tuples become arrays; ``NaN`` and ``Infinity`` are written unquoted.
+decimals, UUIDs and bytes. For example, ``Decimal("1.5")`` is written as ``{"__type__": "decimal", "__value__": "1.5"}``.
+Tuples become arrays; ``NaN`` and ``Infinity`` are written unquoted.
 """
 
 from __future__ import annotations
@@ -152,14 +153,17 @@ def _default(markers: list[str], written: list[str], value: Any) -> Any:
             if type(converted) is dict and _TYPE in converted:
                 markers.append(converted[_TYPE])
             return converted
+
     cls = type(value)
     if cls in _AS_TEXT and (cls is not uuid.UUID or "__json__" not in vars(cls)):
         before, text_of, after = _AS_TEXT[cls]
         written.append(f"{before}{text_of(value)}{after}")
         return _PLACEHOLDER
+
     reduce = getattr(cls, "__json__", None)
     if reduce is not None:
         return reduce(value)
+
     encode = _ENCODERS.get(cls) or _encoder_for(cls)
     if encode is not None:
         marker, inner = encode(value)
@@ -167,6 +171,7 @@ def _default(markers: list[str], written: list[str], value: Any) -> Any:
             return inner
         markers.append(marker)
         return {_TYPE: marker, _VALUE: inner}
+
     if _is_lazy_text(cls):
         return str(value)
     if is_model(cls):
@@ -225,16 +230,22 @@ def encode_text(value: Any) -> str:
     except IndexError:
         encoder = _new_encoder()
     encode, markers, written = encoder
+
     try:
         text = "".join(encode(value, 0))
     except Exception as exc:  # hooks are user code and may raise anything
         raise EncodeError(describe_encode_error(value, exc, _try_encoding, "JSON")) from exc
-    if (markers or _TYPE_MARK_TEXT in text) and text.count(_TYPE_MARK_TEXT) != len(markers):
+
+    # Each typed mapping that the encoder has made accounts for one mark. Any other mark comes from the user's data.
+    has_marks = markers or _TYPE_MARK_TEXT in text
+    if has_marks and text.count(_TYPE_MARK_TEXT) != len(markers):
         _refuse_lookalikes(value)
+
     if not written:
         markers.clear()
         _idle_encoders.append(encoder)
         return text
+
     parts = [""] * (2 * len(written) + 1)
     parts[::2] = text.split(_QUOTED_PLACEHOLDER)
     parts[1::2] = written
@@ -302,11 +313,13 @@ def _inspect(value: Any, items_max: int) -> tuple[bool, int]:
         is_plain = is_plain and kinds <= _PLAIN
         if not is_plain and items > items_max:
             break
+
         dicts = [item for item in level if type(item) is dict] if dict in kinds else []
         if dicts and items > items_max and not _PLAIN.issuperset(map(type, dicts[0].values())):
             return False, items  # rows are usually alike, so the first one saves collecting the others
         arrays = [] if kinds.isdisjoint(_ARRAYS) else [item for item in level if type(item) in _ARRAYS]
         floats = [item for item in level if type(item) is float] if float in kinds else []
+
         is_plain = is_plain and isfinite(sum(floats)) and _are_plain_keys(set().union(*dicts))
         level = [*chain.from_iterable(map(dict.values, dicts)), *chain.from_iterable(arrays)]
     return is_plain, items
