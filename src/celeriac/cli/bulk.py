@@ -17,6 +17,7 @@ from celeriac.cli.confirm import confirm
 from celeriac.cli.failure import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, CommandError
 from celeriac.cli.output import as_data
 from celeriac.cli.output.text import counted
+from celeriac.cli.typed_options import pass_group
 from celeriac.operations import BulkAction, BulkReport
 
 F = TypeVar("F", bound=Struct)
@@ -34,8 +35,17 @@ class BulkWords(Struct, frozen=True):
     noun: str
 
 
+class BulkOptions(Struct, frozen=True):
+    """The options of every command that changes many tasks."""
+
+    dry_run: bool
+    yes: bool
+    wants_json: bool
+
+
 def bulk_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add ``--dry-run``, ``--yes`` and ``--json``, which `run_bulk` reads."""
+    """Add ``--dry-run``, ``--yes`` and ``--json``, and pass them as `bulk`, a `BulkOptions`."""
+    command = pass_group("bulk", BulkOptions)(command)
     for option in (
         click.option("--json", "wants_json", is_flag=True, help="Print JSON."),
         click.option("-y", "--yes", "-f", "--force", "yes", is_flag=True, help="Do not ask for confirmation."),
@@ -56,23 +66,24 @@ def warn_of_unreadable(count: int) -> None:
         click.echo(f"{click.style('Warning:', fg='yellow')} {counted(count, 'task')} {text}", err=True)
 
 
-def read_selection(params: Mapping[str, Any], wanted: F, options: str) -> list[str] | F:
+def read_selection(ids: Sequence[str], wanted: F, options: str, *, everything: bool) -> list[str] | F:
     """Return the `ids` of a command, where ``-`` stands for those on standard input, or else its filter.
 
     Args:
-        params: The values of the command's options, with `ids` and `everything` (``--all``).
+        ids: The command's arguments.
         wanted: The filter that the options give.
         options: The names of the filter's options, for an error.
+        everything: Whether ``--all`` was given.
 
     Raises:
         CommandError: There are both ids and a filter, or neither.
     """
-    has_filter = params["everything"] or wanted != type(wanted)()
-    if params["ids"] and has_filter:
+    has_filter = everything or wanted != type(wanted)()
+    if ids and has_filter:
         raise CommandError("Ids and filters cannot be combined.", f"Pass either ids, or --all, {options}.", EXIT_USAGE)
-    if not (params["ids"] or has_filter):
+    if not (ids or has_filter):
         raise CommandError("Nothing was selected.", f"Pass ids, or --all, {options}.", EXIT_USAGE)
-    return wanted if has_filter else read_ids(params["ids"])
+    return wanted if has_filter else read_ids(ids)
 
 
 def read_ids(arguments: Sequence[str]) -> list[str]:
@@ -80,13 +91,13 @@ def read_ids(arguments: Sequence[str]) -> list[str]:
     return [each for argument in arguments for each in (sys.stdin.read().split() if argument == "-" else [argument])]
 
 
-def run_bulk(action: BulkAction, words: BulkWords, params: Mapping[str, Any], *, must_confirm: bool = True) -> int:
+def run_bulk(action: BulkAction, words: BulkWords, bulk: BulkOptions, *, must_confirm: bool = True) -> int:
     """Show the count, ask, run the action with progress, print the outcome and return the exit code.
 
     Args:
         action: What to run.
         words: Its wording.
-        params: The values of the command's options, with those of `bulk_options`.
+        bulk: The options that `bulk_options` has added.
         must_confirm: False if the user has named each task. A terminal is then asked only if there is a warning.
 
     Raises:
@@ -94,8 +105,8 @@ def run_bulk(action: BulkAction, words: BulkWords, params: Mapping[str, Any], *,
     """
     report = preview = action.preview()
     _warn(preview.warnings)
-    if preview.count and not params["dry_run"]:
-        if not params["yes"] and (must_confirm or (preview.warnings and sys.stdin.isatty())):
+    if preview.count and not bulk.dry_run:
+        if not bulk.yes and (must_confirm or (preview.warnings and sys.stdin.isatty())):
             confirm(f"{words.verb} {counted(preview.count, words.noun)}?", "--yes or -f")
         elif preview.count > 1:
             click.echo(f"Selected {counted(preview.count, words.noun)}.", err=True)
@@ -106,11 +117,11 @@ def run_bulk(action: BulkAction, words: BulkWords, params: Mapping[str, Any], *,
     _warn(late_warnings)
     warnings = dict(Counter(preview.warnings) + late_warnings)
 
-    if params["wants_json"]:
-        counts = {"dry_run": params["dry_run"], "selected": preview.count, "count": report.count}
+    if bulk.wants_json:
+        counts = {"dry_run": bulk.dry_run, "selected": preview.count, "count": report.count}
         click.echo(as_data.dump({**counts, "warnings": warnings, "skipped": report.skipped}))
     else:
-        done = f"Would {words.verb.lower()}" if params["dry_run"] else words.done
+        done = f"Would {words.verb.lower()}" if bulk.dry_run else words.done
         click.echo(f"{done} {counted(report.count, words.noun)}.")
     if report.count < preview.count and not (report.skipped or late_warnings):
         click.echo(f"The other {preview.count - report.count:,} were no longer there.", err=True)

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
+from msgspec.structs import replace
 
 from celeriac._core.logs.setup import file_name_of
 from celeriac._core.runtime.restart import was_restarted
@@ -25,15 +26,31 @@ from celeriac.cli.failure import (
 from celeriac.cli.invocation import Invocation, load_app, notice
 from celeriac.cli.node_name import node_name
 from celeriac.cli.pidfile import create_pidfile
+from celeriac.cli.typed_options import CommandOptions
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
+_Options = TypeVar("_Options", bound="DaemonOptions")
 
 _FROM_SETTINGS = ("logfile", "pidfile", "uid", "gid", "umask")
 _EXECUTED = "CELERIAC_EXECUTABLE"
 _UMASK_MAX = 0o777
+
+
+class DaemonOptions(CommandOptions, frozen=True):
+    """The options that `daemonize` reads. Those that may come from settings can also be numbers."""
+
+    detach: bool = False
+    executable: str | None = None
+    pidfile: str | None = None
+    logfile: str | None = None
+    uid: str | int | None = None
+    gid: str | int | None = None
+    umask: str | int | None = None
+    hostname: str | None = None
+    """The node name, which the names of the pid file and the log may contain."""
 
 
 def daemon_options(command: _Command) -> _Command:
@@ -62,11 +79,11 @@ class _Detaching:
 def daemonize(
     program: str,
     invocation: Invocation,
-    params: dict[str, Any],
+    options: _Options,
     *,
     load: Callable[[Invocation], Celeriac] = load_app,
     keeps_terminal: bool = False,
-) -> Celeriac:
+) -> tuple[Celeriac, _Options]:
     """Apply the options of `daemon_options`, and load the app. Call it in place of `load_app`.
 
     The process detaches first, because threads that the app starts would not survive the fork. It then imports the app,
@@ -75,40 +92,42 @@ def daemonize(
     Args:
         program: ``worker``, ``beat`` or ``events``. Settings such as ``beat_pidfile`` supply missing options.
         invocation: The global options.
-        params: The command's options. Those that come from settings, including ``logfile``, are added to it.
+        options: The command's options.
         load: Loads the app.
         keeps_terminal: The caller has more checks to make, and calls `release_terminal` after them. Until then, errors
             reach the terminal and decide the exit code of the foreground process.
 
+    Returns:
+        The app, and the options with those that come from settings, including ``logfile``.
+
     Raises:
         CommandError: An option cannot be applied.
     """
-    if params["detach"] and not was_restarted():
+    if options.detach and not was_restarted():
         require_fork("--detach", "start it in a terminal of its own, or with a service manager")
-        _switch_interpreter(params["executable"])
+        _switch_interpreter(options.executable)
         if not os.environ.get("C_FAKEFORK"):
             _Detaching.started_fd = daemons.detach()
     app = load(invocation)
-    for name in _FROM_SETTINGS:
-        if params.get(name) in (None, ""):
-            params[name] = app.conf[f"{program}_{name}"]
-    if params["umask"] not in (None, ""):
+    missing = [name for name in _FROM_SETTINGS if getattr(options, name) in (None, "")]
+    options = replace(options, **{name: app.conf[f"{program}_{name}"] for name in missing})
+    if options.umask is not None and options.umask != "":
         require_fork("--umask", "set the permissions of the folder, which new files inherit")
-        os.umask(umask_of(params["umask"]))
-    change_user(params["uid"], params["gid"])
-    node = node_name(params.get("hostname"), socket.gethostname())
-    if params["pidfile"]:
-        create_pidfile(app.conf.resolve_path(file_name_of(str(params["pidfile"]), node, 0)))
+        os.umask(umask_of(options.umask))
+    change_user(options.uid, options.gid)
+    node = node_name(options.hostname, socket.gethostname())
+    if options.pidfile:
+        create_pidfile(app.conf.resolve_path(file_name_of(str(options.pidfile), node, 0)))
     if _Detaching.started_fd >= 0:
-        if params["logfile"]:
-            path = app.conf.resolve_path(file_name_of(str(params["logfile"]), node, 0))
+        if options.logfile:
+            path = app.conf.resolve_path(file_name_of(str(options.logfile), node, 0))
         else:
             path = os.devnull
             notice(invocation, "--detach without --logfile discards the log.")
         _Detaching.stderr_fd = _open_log(path)
     if not keeps_terminal:
         release_terminal()
-    return app
+    return app, options
 
 
 def detach_now(logfile: str | None) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import click
@@ -10,11 +10,13 @@ import click
 from celeriac.cli import params as cli_params
 from celeriac.cli.bulk import read_selection
 from celeriac.cli.filters import match_option
+from celeriac.cli.typed_options import pass_group
 from celeriac.operations import FailureFilter
 
 
 def filter_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options that `read_filter` reads."""
+    """Add the options of a `FailureFilter`, and pass them as `wanted`."""
+    command = pass_group("wanted", FailureFilter)(command)
     for option in reversed((
         click.option("--task", metavar="NAME", help="Only this task."),
         click.option("--error", metavar="CLASS", help="Only this exception, such as KeyError."),
@@ -29,16 +31,12 @@ def filter_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def selection_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the ids and the options that `selected_failures` reads."""
+    """Add the parameters that `selected_failures` takes: `ids`, `wanted` and `everything`."""
     command = click.option("--all", "everything", is_flag=True, help="All failures and dead letters.")(command)
     return click.argument("ids", nargs=-1, metavar="[ID]... | -")(filter_options(command))
 
 
-def read_filter(params: Mapping[str, Any]) -> FailureFilter:
-    """Return the filter that the options give."""
-    return FailureFilter(**{name: params[name] for name in FailureFilter.__struct_fields__})
-
-
-def selected_failures(params: Mapping[str, Any]) -> list[str] | FailureFilter:
+def selected_failures(ids: Sequence[str], wanted: FailureFilter, *, everything: bool) -> list[str] | FailureFilter:
     """Return the ids or the filter of an action. Raises CommandError."""
-    return read_selection(params, read_filter(params), "--task, --error, --group, --queue, --since, --until, --match")
+    options = "--task, --error, --group, --queue, --since, --until, --match"
+    return read_selection(ids, wanted, options, everything=everything)

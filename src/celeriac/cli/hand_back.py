@@ -5,13 +5,12 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 import click
 import msgspec
 
 from celeriac._core.monitoring.worker_registry import LOST_S
-from celeriac.cli.bulk import PROGRESS_S
+from celeriac.cli.bulk import PROGRESS_S, BulkOptions
 from celeriac.cli.confirm import confirm
 from celeriac.cli.failure import EXIT_FAILED, EXIT_NOT_YET, EXIT_UNAVAILABLE, CommandError
 from celeriac.cli.output import as_data
@@ -42,15 +41,15 @@ _EXPLANATIONS: Mapping[Obstacle, str] = {
 }
 
 
-def run_hand_back(operations: Operations, params: Mapping[str, Any]) -> int:
+def run_hand_back(operations: Operations, names: Sequence[str], bulk: BulkOptions, *, force: bool) -> int:
     """Carry out the command with the values of its options, and return the exit code. Raises CommandError."""
     try:
-        action = operations.queues.handing_back(params["names"] or (), force=params["force"])
+        action = operations.queues.handing_back(names, force=force)
     except NotImplementedError as exc:
         hint = _ON_RABBITMQ if operations.servers.broker_facts().name == "amqp" else _ELSEWHERE
         raise CommandError(f"Nothing was changed: {exc}.", hint, EXIT_UNAVAILABLE) from exc
     try:
-        kept = _preview_and_run(action, params)
+        kept = _preview_and_run(action, bulk)
     except WorkersRunning as exc:
         hint = (
             f"Stop all Celeriac workers, and run this again. One that was killed counts for {LOST_S:.0f} more seconds."
@@ -62,8 +61,8 @@ def run_hand_back(operations: Operations, params: Mapping[str, Any]) -> int:
     return 0
 
 
-def _preview_and_run(action: HandBack, params: Mapping[str, Any]) -> Sequence[KeptTask]:
-    is_dry_run = params["dry_run"]
+def _preview_and_run(action: HandBack, bulk: BulkOptions) -> Sequence[KeptTask]:
+    is_dry_run = bulk.dry_run
     if not is_dry_run:
         action.require_no_workers()
     preview = action.preview()
@@ -71,12 +70,12 @@ def _preview_and_run(action: HandBack, params: Mapping[str, Any]) -> Sequence[Ke
     count = preview.counts.total()
     kept = preview.kept
     if not is_dry_run:
-        if (count or preview.obsolete) and not params["yes"]:
+        if (count or preview.obsolete) and not bulk.yes:
             confirm(f"Hand {counted(count, 'task')} back to Celery?", "--yes")
         count = _run(action, count)
         action.require_no_workers()  # one may have started meanwhile
         kept = action.preview().kept
-    if params["wants_json"]:
+    if bulk.wants_json:
         counts = {"dry_run": is_dry_run, "count": count, "obsolete": preview.obsolete}
         click.echo(as_data.dump({**counts, "kept": msgspec.to_builtins(kept)}))
     else:

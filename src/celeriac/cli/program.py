@@ -32,6 +32,7 @@ from celeriac.cli.command_table import (
 from celeriac.cli.extensions import StandaloneCommand, extension_context
 from celeriac.cli.failure import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, CommandError, to_command_error
 from celeriac.cli.invocation import Invocation
+from celeriac.cli.typed_options import CommandOptions, pass_options
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
@@ -54,6 +55,19 @@ Global options go before the command. For a command's own options, see celeriac 
 """
 
 _commands = CommandTable()
+
+
+class _GlobalOptions(CommandOptions, frozen=True):
+    """The options before the name of the command."""
+
+    app: str | None = None
+    broker: str | None = None
+    result_backend: str | None = None
+    config: str | None = None
+    workdir: str | None = None
+    quiet: bool = False
+    loader: str | None = None
+    skip_checks: bool = False
 
 
 class _LazyGroup(GlobalOptionHint, click.Group):
@@ -185,30 +199,31 @@ def _disable_color(ctx: click.Context, _param: click.Parameter, value: bool) -> 
 @click.option(
     "--version", is_flag=True, expose_value=False, is_eager=True, callback=_show_version, help="Print the version."
 )
+@pass_options(_GlobalOptions)
 @click.pass_context
-def program(ctx: click.Context, /, **params: Any) -> None:
+def program(ctx: click.Context, /, options: _GlobalOptions) -> None:
     """Send tasks, run workers and manage queues.
 
     Use -A to select the app: a Python module that contains `app = Celeriac("name")`.
     """
-    if ctx.obj is None or params["workdir"]:
+    if ctx.obj is None or options.workdir:
         remember_launch()
-    if params["workdir"]:
-        _change_to(params["workdir"])
-    _export(params)
-    if params["skip_checks"]:
+    if options.workdir:
+        _change_to(options.workdir)
+    _export(options)
+    if options.skip_checks:
         os.environ["CELERY_SKIP_CHECKS"] = "true"
     # NO_COLOR counts when it is set to anything at all (no-color.org).
     color = False if os.environ.get("NO_COLOR") else None
     handed_in = ctx.obj
-    if handed_in is not None and params["workdir"]:
+    if handed_in is not None and options.workdir:
         handed_in.conf.pin_directory()
     ctx.obj = Invocation(
-        app_path=params["app"] or "",
-        config=params["config"] or "",
-        loader=params["loader"] or "",
+        app_path=options.app or "",
+        config=options.config or "",
+        loader=options.loader or "",
         app_source=_source(ctx),
-        quiet=params["quiet"],
+        quiet=options.quiet,
         color=color,
         app=handed_in,
         workdir=_current_directory() if handed_in is None else "",
@@ -250,16 +265,16 @@ def _change_to(folder: str) -> None:
         sys.path.insert(0, here)
 
 
-def _export(params: dict[str, Any]) -> None:
+def _export(options: _GlobalOptions) -> None:
     """Export options as environment variables, which override the app's settings and reach subprocesses."""
-    for param, variable in (
-        ("broker", "CELERY_BROKER_URL"),
-        ("result_backend", "CELERY_RESULT_BACKEND"),
-        ("config", "CELERY_CONFIG_MODULE"),
-        ("loader", "CELERY_LOADER"),
+    for value, variable in (
+        (options.broker, "CELERY_BROKER_URL"),
+        (options.result_backend, "CELERY_RESULT_BACKEND"),
+        (options.config, "CELERY_CONFIG_MODULE"),
+        (options.loader, "CELERY_LOADER"),
     ):
-        if params[param]:
-            os.environ[variable] = params[param]
+        if value:
+            os.environ[variable] = value
 
 
 def _source(ctx: click.Context) -> str:

@@ -36,6 +36,7 @@ from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, import_app, notice, suggest_command
 from celeriac.cli.output.as_data import dump
 from celeriac.cli.output.text import counted
+from celeriac.cli.typed_options import pass_group, read_group
 from celeriac.worker.control.custom import CUSTOM_COMMANDS, CustomCommand
 
 if TYPE_CHECKING:
@@ -45,6 +46,14 @@ DEFAULT_TIMEOUT_S = 1.0
 _TIMEOUT_MAX_S = 3600.0
 _NO_REPLY_COMMANDS = frozenset({"shutdown"})
 """Commands that Celery workers execute without replying."""
+
+
+class GivenRemoteOptions(Struct, frozen=True):
+    """The options of a remote command as they were given in one place, before or after the name of a subcommand."""
+
+    timeout_s: float | None = None
+    destination: tuple[str, ...] | None = None
+    wants_json: bool = False
 
 
 class RemoteOptions(Struct, frozen=True):
@@ -75,7 +84,8 @@ def error_of(answer: Any) -> str | None:
 
 
 def remote_options(command: Any) -> Any:
-    """Add the options shared by all remote commands."""
+    """Add the options shared by all remote commands, and pass them as `given`, a `GivenRemoteOptions`."""
+    command = pass_group("given", GivenRemoteOptions)(command)
     for option in (
         click.option("-j", "--json", "wants_json", is_flag=True, help="Print a JSON object keyed by node name."),
         names_option(
@@ -97,15 +107,20 @@ def remote_options(command: Any) -> Any:
     return command
 
 
-def merge_remote_options(*params: Mapping[str, Any]) -> RemoteOptions:
+def merge_remote_options(*given: GivenRemoteOptions) -> RemoteOptions:
     """Merge the options before and after the name of a subcommand. Destinations add up, and the last timeout counts."""
-    timeouts_s = [some["timeout_s"] for some in params if some.get("timeout_s") is not None]
-    nodes = [node for some in params for node in some.get("destination") or ()]
+    timeouts_s = [some.timeout_s for some in given if some.timeout_s is not None]
+    nodes = [node for some in given for node in some.destination or ()]
     return RemoteOptions(
         timeout_s=timeouts_s[-1] if timeouts_s else DEFAULT_TIMEOUT_S,
         destination=tuple(dict.fromkeys(nodes)) or None,
-        wants_json=any(some.get("wants_json") for some in params),
+        wants_json=any(some.wants_json for some in given),
     )
+
+
+def _given_to_group(ctx: click.Context) -> GivenRemoteOptions:
+    """Return the options before the name of this context's subcommand."""
+    return GivenRemoteOptions() if ctx.parent is None else read_group(GivenRemoteOptions, ctx.parent.params)
 
 
 def check_reachable(app: Celeriac, remote: RemoteOptions) -> None:
@@ -243,7 +258,7 @@ def remote_group(kind: Kind, doc: str, epilog: str, run: RemoteRunner) -> Remote
     @remote_options
     @click.option("-l", "--list", "wants_list", is_flag=True, help="List the available commands.")
     @click.pass_context
-    def group(ctx: click.Context, /, wants_list: bool, **_params: Any) -> None:
+    def group(ctx: click.Context, /, wants_list: bool, given: GivenRemoteOptions) -> None:  # noqa: ARG001 - the subcommand reads it
         if wants_list:
             click.echo("\n".join(group.list_commands(ctx)))
             ctx.exit()
@@ -260,12 +275,12 @@ def _build_subcommand(command: Command, run: RemoteRunner) -> click.Command:
     shown = [argument for argument in command.arguments if not argument.is_hidden]
 
     @click.pass_context
-    def callback(ctx: click.Context, /, **params: Any) -> int:
-        group_params = ctx.parent.params if ctx.parent is not None else {}
+    def callback(ctx: click.Context, /, given: GivenRemoteOptions, **values: object) -> int:
+        # The names of the other parameters are those in the declaration.
         arguments = {
-            one.name: _value(command, one, params[one.name]) for one in shown if params[one.name] not in {None, ()}
+            one.name: _value(command, one, values[one.name]) for one in shown if values[one.name] not in {None, ()}
         }
-        remote = merge_remote_options(group_params, params)
+        remote = merge_remote_options(_given_to_group(ctx), given)
         invocation: Invocation = ctx.obj
         return run(invocation, command, arguments, remote)
 
@@ -304,7 +319,7 @@ def _build_custom_subcommand(custom: CustomCommand, run: RemoteRunner) -> click.
     @remote_options
     @click.argument("words", nargs=-1, metavar=custom.signature or " ".join(usage))
     @click.pass_context
-    def callback(ctx: click.Context, /, words: tuple[str, ...], **params: Any) -> int:
+    def callback(ctx: click.Context, /, words: tuple[str, ...], given: GivenRemoteOptions) -> int:
         arguments = {name: _convert(name, kind, word) for (name, kind), word in zip(positional, words, strict=False)}
         rest = words[len(positional) :]
         if custom.variadic and rest:
@@ -312,8 +327,7 @@ def _build_custom_subcommand(custom: CustomCommand, run: RemoteRunner) -> click.
             arguments[custom.variadic] = [_convert(custom.variadic, kind, word) for word in rest]
         elif rest:
             raise click.UsageError(f"{custom.name} takes at most {len(positional)} arguments, not {len(words)}.")
-        group_params = ctx.parent.params if ctx.parent is not None else {}
-        remote = merge_remote_options({"timeout_s": custom.default_timeout}, group_params, params)
+        remote = merge_remote_options(GivenRemoteOptions(timeout_s=custom.default_timeout), _given_to_group(ctx), given)
         return run(ctx.obj, Command(custom.name, custom.kind, custom.help), arguments, remote)
 
     return callback

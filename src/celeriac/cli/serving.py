@@ -3,20 +3,29 @@
 from __future__ import annotations
 
 import importlib.util
-from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from collections.abc import Callable, Sequence
 
 import click
+from msgspec import Struct
 
 from celeriac._core.model.advice.extras import install_command
 from celeriac._core.model.errors import MissingDependency
+from celeriac.cli.typed_options import Callback, pass_group
 from celeriac.web.security import Access
 
-_Command = TypeVar("_Command", bound=Callable[..., Any])
+
+class ServerOptions(Struct, frozen=True):
+    """The address of an HTTP server, and who may use it."""
+
+    host: str
+    port: int
+    token: str | None
+    allow_host: Sequence[str]
+    read_only: bool
 
 
-def server_options(default_port: int) -> Callable[[_Command], _Command]:
-    """Return a decorator that adds ``host``, ``port``, and the options that `read_access` reads."""
+def server_options(default_port: int) -> Callable[[Callback], Callback]:
+    """Return a decorator that adds the options of `ServerOptions`, and passes them as `server`."""
     options = (
         click.option("--host", default="127.0.0.1", show_default=True, help="Address to listen on."),
         click.option(
@@ -35,7 +44,8 @@ def server_options(default_port: int) -> Callable[[_Command], _Command]:
         click.option("--read-only", is_flag=True, help="Refuse every request that would change something."),
     )
 
-    def decorate(command: _Command) -> _Command:
+    def decorate(command: Callback) -> Callback:
+        command = pass_group("server", ServerOptions)(command)
         for option in reversed(options):
             command = option(command)
         return command
@@ -43,8 +53,14 @@ def server_options(default_port: int) -> Callable[[_Command], _Command]:
     return decorate
 
 
-def read_access(params: Mapping[str, Any], **further: Any) -> Access:
-    """Return the access rules that the options and `further` describe. Call it before importing Starlette.
+def read_access(
+    server: ServerOptions,
+    *,
+    user_header: str | None = None,
+    trusted_proxies: Sequence[str] = (),
+    metrics_token: str | None = None,
+) -> Access:
+    """Return the access rules that the options describe. Call it before importing Starlette.
 
     Raises:
         MissingDependency: The ``web`` extra is not installed.
@@ -52,4 +68,11 @@ def read_access(params: Mapping[str, Any], **further: Any) -> Access:
     for package in ("starlette", "uvicorn"):
         if importlib.util.find_spec(package) is None:
             raise MissingDependency(f"This command needs {package}", install_command("web"))
-    return Access(token=params["token"], allowed_hosts=params["allow_host"], read_only=params["read_only"], **further)
+    return Access(
+        token=server.token,
+        allowed_hosts=server.allow_host,
+        read_only=server.read_only,
+        user_header=user_header,
+        trusted_proxies=trusted_proxies,
+        metrics_token=metrics_token,
+    )

@@ -11,7 +11,7 @@ import pytest
 from celeriac import Celeriac
 from celeriac._core.system.cores import usable_cores
 from celeriac._settings.defaults import SETTINGS
-from celeriac.cli.commands.worker import _make_worker, worker
+from celeriac.cli.commands.worker import WorkerOptions, _make_worker, worker
 from celeriac.cli.invocation import Invocation
 from celeriac.worker.config import WorkerConfig
 from support.deploy import deployed, url_of
@@ -50,7 +50,8 @@ app.task(name="limited", bind=True, time_limit=600, soft_time_limit=500)(limits)
 def config(*words: str, **settings: Any) -> WorkerConfig:
     with Celeriac(broker="memory://", set_as_current=False) as app:
         app.config_from_object(settings)
-        return _make_worker(Invocation(), app, worker.make_context("worker", [*words]).params).config
+        options = WorkerOptions(**worker.make_context("worker", [*words]).params)
+        return _make_worker(Invocation(), app, options, {}).config
 
 
 @pytest.mark.parametrize(("option", "setting"), [*LIMITS.items(), *COUNTS.items()])

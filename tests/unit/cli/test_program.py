@@ -15,7 +15,7 @@ from celeriac import Celeriac, Exchange, Queue, __version__
 from celeriac._core.system.processes import FORK_IS_SAFE
 from celeriac.cli import main
 from celeriac.cli.command_table import COMMANDS
-from celeriac.cli.commands.worker import _make_worker, worker
+from celeriac.cli.commands.worker import WorkerOptions, _make_worker, worker
 from celeriac.cli.invocation import Invocation
 from celeriac.worker.config import WorkerConfig
 
@@ -36,8 +36,8 @@ def app() -> Iterator[Celeriac]:
 
 def config(app: Celeriac, *words: str, invocation: Invocation | None = None) -> WorkerConfig:
     """The worker that these words would start."""
-    params = worker.make_context("worker", list(words)).params
-    return _make_worker(invocation or Invocation(), app, params).config
+    options = WorkerOptions(**worker.make_context("worker", list(words)).params)
+    return _make_worker(invocation or Invocation(), app, options, {}).config
 
 
 def test_help_teaches_every_command_and_shows_examples(capsys: pytest.CaptureFixture[str]):

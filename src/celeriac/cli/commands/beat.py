@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import socket
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 import click
+from msgspec.structs import asdict, replace
 
 from celeriac.cli import params as cli_params
 from celeriac.cli.command import DeferredRun, OverridableCommand
-from celeriac.cli.daemon import daemon_options, daemonize, release_terminal
+from celeriac.cli.daemon import DaemonOptions, daemon_options, daemonize, release_terminal
 from celeriac.cli.extra_settings import read_settings
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_tasks
 from celeriac.cli.node_name import node_name
+from celeriac.cli.typed_options import pass_options
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
@@ -27,6 +30,17 @@ Examples:
 
 Any number of schedulers may run, unless the banner says otherwise. Each due task runs once.
 """
+
+
+class _BeatOptions(DaemonOptions, frozen=True):
+    """The options of ``beat``, named as the keyword arguments of ``app.Beat``."""
+
+    scheduler: str | None = None
+    schedule: str | None = None
+    max_interval: float | None = None
+    remote_control: bool | None = None
+    loglevel: str | None = None
+    settings: Sequence[str] = ()
 
 
 @click.command(cls=OverridableCommand, epilog=_EPILOG)
@@ -53,23 +67,26 @@ Any number of schedulers may run, unless the banner says otherwise. Each due tas
 @click.option("-f", "--logfile", metavar="FILE", help="Log file.")
 @daemon_options
 @click.argument("settings", nargs=-1, type=click.UNPROCESSED, metavar="[-- SETTING=VALUE ...]")
+@pass_options(_BeatOptions)
 @click.pass_obj
-def beat(invocation: Invocation, /, **params: Any) -> DeferredRun:
+def beat(invocation: Invocation, /, options: _BeatOptions) -> DeferredRun:
     """Start a scheduler that sends periodic tasks."""
-    extra = read_settings(params["settings"])
-    params["hostname"] = node_name(params["hostname"], socket.gethostname(), default_name="celerybeat")
-    app = daemonize("beat", invocation, params, keeps_terminal=True)
+    extra = read_settings(options.settings)
+    options = replace(options, hostname=node_name(options.hostname, socket.gethostname(), default_name="celerybeat"))
+    app, options = daemonize("beat", invocation, options, keeps_terminal=True)
     app.conf.update(extra)
-    return DeferredRun(lambda: _run(invocation, app, params))
+    return DeferredRun(lambda: _run(invocation, app, options))
 
 
-def _run(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> int:
+def _run(invocation: Invocation, app: Celeriac, options: _BeatOptions) -> int:
     from celeriac.beat.service import scheduler_class
 
     with cwd_in_path():
         load_tasks(app)
-        params["scheduler"] = scheduler_class(params["scheduler"] or app.conf["beat_scheduler"])
+        arguments = asdict(options)
+        arguments.update(arguments.pop("added"))
+        arguments["scheduler"] = scheduler_class(options.scheduler or app.conf["beat_scheduler"])
         with app._celeriac.monitor_warnings():
             release_terminal()
-            app.Beat(quiet=invocation.quiet, **params).run()
+            app.Beat(quiet=invocation.quiet, **arguments).run()
     return 0

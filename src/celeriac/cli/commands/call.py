@@ -6,6 +6,8 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 import click
+from msgspec import Struct
+from msgspec.structs import asdict
 
 from celeriac.cli import params as cli_params
 from celeriac.cli.command import OverridableCommand, suggest_task, without_none
@@ -13,6 +15,7 @@ from celeriac.cli.failure import EXIT_NOT_YET, EXIT_USAGE, CommandError
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app, notice, suggest_command
 from celeriac.cli.output.outcome import as_json, print_result, read_result, reason_for_delay
+from celeriac.cli.typed_options import pass_group
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
@@ -32,7 +35,18 @@ Exit code with --wait: 0 success, 1 the task failed, 75 no result in time.
 """
 
 
-_CALL_OPTIONS = ("queue", "exchange", "routing_key", "countdown", "eta", "expires", "priority", "serializer")
+class _SendOptions(Struct, frozen=True):
+    """The options that are passed to `apply_async` under their own names. None stands for one that was not given."""
+
+    queue: str | None
+    exchange: str | None
+    routing_key: str | None
+    countdown: float | None
+    eta: datetime | None
+    expires: float | datetime | None
+    priority: int | str | None
+    serializer: str | None
+    task_id: str | None
 
 
 @click.command(cls=OverridableCommand, epilog=_EPILOG)
@@ -55,41 +69,48 @@ _CALL_OPTIONS = ("queue", "exchange", "routing_key", "countdown", "eta", "expire
 )
 @click.option("--traceback", is_flag=True, help="With --wait: print the traceback if the task failed.")
 @click.option("--json", "wants_json", is_flag=True, help="With --wait: print the result as JSON.")
+@pass_group("sending", _SendOptions)
 @click.pass_obj
-def call(invocation: Invocation, /, **params: Any) -> int:
+def call(
+    invocation: Invocation,
+    /,
+    name: str,
+    args: list[Any] | None,
+    kwargs: dict[str, Any] | None,
+    sending: _SendOptions,
+    wait_s: float | None,
+    traceback: bool,
+    wants_json: bool,
+) -> int:
     """Send the task NAME and print its id. With --wait, also print its result."""
     app = load_app(invocation)
-    options = without_none({name: params[name] for name in _CALL_OPTIONS})
-    if params["task_id"] is not None:
-        options["task_id"] = params["task_id"]
-    _check_times(options)
-    result = _send(
-        invocation, app, params["name"], args=params["args"] or [], kwargs=params["kwargs"] or {}, options=options
-    )
-    if params["wait_s"] is None:
+    _check_times(sending)
+    options = without_none(asdict(sending))
+    result = _send(invocation, app, name, args=args or [], kwargs=kwargs or {}, options=options)
+    if wait_s is None:
         click.echo(result.id)
         return 0
-    if not params["wants_json"]:
+    if not wants_json:
         click.echo(result.id)
-    answer = read_result(result, params["wait_s"])
-    if params["wants_json"]:
+    answer = read_result(result, wait_s)
+    if wants_json:
         click.echo(as_json(answer))
     elif answer.exit_code == EXIT_NOT_YET:
         raise CommandError(
-            f"No result within {params['wait_s']:g} s (state {answer.state}). {reason_for_delay(result)}".rstrip(),
+            f"No result within {wait_s:g} s (state {answer.state}). {reason_for_delay(result)}".rstrip(),
             f"Look again with: {suggest_command(f'result {answer.id} --wait 10')}",
             EXIT_NOT_YET,
         )
     else:
-        print_result(answer, params["traceback"])
+        print_result(answer, traceback)
     return answer.exit_code
 
 
-def _check_times(options: dict[str, Any]) -> None:
-    if "eta" in options and "countdown" in options:
+def _check_times(sending: _SendOptions) -> None:
+    if sending.eta is not None and sending.countdown is not None:
         raise CommandError("--eta and --countdown cannot be combined.", "Use only one of them.", EXIT_USAGE)
-    eta = options.get("eta")
-    expires = options.get("expires")
+    eta = sending.eta
+    expires = sending.expires
     if isinstance(expires, float) and isinstance(eta, datetime):
         expires = datetime.now(eta.tzinfo) + timedelta(seconds=expires)
     if isinstance(eta, datetime) and isinstance(expires, datetime) and expires <= eta:

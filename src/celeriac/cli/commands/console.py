@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import pkgutil
 import secrets
+from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import replace
 from typing import Any
@@ -15,7 +16,7 @@ from celeriac.cli.command import OverridableCommand
 from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app, load_tasks
-from celeriac.cli.serving import read_access, server_options
+from celeriac.cli.serving import ServerOptions, read_access, server_options
 from celeriac.web.security import is_loopback, serve
 
 _EPILOG = """
@@ -46,15 +47,18 @@ The charts and the list of tasks need the task history: on SQLite it is on, else
 )
 @click.option("--metrics-token", metavar="SECRET", help="Secret that opens only /metrics, for Prometheus.")
 @click.pass_obj
-def console(invocation: Invocation, /, **params: Any) -> int:
+def console(
+    invocation: Invocation,
+    /,
+    server: ServerOptions,
+    user_header: str | None,
+    trusted_proxy: Sequence[str],
+    authorize: str | None,
+    metrics_token: str | None,
+) -> int:
     """Serve the web console: tasks, queues, workers, schedules and dead letters."""
-    access = read_access(
-        params,
-        user_header=params["user_header"],
-        trusted_proxies=params["trusted_proxy"],
-        metrics_token=params["metrics_token"],
-    )
-    if access.metrics_token and not (access.token or access.user_header or is_loopback(params["host"])):
+    access = read_access(server, user_header=user_header, trusted_proxies=trusted_proxy, metrics_token=metrics_token)
+    if access.metrics_token and not (access.token or access.user_header or is_loopback(server.host)):
         access = replace(access, token=secrets.token_urlsafe())  # only for scraping: nobody can open the pages
     from celeriac.console import console_app  # imports Starlette
 
@@ -65,8 +69,8 @@ def console(invocation: Invocation, /, **params: Any) -> int:
     with closing(load_app(invocation)) as app, cwd_in_path():
         load_tasks(app)  # first, to report an import error with a hint
         _print_actions(invocation)
-        asgi_app = console_app(app, access=access, authorize=_import_authorize(params["authorize"]))
-        serve(asgi_app, params["host"], params["port"], access=access, on_listening=announce)
+        asgi_app = console_app(app, access=access, authorize=_import_authorize(authorize))
+        serve(asgi_app, server.host, server.port, access=access, on_listening=announce)
     return 0
 
 

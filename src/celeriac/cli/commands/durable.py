@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from contextlib import closing
-from typing import Any
 
 import click
 import msgspec
@@ -56,15 +55,24 @@ running    is run by a worker
 @click.option("--cursor", metavar="CURSOR", help="Continue after an earlier page.")
 @click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
 @click.pass_obj
-def durable(invocation: Invocation, /, limit: int, wants_json: bool, search: str | None, **params: Any) -> int:
+def durable(
+    invocation: Invocation,
+    /,
+    task: str | None,
+    awaits: str | None,
+    search: str | None,
+    limit: int,
+    cursor: str | None,
+    wants_json: bool,
+) -> int:
     """List the unfinished durable tasks and what they wait for, the oldest first."""
     with closing(load_app(invocation)) as app, cwd_in_path():
         operations = app._celeriac.operations.durable
         try:
             if search is None:
-                page = operations.list(limit=limit or None, **params)
+                page = operations.list(task=task, awaits=awaits, limit=limit or None, cursor=cursor)
             else:
-                page = operations.suspended(search=search, limit=limit or None, **params)
+                page = operations.suspended(search=search, task=task, awaits=awaits, limit=limit or None, cursor=cursor)
         except NotImplementedError as exc:
             raise CommandError(str(exc), exit_code=EXIT_CONFIG) from exc
     warn_of_unreadable(page.unreadable)
@@ -74,9 +82,8 @@ def durable(invocation: Invocation, /, limit: int, wants_json: bool, search: str
     if page.tasks:
         _show_tasks(invocation, page.tasks)
     elif page.cursor is None:
-        click.echo(
-            "No unfinished durable task matches." if search or any(params.values()) else "No unfinished durable tasks."
-        )
+        is_filtered = any((task, awaits, search, cursor))
+        click.echo("No unfinished durable task matches." if is_filtered else "No unfinished durable tasks.")
     if page.cursor is not None:
         click.echo(f"For the next page, add: --cursor {page.cursor}", err=True)
     return 0

@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 import time
-from typing import Any
+from collections.abc import Sequence
 
 import click
-from msgspec.structs import asdict
+from msgspec.structs import asdict, astuple
 
 from celeriac.cli.admin import open_operations
-from celeriac.cli.bulk import BulkWords, bulk_options, run_bulk, warn_of_unreadable
+from celeriac.cli.bulk import BulkOptions, BulkWords, bulk_options, run_bulk, warn_of_unreadable
 from celeriac.cli.command import CliCommand, CliGroup
 from celeriac.cli.failure import EXIT_UNAVAILABLE, CommandError
-from celeriac.cli.failure_options import filter_options, read_filter, selected_failures, selection_options
+from celeriac.cli.failure_options import filter_options, selected_failures, selection_options
 from celeriac.cli.invocation import Invocation, load_app, notice, suggest_command
 from celeriac.cli.output import as_data
 from celeriac.cli.output.text import counted
-from celeriac.operations import Operations
+from celeriac.operations import FailureFilter, Operations
 
 _EPILOG = """
 \b
@@ -45,17 +45,17 @@ def _open(invocation: Invocation) -> Operations:
 @filter_options
 @_AS_JSON
 @click.pass_context
-def failures(ctx: click.Context, /, **params: Any) -> int | None:
+def failures(ctx: click.Context, /, wanted: FailureFilter, wants_json: bool) -> int | None:
     """Show failed tasks and dead letters, grouped by task, exception and raising line."""
     if ctx.invoked_subcommand is not None:
-        if any(value not in {None, False} for value in params.values()):  # a filter must never be ignored
+        has_filter = any(value not in {None, False} for value in astuple(wanted))
+        if has_filter or wants_json:  # a filter must never be ignored
             raise click.UsageError(f"put the options after `{ctx.invoked_subcommand}`", ctx)
         return None
     invocation: Invocation = ctx.obj
-    selection = read_filter(params)
-    summary = _open(invocation).failures.groups(selection, scanned_max=None)
+    summary = _open(invocation).failures.groups(wanted, scanned_max=None)
     warn_of_unreadable(summary.unreadable)
-    if params["wants_json"]:
+    if wants_json:
         groups = [as_data.failure_group_to_dict(group) for group in summary.groups]
         click.echo(as_data.dump({"groups": groups, "totals": asdict(summary.totals)}))
         return 0
@@ -67,7 +67,7 @@ def failures(ctx: click.Context, /, **params: Any) -> int | None:
         click.echo(f"{counted(total, 'task')} in {counted(len(summary.groups), 'group')}.")
         click.echo(f"To run a group again: {suggest_command('retry --group GROUP')}")
     else:
-        click.echo("No failures." if selection == type(selection)() else "No matching failures.")
+        click.echo("No failures." if wanted == FailureFilter() else "No matching failures.")
     if dropped := summary.totals.dropped:
         click.echo(f"Dropped so far for lack of room: {dropped:,} (task_failure_count_max, task_failure_bytes_max).")
     if not load_app(invocation).conf["task_keep_failures"]:
@@ -81,13 +81,13 @@ def failures(ctx: click.Context, /, **params: Any) -> int | None:
 @click.option("--ids", "wants_ids", is_flag=True, help="Print only the ids, for `retry -`.")
 @_AS_JSON
 @click.pass_obj
-def list_tasks(invocation: Invocation, /, **params: Any) -> int:
+def list_tasks(invocation: Invocation, /, wanted: FailureFilter, limit: int, wants_ids: bool, wants_json: bool) -> int:
     """List the tasks themselves, newest first."""
-    page = _open(invocation).failures.list(read_filter(params), limit=params["limit"] or None, scanned_max=None)
+    page = _open(invocation).failures.list(wanted, limit=limit or None, scanned_max=None)
     warn_of_unreadable(page.unreadable)
-    if params["wants_json"]:
+    if wants_json:
         click.echo(as_data.dump([as_data.dead_letter_to_dict(each) for each in page.tasks]))
-    elif params["wants_ids"]:
+    elif wants_ids:
         click.echo("".join(f"{each.message.id}\n" for each in page.tasks), nl=False)
     elif not page.tasks:
         click.echo("No matching failures.")
@@ -104,8 +104,10 @@ def list_tasks(invocation: Invocation, /, **params: Any) -> int:
 @selection_options
 @bulk_options
 @click.pass_obj
-def delete(invocation: Invocation, /, **params: Any) -> int:
+def delete(
+    invocation: Invocation, /, ids: Sequence[str], wanted: FailureFilter, everything: bool, bulk: BulkOptions
+) -> int:
     """Delete failures and dead letters permanently. Use - to read ids from standard input."""
-    selection = selected_failures(params)
+    selection = selected_failures(ids, wanted, everything=everything)
     action = open_operations(load_app(invocation)).failures.deleting(selection)
-    return run_bulk(action, BulkWords("Delete", "Deleted", "task"), params, must_confirm=not params["ids"])
+    return run_bulk(action, BulkWords("Delete", "Deleted", "task"), bulk, must_confirm=not ids)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Sequence
 
 import click
 
@@ -11,7 +11,7 @@ from celeriac.cli.command import OverridableCommand
 from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app, load_tasks
-from celeriac.cli.serving import read_access, server_options
+from celeriac.cli.serving import ServerOptions, read_access, server_options
 from celeriac.web.security import serve
 
 _EPILOG = """
@@ -44,23 +44,25 @@ The gateway describes its endpoints at /openapi.json.
 )
 @server_options(8008)
 @click.pass_obj
-def gateway(invocation: Invocation, /, **params: Any) -> int:
+def gateway(
+    invocation: Invocation, /, expose: Sequence[Sequence[str]], tracebacks: bool, key_ttl: int, server: ServerOptions
+) -> int:
     """Serve an HTTP and JSON interface for calling tasks, reading results and cancelling tasks."""
-    access = read_access(params)
-    expose = [name for names in params["expose"] for name in names]
-    if not expose and not access.read_only:
+    access = read_access(server)
+    patterns = [name for names in expose for name in names]
+    if not patterns and not access.read_only:
         raise CommandError("No task is exposed.", "Name the tasks that clients may call with --expose.", EXIT_USAGE)
     from celeriac.web.gateway import exposed_tasks, gateway_app  # imports Starlette
 
     app = load_app(invocation)
     with cwd_in_path():
         load_tasks(app)  # first, to report an import error with a hint
-        names = list(exposed_tasks(app, expose))
+        names = list(exposed_tasks(app, patterns))
 
         def announce(url: str) -> None:
             if not invocation.quiet:
                 click.echo(f"Gateway at {url} for: {', '.join(names) or 'results only'}", err=True)
 
-        asgi_app = gateway_app(app, names, access=access, tracebacks=params["tracebacks"], key_ttl_s=params["key_ttl"])
-        serve(asgi_app, params["host"], params["port"], access=access, on_listening=announce)
+        asgi_app = gateway_app(app, names, access=access, tracebacks=tracebacks, key_ttl_s=key_ttl)
+        serve(asgi_app, server.host, server.port, access=access, on_listening=announce)
     return 0

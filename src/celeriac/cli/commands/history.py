@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import closing
 from datetime import datetime
-from typing import Any
+from typing import TYPE_CHECKING
 
 import click
 import msgspec
@@ -21,7 +21,11 @@ from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app, suggest_command
 from celeriac.cli.output import as_data
 from celeriac.cli.output.text import one_line
+from celeriac.cli.typed_options import pass_group
 from celeriac.operations.state_words import state_word
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
 
 _STATES = ("SUCCESS", "FAILURE", "RETRY", "REVOKED", "IGNORED", "INTERRUPTED", "SUSPENDED")
 _STATE_CHOICE = cli_params.StateChoice({state_word(state): state for state in _STATES})
@@ -37,6 +41,19 @@ Exit code: 0, or 1 if ID has no run.
 """
 
 
+class _Filters(msgspec.Struct, frozen=True):
+    """The options that select runs. None stands for one that was not given."""
+
+    name: str | None = None
+    state: str | None = None
+    queue: str | None = None
+    worker: str | None = None
+    release: str | None = None
+    search: str | None = None
+    since_at: float | None = None
+    before_at: float | None = None
+
+
 @click.command(cls=CliCommand, epilog=_EPILOG)
 @click.argument("task_id", metavar="[ID]", required=False)
 @click.option("--task", "name", metavar="NAME", help="List only this task.")
@@ -48,20 +65,15 @@ Exit code: 0, or 1 if ID has no run.
 @click.option("--since", "since_at", metavar="TIME", type=cli_params.SINCE, help="An age such as 15m, or a time.")
 @paging_options("List runs that ended before this time.")
 @click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
+@pass_group("wanted", _Filters)
 @click.pass_obj
-def history(invocation: Invocation, /, task_id: str | None, limit: int, wants_json: bool, **conditions: Any) -> int:
+def history(invocation: Invocation, /, task_id: str | None, wanted: _Filters, limit: int, wants_json: bool) -> int:
     """List finished runs, the newest first, or show all runs of the task ID."""
-    if task_id is not None and any(value is not None for value in conditions.values()):
+    if task_id is not None and wanted != _Filters():
         raise CommandError("An id and filters cannot be combined.", "Pass either an id or filters.", EXIT_USAGE)
     with closing(load_app(invocation)) as app, cwd_in_path():
         if task_id is None:
-            before_at = conditions.pop("before_at")
-            conditions["text"] = conditions.pop("search")
-            if conditions["queue"]:
-                conditions["queue"] = app._celeriac.router().name_of(conditions["queue"])
-            pages = read_pages(
-                lambda size, at: app._celeriac.history.search(limit=size, before_at=at, **conditions), limit, before_at
-            )
+            pages = _search(app, wanted, limit)
             page = RunPage([run for each in pages for run in each.runs], pages[-1].next_before_at)
             warn_of_unreadable(sum(each.unreadable for each in pages))
         else:
@@ -82,6 +94,27 @@ def history(invocation: Invocation, /, task_id: str | None, limit: int, wants_js
     if has_history and not (wants_json or page.runs or page.next_before_at):
         click.echo("No runs match.")
     return 0
+
+
+def _search(app: Celeriac, wanted: _Filters, limit: int) -> list[RunPage]:
+    queue = wanted.queue
+    if queue:
+        queue = app._celeriac.router().name_of(queue)
+
+    def read(size: int, before_at: float | None) -> RunPage:
+        return app._celeriac.history.search(
+            limit=size,
+            name=wanted.name,
+            state=wanted.state,
+            queue=queue,
+            worker=wanted.worker,
+            release=wanted.release,
+            text=wanted.search,
+            since_at=wanted.since_at,
+            before_at=before_at,
+        )
+
+    return read_pages(read, limit, wanted.before_at)
 
 
 def _show(invocation: Invocation, runs: Sequence[TaskRun], *, is_full: bool) -> None:

@@ -6,7 +6,7 @@ import re
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Literal
 
 import click
 from msgspec import to_builtins
@@ -111,11 +111,18 @@ def show(invocation: Invocation, /, name: str, values: Sequence[str], wants_json
 @click.option("--max-concurrency", type=_concurrency, metavar="N", help="Runs at once, or unlimited.")
 @_key_option
 @click.pass_obj
-def set_limit(invocation: Invocation, /, name: str, values: Sequence[str], **amounts: Any) -> None:
+def set_limit(
+    invocation: Invocation,
+    /,
+    name: str,
+    rate: str | None,
+    max_concurrency: int | Literal["unlimited"] | None,
+    values: Sequence[str],
+) -> None:
     """Change what a limit allows, for one key or for all."""
     with _limits(invocation) as operations:
         key = _key(operations.get(name), values)
-        operations.set(name, key=key, **amounts)
+        operations.set(name, key=key, rate=rate, max_concurrency=max_concurrency)
         _show(invocation, [(operations.get(name), operations.use(name, key))])
 
 

@@ -5,11 +5,12 @@ from __future__ import annotations
 import sys
 import time
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing
-from typing import Any
 
 import click
+from msgspec import Struct
+from msgspec.structs import asdict, astuple
 
 from celeriac._core.control.move_marks import refuse_marked
 from celeriac._core.model.errors import ImproperlyConfigured
@@ -20,6 +21,7 @@ from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.filters import names_option
 from celeriac.cli.invocation import Invocation, load_app
 from celeriac.cli.output.text import counted
+from celeriac.cli.typed_options import pass_group
 from celeriac.operations.migrate.copying import Tally
 from celeriac.operations.migrate.handover import hand_over_state
 from celeriac.operations.migrate.run import MoveRefused, StoreMove, Survey, unmark
@@ -38,8 +40,17 @@ Stop all workers and schedulers before moving everything. If the command is inte
 Without -a, the messages then also stay in the source, and run twice if workers consume from both.
 The exit code is 1 if the source has messages that could not be reached, such as those of a paused queue.
 """
-_SELECTING = ("ack_messages", "queues", "tasks", "limit", "forever")
 _PROGRESS_S = 1.0
+
+
+class _MessageOptions(Struct, frozen=True):
+    """The options that imply ``--messages-only``, named as the keyword arguments of `migrate_tasks`."""
+
+    ack_messages: bool
+    queues: str | None
+    tasks: Sequence[str] | None
+    limit: int | None
+    forever: bool
 
 
 @click.command(cls=CliCommand, epilog=_EPILOG)
@@ -63,26 +74,37 @@ _PROGRESS_S = 1.0
     help="With --messages-only, stop after this long without one. [default: 1]",
 )
 @click.option("-F", "--forever", is_flag=True, help="Keep migrating new messages until interrupted.")
+@pass_group("messages", _MessageOptions)
 @click.pass_obj
-def migrate(invocation: Invocation, /, source: str, destination: str | None, **params: Any) -> int:
+def migrate(
+    invocation: Invocation,
+    /,
+    source: str,
+    destination: str | None,
+    dry_run: bool,
+    yes: bool,
+    unmarks: bool,
+    messages_only: bool,
+    messages: _MessageOptions,
+    timeout: float,
+) -> int:
     """Move everything in the store at the URL SOURCE to the one at DESTINATION, or only its waiting messages."""
     app = load_app(invocation)
-    selection = {name: params[name] for name in _SELECTING}
-    wants_messages = params["messages_only"] or any(selection.values())
+    wants_messages = messages_only or any(astuple(messages))
     try:
-        if params["unmarks"]:
-            if destination is not None or wants_messages or params["dry_run"]:
+        if unmarks:
+            if destination is not None or wants_messages or dry_run:
                 raise click.UsageError("--unmark takes one URL and no other option.")
             return _unmark(app, source)
         if destination is None:
             raise click.UsageError("Missing argument 'DESTINATION'.")
         if not wants_messages and can_move(app.conf, source, destination):
             with ExitStack() as stack:
-                return _move(StoreMove(app, source, destination, stack), params, is_quiet=invocation.quiet)
-        if params["dry_run"]:
+                move = StoreMove(app, source, destination, stack)
+                return _move(move, dry_run=dry_run, yes=yes, is_quiet=invocation.quiet)
+        if dry_run:
             raise click.UsageError("--dry-run does not apply when only messages are moved; see `celeriac queues`.")
-        callback = None if invocation.quiet else _show
-        return _move_messages(app, source, destination, callback=callback, timeout=params["timeout"], **selection)
+        return _move_messages(app, source, destination, messages, timeout_s=timeout, is_quiet=invocation.quiet)
     except MoveRefused as exc:
         raise CommandError(f"Cannot migrate: {exc}.") from exc
     except ValueError as exc:
@@ -98,8 +120,8 @@ def _unmark(app: Celeriac, url: str) -> int:
     return 0
 
 
-def _move(move: StoreMove, params: Mapping[str, Any], *, is_quiet: bool) -> int:
-    if not params["dry_run"]:
+def _move(move: StoreMove, *, dry_run: bool, yes: bool, is_quiet: bool) -> int:
+    if not dry_run:
         move.require_unused()
         move.recover_claims()
     survey = move.survey()
@@ -117,10 +139,10 @@ def _move(move: StoreMove, params: Mapping[str, Any], *, is_quiet: bool) -> int:
     if survey.conflicts and not move.is_complete:
         hint = "Choose an empty destination, or delete these there."
         raise CommandError("The destination has other records of these names.", hint, details=_listed(survey.conflicts))
-    if params["dry_run"]:
+    if dry_run:
         _report_left(survey if move.is_complete else Survey(unsupported=survey.unsupported))
         return 0
-    if sys.stdin.isatty() and not params["yes"]:
+    if sys.stdin.isatty() and not yes:
         click.confirm("Workers will refuse the source from now on. Move?", abort=True)
     copied = Counter[str]()
     shown_at = time.monotonic()
@@ -160,20 +182,23 @@ def _listed(tallies: Mapping[str, Tally]) -> str:
     return "\n".join(lines)
 
 
-def _move_messages(app: Celeriac, source: str, destination: str, **params: Any) -> int:
-    is_selection = any(params[name] is not None for name in ("queues", "tasks", "limit"))
+def _move_messages(
+    app: Celeriac, source: str, destination: str, messages: _MessageOptions, *, timeout_s: float, is_quiet: bool
+) -> int:
+    is_selection = any(value is not None for value in (messages.queues, messages.tasks, messages.limit))
     # Celery's tables are no broker of ours, so they have no state.
-    if params["ack_messages"] and not is_selection and not has_kombu_tables(app.conf, source):
+    if messages.ack_messages and not is_selection and not has_kombu_tables(app.conf, source):
         _hand_over(app, source, destination)
-    state = migrate_tasks(source, destination, app=app, **params)
+    callback = None if is_quiet else _show
+    state = migrate_tasks(source, destination, app=app, callback=callback, timeout=timeout_s, **asdict(messages))
     if source != destination:
         click.echo("Only messages were migrated. Any results, state and dead letters stay where they are.", err=True)
-    is_move = params["ack_messages"]
+    is_move = messages.ack_messages
     click.echo(f"{'Moved' if is_move else 'Copied'} {counted(state.count, 'message')}.")
     if is_move and state.delayed:
         text = f"Delayed messages left in the source: {state.delayed:,}. Add -F to move each one when it is due."
         click.echo(text, err=True)
-    has_reached_limit = params["limit"] and state.count >= params["limit"]
+    has_reached_limit = messages.limit and state.count >= messages.limit
     if not has_reached_limit:
         _report_missed(state)
     return 0

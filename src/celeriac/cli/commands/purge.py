@@ -6,7 +6,6 @@ import shlex
 import sys
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
-from typing import Any
 
 import click
 
@@ -14,12 +13,13 @@ from celeriac._core.model.errors import CeleriacError
 from celeriac.app.base import Celeriac
 from celeriac.beat.store import ScheduleStore
 from celeriac.cli.admin import open_operations
-from celeriac.cli.command import CliCommand
+from celeriac.cli.command import CliCommand, without_none
 from celeriac.cli.confirm import confirm
 from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.filters import names_option
 from celeriac.cli.invocation import Invocation, load_app
 from celeriac.cli.output.text import counted, one_line
+from celeriac.cli.typed_options import CommandOptions, pass_options
 from celeriac.operations.deployment.clearing import StoreClearing
 from celeriac.operations.waiting.durable_messages import may_have_waiting_tasks
 
@@ -42,6 +42,17 @@ exit code is 1.
 """
 
 
+class _PurgeOptions(CommandOptions, frozen=True):
+    """The options of ``purge``."""
+
+    force: bool = False
+    queues: Sequence[str] | None = None
+    exclude_queues: Sequence[str] | None = None
+    everything: bool = False
+    dry_run: bool = False
+    confirm: Sequence[str] = ()
+
+
 @click.command(cls=CliCommand, epilog=_EPILOG)
 @click.option("-f", "--force", is_flag=True, help="Do not ask for confirmation.")
 @names_option("-Q", "--queues", help="Queues to purge. [default: all configured queues]")
@@ -51,23 +62,24 @@ exit code is 1.
 @click.option(
     "--confirm", multiple=True, metavar="STORE", help="With --everything: a store's name, instead of typing it."
 )
+@pass_options(_PurgeOptions)
 @click.pass_obj
-def purge(invocation: Invocation, /, **params: Any) -> int:
+def purge(invocation: Invocation, /, options: _PurgeOptions) -> int:
     """Delete all ready and delayed messages from the queues. This cannot be undone."""
     app = load_app(invocation)
-    if params["everything"]:
-        if params["force"] or params["queues"] is not None or params["exclude_queues"] is not None:
+    if options.everything:
+        if options.force or options.queues is not None or options.exclude_queues is not None:
             raise click.UsageError("--everything takes no -f, -Q or -X. Confirm it with --confirm STORE.")
-        return _purge_everything(app, params["confirm"], is_dry_run=params["dry_run"])
-    if params["dry_run"] or params["confirm"]:
+        return _purge_everything(app, options.confirm, is_dry_run=options.dry_run)
+    if options.dry_run or options.confirm:
         raise click.UsageError("--dry-run and --confirm need --everything. To count messages, use `celeriac queues`.")
-    chosen = {name: params[name] for name in ("queues", "exclude_queues") if params[name]}
+    chosen = without_none({"queues": options.queues or None, "exclude_queues": options.exclude_queues or None})
     names = app._celeriac.worker_config(**chosen).queues  # those that a worker with these options would consume from
     queues = open_operations(app).queues
     waiting = {depth.queue: depth.waiting for depth in queues.list()}
     if may_have_waiting_tasks(app):
         click.echo(_NO_CLEAN_UP, err=True)
-    if not params["force"]:
+    if not options.force:
         total = sum(waiting.get(name, 0) for name in names)
         confirm(f"Permanently delete {counted(total, 'message')} from {', '.join(names)}?", "-f")
     # Count before and after, because a task may enter or leave the delay queues meanwhile, or be between two of them.
@@ -75,7 +87,7 @@ def purge(invocation: Invocation, /, **params: Any) -> int:
     count = sum(queues.purge(name) for name in names)
     unreached = max(unreached, queues.count_shared_delayed())
     click.echo(f"Deleted {counted(count, 'message')} from {', '.join(names)}.")
-    _report_skipped({name: number for name, number in waiting.items() if number and name not in names}, params)
+    _report_skipped({name: number for name, number in waiting.items() if number and name not in names}, options)
     if remains := _contents(app, names):
         click.echo(f"These remain: {remains}.", err=True)
         if app._celeriac.operations.servers.broker_facts().is_movable:
@@ -156,9 +168,9 @@ def _confirm_stores(names: Collection[str], confirmed: Collection[str]) -> None:
         raise CommandError("Nothing was deleted: the name of each store is needed.", hint, EXIT_USAGE)
 
 
-def _report_skipped(others: dict[str, int], params: dict[str, Any]) -> None:
+def _report_skipped(others: dict[str, int], options: _PurgeOptions) -> None:
     """Report non-empty queues that were skipped because the app does not configure them."""
-    if others and not params["queues"] and not params["exclude_queues"]:
+    if others and not options.queues and not options.exclude_queues:
         click.echo(
             f"Skipped queues that the app does not configure: {', '.join(others)}. Purge them with -Q.", err=True
         )

@@ -12,7 +12,7 @@ import click
 from celeriac._core.model.advice.shell import quote
 from celeriac.cli import params as cli_params
 from celeriac.cli.admin import open_operations
-from celeriac.cli.bulk import BulkWords, bulk_options, read_selection, run_bulk, warn_of_unreadable
+from celeriac.cli.bulk import BulkOptions, BulkWords, bulk_options, read_selection, run_bulk, warn_of_unreadable
 from celeriac.cli.command import CliCommand, CliGroup
 from celeriac.cli.failure import EXIT_UNAVAILABLE, CommandError
 from celeriac.cli.filters import match_option, names_option
@@ -20,6 +20,7 @@ from celeriac.cli.hand_back import run_hand_back
 from celeriac.cli.invocation import Invocation, load_app, load_tasks, suggest_command
 from celeriac.cli.output import as_data
 from celeriac.cli.output.text import counted, without_controls
+from celeriac.cli.typed_options import pass_group
 from celeriac.operations import DeadLetterFilter, NotFound, Operations, QueueCounts, WaitingFilter
 
 if TYPE_CHECKING:
@@ -207,7 +208,8 @@ def _show_paused_keys(operations: Operations, queue: str) -> None:
 
 
 def _waiting_options(command: Any) -> Any:
-    """Add the argument QUEUE and the options of a `WaitingFilter`."""
+    """Add the argument QUEUE and the options of a `WaitingFilter`, which is passed as `wanted`."""
+    command = pass_group("wanted", WaitingFilter)(command)
     for option in (
         click.option("--state", type=_STATE_CHOICE, help="Only tasks in this state."),
         _MATCH,
@@ -216,10 +218,6 @@ def _waiting_options(command: Any) -> Any:
     ):
         command = option(command)
     return command
-
-
-def _waiting_filter(params: dict[str, Any]) -> WaitingFilter:
-    return WaitingFilter(state=params["state"], task=params["task"], search=params["search"])
 
 
 def _open_queue(invocation: Invocation, queue: str) -> Operations:
@@ -245,13 +243,20 @@ _WHOLE = click.option("--whole", is_flag=True, help="Read the whole queue, even 
 @_WHOLE
 @_AS_JSON
 @click.pass_obj
-def search(invocation: Invocation, /, queue: str, limit: int, **params: Any) -> int:
+def search(
+    invocation: Invocation,
+    /,
+    queue: str,
+    wanted: WaitingFilter,
+    limit: int,
+    cursor: str | None,
+    whole: bool,
+    wants_json: bool,
+) -> int:
     """List the waiting and delayed tasks in QUEUE that match, page by page."""
-    page = _open_queue(invocation, queue).queues.search(
-        queue, _waiting_filter(params), limit=limit or None, cursor=params["cursor"], whole=params["whole"]
-    )
+    page = _open_queue(invocation, queue).queues.search(queue, wanted, limit=limit or None, cursor=cursor, whole=whole)
     warn_of_unreadable(page.unreadable)
-    if params["wants_json"]:
+    if wants_json:
         tasks = [as_data.message_to_dict(one) for one in page.tasks]
         click.echo(
             as_data.dump(
@@ -278,13 +283,22 @@ def search(invocation: Invocation, /, queue: str, limit: int, **params: Any) -> 
 @_WHOLE
 @_AS_JSON
 @click.pass_obj
-def count(invocation: Invocation, /, queue: str, by: str | None, limit: int, **params: Any) -> int:
+def count(
+    invocation: Invocation,
+    /,
+    queue: str,
+    wanted: WaitingFilter,
+    by: str | None,
+    limit: int,
+    whole: bool,
+    wants_json: bool,
+) -> int:
     """Count the waiting and delayed tasks in QUEUE by task, or by an argument."""
-    found = _open_queue(invocation, queue).queues.count(queue, _waiting_filter(params), by=by, whole=params["whole"])
+    found = _open_queue(invocation, queue).queues.count(queue, wanted, by=by, whole=whole)
     warn_of_unreadable(found.unreadable)
     shown = [*found.counts.items()][: limit or None]
     total = sum(found.counts.values())
-    if params["wants_json"]:
+    if wants_json:
         rows = [{"value": value, "count": number} for value, number in shown]
         click.echo(
             as_data.dump({"counts": rows, "total": total, "examined": found.examined, "is_sample": found.is_sample})
@@ -313,40 +327,61 @@ def _waiting_action(command: Any) -> Any:
     return _waiting_options(click.argument("ids", nargs=-1, metavar="[ID]... | -")(command))
 
 
-def _waiting_selection(params: dict[str, Any]) -> list[str] | WaitingFilter:
-    return read_selection(params, _waiting_filter(params), "--task, --match, --state")
+def _waiting_selection(ids: Sequence[str], wanted: WaitingFilter, *, everything: bool) -> list[str] | WaitingFilter:
+    return read_selection(ids, wanted, "--task, --match, --state", everything=everything)
 
 
 @queues.command(cls=CliCommand)
 @click.option("--to", required=True, metavar="QUEUE", help="The queue to move them to.")
 @_waiting_action
 @click.pass_obj
-def move(invocation: Invocation, /, queue: str, to: str, **params: Any) -> int:
+def move(
+    invocation: Invocation,
+    /,
+    queue: str,
+    to: str,
+    ids: Sequence[str],
+    wanted: WaitingFilter,
+    everything: bool,
+    bulk: BulkOptions,
+) -> int:
     """Move waiting and delayed tasks from QUEUE to another queue."""
-    action = _open_queue(invocation, queue).queues.moving(queue, _waiting_selection(params), to=to)
-    return run_bulk(action, BulkWords("Move", "Moved", "task"), params, must_confirm=not params["ids"])
+    action = _open_queue(invocation, queue).queues.moving(
+        queue, _waiting_selection(ids, wanted, everything=everything), to=to
+    )
+    return run_bulk(action, BulkWords("Move", "Moved", "task"), bulk, must_confirm=not ids)
 
 
 @queues.command(cls=CliCommand)
 @_waiting_action
 @click.pass_obj
-def delete(invocation: Invocation, /, queue: str, **params: Any) -> int:
+def delete(
+    invocation: Invocation,
+    /,
+    queue: str,
+    ids: Sequence[str],
+    wanted: WaitingFilter,
+    everything: bool,
+    bulk: BulkOptions,
+) -> int:
     """Delete waiting and delayed tasks of QUEUE. They and the rest of their workflows end as cancelled."""
-    action = _open_queue(invocation, queue).queues.deleting(queue, _waiting_selection(params))
-    return run_bulk(action, BulkWords("Delete", "Deleted", "task"), params, must_confirm=not params["ids"])
+    action = _open_queue(invocation, queue).queues.deleting(
+        queue, _waiting_selection(ids, wanted, everything=everything)
+    )
+    return run_bulk(action, BulkWords("Delete", "Deleted", "task"), bulk, must_confirm=not ids)
 
 
 @queues.command(cls=CliCommand)
 @click.argument("queue")
 @bulk_options
 @click.pass_obj
-def flatten(invocation: Invocation, /, queue: str, **params: Any) -> int:
+def flatten(invocation: Invocation, /, queue: str, bulk: BulkOptions) -> int:
     """On Redis, move the tasks of QUEUE that wait by key to its list, so that Celery's workers see them."""
     try:
         action = _open_queue(invocation, queue).queues.flattening(queue)
     except NotImplementedError as exc:
         raise CommandError(f"Nothing was changed: {exc}.", "Let the queue drain instead.", EXIT_UNAVAILABLE) from exc
-    return run_bulk(action, BulkWords("Flatten", "Flattened", "task"), params)
+    return run_bulk(action, BulkWords("Flatten", "Flattened", "task"), bulk)
 
 
 @queues.command("hand-back", cls=CliCommand)
@@ -355,21 +390,32 @@ def flatten(invocation: Invocation, /, queue: str, **params: Any) -> int:
 @click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
 @click.option("--force", is_flag=True, help="Also hand back the tasks that Celery cannot run as they were meant.")
 @_AS_JSON
+@pass_group("bulk", BulkOptions)
 @click.pass_obj
-def hand_back(invocation: Invocation, /, **params: Any) -> int:
+def hand_back(invocation: Invocation, /, names: Sequence[str] | None, force: bool, bulk: BulkOptions) -> int:
     """On Redis, return delayed, claimed and limited tasks to Celery's queues."""
     app = load_app(invocation)
     load_tasks(app)
-    return run_hand_back(open_operations(app), params)
+    return run_hand_back(open_operations(app), names or (), bulk, force=force)
 
 
 @queues.command("run-now", cls=CliCommand)
 @_waiting_action
 @click.pass_obj
-def run_now(invocation: Invocation, /, queue: str, **params: Any) -> int:
+def run_now(
+    invocation: Invocation,
+    /,
+    queue: str,
+    ids: Sequence[str],
+    wanted: WaitingFilter,
+    everything: bool,
+    bulk: BulkOptions,
+) -> int:
     """Run delayed tasks of QUEUE now, or as soon as a worker is free."""
-    action = _open_queue(invocation, queue).queues.running_now(queue, _waiting_selection(params))
-    return run_bulk(action, BulkWords("Run", "Made ready", "delayed task"), params, must_confirm=not params["ids"])
+    action = _open_queue(invocation, queue).queues.running_now(
+        queue, _waiting_selection(ids, wanted, everything=everything)
+    )
+    return run_bulk(action, BulkWords("Run", "Made ready", "delayed task"), bulk, must_confirm=not ids)
 
 
 @queues.command(cls=CliCommand)
@@ -379,42 +425,42 @@ def run_now(invocation: Invocation, /, queue: str, **params: Any) -> int:
 @_LIMIT
 @click.option("--ids", "wants_ids", is_flag=True, help="Print only the ids, for `revive -` and `drop -`.")
 @_AS_JSON
+@pass_group("wanted", DeadLetterFilter)
 @click.pass_obj
-def dead(invocation: Invocation, /, **params: Any) -> int:
+def dead(invocation: Invocation, /, wanted: DeadLetterFilter, limit: int, wants_ids: bool, wants_json: bool) -> int:
     """List dead letters and parked messages with their reasons, newest first."""
-    limit = params["limit"] or None
-    selection = _filter(params)
     app = load_app(invocation)
-    if _report_missing_database(app, params["wants_json"]):
+    if _report_missing_database(app, wants_json):
         return 0
     operations = open_operations(app)
     # Fetch one extra to find out whether there are more.
-    found = operations.dead_letters.search(selection, limit=limit and limit + 1)
+    found = operations.dead_letters.search(wanted, limit=limit + 1 if limit else None)
     warn_of_unreadable(found.unreadable)
     dead_letters = found.tasks
-    shown = dead_letters[:limit]
-    if params["wants_json"]:
+    shown = dead_letters[: limit or None]
+    if wants_json:
         click.echo(as_data.dump([as_data.dead_letter_to_dict(dead_letter) for dead_letter in shown]))
         return 0
-    if params["wants_ids"]:
+    if wants_ids:
         for dead_letter in shown:
             click.echo(without_controls(dead_letter.message.id))
         return 0
     if not shown:
-        click.echo("No dead letters." if selection == DeadLetterFilter() else "No matching dead letters.")
+        click.echo("No dead letters." if wanted == DeadLetterFilter() else "No matching dead letters.")
         return 0
     from celeriac.cli.output.tables import make_display, show_dead_letters
 
     show_dead_letters(make_display(invocation, time.time()), shown)
     if len(dead_letters) > len(shown):
         total = sum(depth.dead + depth.parked for depth in operations.queues.list())
-        count = f"of {total:,} " if selection == DeadLetterFilter() else ""
+        count = f"of {total:,} " if wanted == DeadLetterFilter() else ""
         click.echo(f"Showing the newest {limit} {count}(-n 0 shows all).", err=True)
     return 0
 
 
 def _selection_options(command: Any) -> Any:
-    """Add the options that select dead letters."""
+    """Add the parameters that select dead letters: `ids`, `everything`, and a `DeadLetterFilter` as `wanted`."""
+    command = pass_group("wanted", DeadLetterFilter)(command)
     for option in (
         _MATCH,
         click.option("--task", metavar="NAME", help="Select by task name."),
@@ -430,27 +476,27 @@ def _selection_options(command: Any) -> Any:
 @_selection_options
 @bulk_options
 @click.pass_obj
-def revive(invocation: Invocation, /, **params: Any) -> int:
+def revive(
+    invocation: Invocation, /, ids: Sequence[str], wanted: DeadLetterFilter, everything: bool, bulk: BulkOptions
+) -> int:
     """Retry dead letters and parked messages. Use - to read ids from standard input."""
-    selection = read_selection(params, _filter(params), "--queue, --task, --match")
+    selection = read_selection(ids, wanted, "--queue, --task, --match", everything=everything)
     action = open_operations(load_app(invocation)).dead_letters.retrying(selection)
-    must_confirm = not params["ids"] and sys.stdin.isatty()  # scripts have always called it without a flag
-    return run_bulk(action, BulkWords("Retry", "Retried", "dead letter"), params, must_confirm=must_confirm)
+    must_confirm = not ids and sys.stdin.isatty()  # scripts have always called it without a flag
+    return run_bulk(action, BulkWords("Retry", "Retried", "dead letter"), bulk, must_confirm=must_confirm)
 
 
 @queues.command(cls=CliCommand)
 @_selection_options
 @bulk_options
 @click.pass_obj
-def drop(invocation: Invocation, /, **params: Any) -> int:
+def drop(
+    invocation: Invocation, /, ids: Sequence[str], wanted: DeadLetterFilter, everything: bool, bulk: BulkOptions
+) -> int:
     """Delete dead letters and parked messages permanently. Use - to read ids from standard input."""
-    selection = read_selection(params, _filter(params), "--queue, --task, --match")
+    selection = read_selection(ids, wanted, "--queue, --task, --match", everything=everything)
     action = open_operations(load_app(invocation)).dead_letters.deleting(selection)
-    return run_bulk(action, BulkWords("Delete", "Deleted", "dead letter"), params, must_confirm=not params["ids"])
-
-
-def _filter(params: dict[str, Any]) -> DeadLetterFilter:
-    return DeadLetterFilter(queue=params["queue"], task=params["task"], search=params["search"])
+    return run_bulk(action, BulkWords("Delete", "Deleted", "dead letter"), bulk, must_confirm=not ids)
 
 
 @queues.command(cls=CliCommand)

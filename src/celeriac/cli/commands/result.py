@@ -60,17 +60,18 @@ Exit code: 0 success, 1 the task failed, 75 there is no result (yet), 130 stoppe
 @click.option("-f", "--follow", is_flag=True, help="Print each state, or a progress bar, until the task finishes.")
 @click.option("--json", "wants_json", is_flag=True, help="Print a JSON object, which also keeps control characters.")
 @click.pass_obj
-def result(invocation: Invocation, /, **params: Any) -> int:
+def result(
+    invocation: Invocation, /, task_id: str, traceback: bool, wait_s: float | None, follow: bool, wants_json: bool
+) -> int:
     """Print the return value or the error of the task ID."""
     app = load_app(invocation)
     _require_stored_results(app)
-    handle = app.AsyncResult(params["task_id"])
-    wait_s = params["wait_s"]
-    answer = _follow(handle, wait_s, params["wants_json"]) if params["follow"] else read_result(handle, wait_s)
-    if params["wants_json"]:
+    handle = app.AsyncResult(task_id)
+    answer = _follow(handle, wait_s, wants_json) if follow else read_result(handle, wait_s)
+    if wants_json:
         click.echo(as_json(answer))
         return answer.exit_code
-    print_result(answer, params["traceback"])
+    print_result(answer, traceback)
     if answer.state not in READY_STATES and (members := _count_members(handle)):
         click.echo(format_progress(members), err=True)
     _explain_dead_letter(app, answer)

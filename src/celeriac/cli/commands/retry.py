@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Sequence
 
 import click
 
 from celeriac.cli.admin import open_operations
-from celeriac.cli.bulk import BulkWords, bulk_options, run_bulk
+from celeriac.cli.bulk import BulkOptions, BulkWords, bulk_options, run_bulk
 from celeriac.cli.command import CliCommand
 from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.failure_options import selected_failures, selection_options
 from celeriac.cli.invocation import Invocation, load_app, notice
+from celeriac.operations import FailureFilter
 
 _EPILOG = """
 \b
@@ -37,15 +38,23 @@ A filter or --all skips a called task that its durable task has since repeated, 
 )
 @bulk_options
 @click.pass_obj
-def retry(invocation: Invocation, /, **params: Any) -> int:
+def retry(
+    invocation: Invocation,
+    /,
+    ids: Sequence[str],
+    wanted: FailureFilter,
+    everything: bool,
+    from_step: str | None,
+    bulk: BulkOptions,
+) -> int:
     """Run failed tasks and dead letters again. Use - to read ids from standard input."""
-    selection = selected_failures(params)
+    selection = selected_failures(ids, wanted, everything=everything)
     words = BulkWords("Retry", "Retried", "task")
     operations = open_operations(load_app(invocation))
-    if params["from_step"] is not None:
+    if from_step is not None:
         if not isinstance(selection, list) or len(selection) != 1:
             raise CommandError("--from needs exactly one id.", "Pass the id of a failed durable task.", EXIT_USAGE)
-        return run_bulk(operations.durable.retrying(selection[0], from_step=params["from_step"]), words, params)
-    if not params["ids"] and (reason := operations.servers.why_no_failures()):
+        return run_bulk(operations.durable.retrying(selection[0], from_step=from_step), words, bulk)
+    if not ids and (reason := operations.servers.why_no_failures()):
         notice(invocation, f"Only dead letters are retried, because {reason}.")
-    return run_bulk(operations.failures.retrying(selection), words, params, must_confirm=not params["ids"])
+    return run_bulk(operations.failures.retrying(selection), words, bulk, must_confirm=not ids)

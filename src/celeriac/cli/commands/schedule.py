@@ -9,6 +9,8 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 import click
+from msgspec import Struct
+from msgspec.structs import asdict
 
 from celeriac._core.model.times.iso import moment_at, parse_iso
 from celeriac._core.rules.options import with_reprs
@@ -20,6 +22,7 @@ from celeriac.cli.failure import EXIT_DATA, EXIT_FAILED, EXIT_USAGE, CommandErro
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app, load_tasks, notice, suggest_command
 from celeriac.cli.output import as_data
+from celeriac.cli.typed_options import pass_group
 from celeriac.schedules import solar
 from celeriac.schedules.text import describe_schedule
 
@@ -51,8 +54,29 @@ def _solar(text: str) -> solar:
     return solar(event, float(latitude), float(longitude))
 
 
+class _EntryOptions(Struct, frozen=True):
+    """The options that describe an entry. None stands for one that was not given."""
+
+    every: float | None
+    cron: str | None
+    at: datetime | None
+    solar: solar | None
+    args: list[Any] | None
+    kwargs: dict[str, Any] | None
+    timezone: str | None
+    missed: str | None
+    deadline_s: float | None
+    overlap: str | None
+    jitter_s: float | None
+    expires: float | None
+    queue: str | None
+    priority: int | None
+    options: dict[str, Any] | None
+
+
 def _entry_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options that describe an entry."""
+    """Add the options that describe an entry, and pass them as `described`."""
+    command = pass_group("described", _EntryOptions)(command)
     for option in reversed((
         click.option("--every", type=cli_params.DURATION, metavar="DURATION", help="Run at an interval: 30s, 5m, 2h, 1d."),
         click.option("--cron", metavar="'M H DOM MON DOW'", help="Run at the times of a crontab."),
@@ -74,9 +98,9 @@ def _entry_options(command: Callable[..., Any]) -> Callable[..., Any]:
     return command
 
 
-def _fields(params: dict[str, Any], options: Any = None) -> dict[str, Any]:
+def _fields(described: _EntryOptions, options: Any = None) -> dict[str, Any]:
     """Return the fields that the options give. `options` are the entry's current call options."""
-    fields = without_none(params)
+    fields = without_none(asdict(described))
     given = [fields.pop(name) for name in ("every", "cron", "at", "solar") if name in fields]
     if len(given) > 1:
         raise CommandError("An entry has one schedule.", "Give one of --every, --cron, --at and --solar.", EXIT_USAGE)
@@ -141,13 +165,13 @@ def list_entries(invocation: Invocation, /, wants_json: bool) -> None:
 @_entry_options
 @click.option("--replace", is_flag=True, help="Replace a stored entry of that name. A paused one stays paused.")
 @click.pass_obj
-def add(invocation: Invocation, /, name: str, task: str, **params: Any) -> None:
+def add(invocation: Invocation, /, name: str, task: str, described: _EntryOptions, replace: bool) -> None:
     """Add a periodic task to the store."""
-    fields = _fields(params)
+    fields = _fields(described)
     if "schedule" not in fields:
         raise CommandError("The schedule is missing.", "Give --every, --cron, --at or --solar.", EXIT_USAGE)
     with _schedules(invocation) as schedules:
-        _confirm("Added", schedules.add(name, task, **fields))
+        _confirm("Added", schedules.add(name, task, replace=replace, **fields))
 
 
 @schedule.command(cls=CliCommand)
@@ -155,11 +179,14 @@ def add(invocation: Invocation, /, name: str, task: str, **params: Any) -> None:
 @click.option("--task", metavar="NAME", help="Run this task instead.")
 @_entry_options
 @click.pass_obj
-def edit(invocation: Invocation, /, name: str, **params: Any) -> None:
+def edit(invocation: Invocation, /, name: str, task: str | None, described: _EntryOptions) -> None:
     """Change a periodic task. `remove` undoes the changes to one in the code."""
     with _schedules(invocation) as schedules:
         entry = schedules.get(name).entry
-        _confirm("Changed", schedules.edit(name, **_fields(params, entry and entry.options)))
+        fields = _fields(described, entry and entry.options)
+        if task is not None:
+            fields["task"] = task
+        _confirm("Changed", schedules.edit(name, **fields))
 
 
 @schedule.command(cls=CliCommand)

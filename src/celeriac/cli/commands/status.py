@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -18,6 +19,7 @@ from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app
 from celeriac.cli.output import as_data
 from celeriac.cli.remote import (
+    GivenRemoteOptions,
     NodeReplies,
     RemoteOptions,
     broadcast_command,
@@ -62,24 +64,31 @@ Exit code: 0, or 69 if no nodes replied. With --warnings: 1 if there are any.
 @click.option("--test-warning", is_flag=True, help="Send a test message to each destination of warnings.")
 @click.option("--dismiss", metavar="NODE", multiple=True, help="Stop listing this lost worker. May be repeated.")
 @click.pass_obj
-def status(invocation: Invocation, /, **params: Any) -> int:
+def status(
+    invocation: Invocation,
+    /,
+    given: GivenRemoteOptions,
+    wants_warnings: bool,
+    test_warning: bool,
+    dismiss: Sequence[str],
+) -> int:
     """List the nodes that are online, with their pools and task counts. Warnings go to standard error."""
-    remote = merge_remote_options(params)
+    remote = merge_remote_options(given)
     app = load_app(invocation)
-    if params["test_warning"]:
+    if test_warning:
         return _send_test_warning(app)
-    if params["dismiss"] or params["wants_warnings"]:
+    if dismiss or wants_warnings:
         check_reachable(app, remote)
-    for name in params["dismiss"]:
+    for name in dismiss:
         app._celeriac.operations.workers.dismiss(name)
         click.echo(f"Dismissed {name}.", err=remote.wants_json)
-    if params["wants_warnings"]:
+    if wants_warnings:
         with cwd_in_path():
             warnings = app._celeriac.operations.health.warnings(timeout_s=remote.timeout_s)
         text = "\n".join(each.text for each in warnings) or "No warnings."
         click.echo(as_data.dump(msgspec.to_builtins(warnings)) if remote.wants_json else text)
         return EXIT_FAILED if warnings else 0
-    if params["dismiss"]:
+    if dismiss:
         return 0
     try:
         code = _show_nodes(invocation, app, remote)

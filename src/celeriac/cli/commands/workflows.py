@@ -5,13 +5,13 @@ from __future__ import annotations
 import time
 from contextlib import closing
 from functools import partial
-from typing import Any
 
 import click
 import msgspec
 
 from celeriac._core.model.advice.shell import quote
 from celeriac._core.model.states import PENDING
+from celeriac._core.monitoring.history.workflows import WorkflowState
 from celeriac.cli.admin import paging_options, print_history_hint, print_next_page, read_pages
 from celeriac.cli.command import CliCommand
 from celeriac.cli.failure import EXIT_USAGE, CommandError
@@ -42,30 +42,41 @@ Exit code: 0, or 1 if nothing is known about ID.
 @click.option("--dismiss", is_flag=True, help="Remove the workflow ID from the list. Its failures stay.")
 @click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
 @click.pass_obj
-def workflows(invocation: Invocation, /, task_id: str | None, wants_json: bool, **params: Any) -> int:
+def workflows(
+    invocation: Invocation,
+    /,
+    task_id: str | None,
+    state: WorkflowState | None,
+    before_at: float | None,
+    limit: int,
+    dismiss: bool,
+    wants_json: bool,
+) -> int:
     """List open and failed workflows, the newest first. The list needs the task history.
 
     With the ID that sending a workflow returned, or that of any of its tasks, show its steps and those that have failed.
     """
     if task_id is None:
-        if params["dismiss"]:
+        if dismiss:
             raise CommandError("--dismiss needs an id.", "Pass the id of a listed workflow.", EXIT_USAGE)
-        _list_workflows(invocation, params, wants_json=wants_json)
-    elif params["state"] or params["before_at"] is not None:
+        _list_workflows(invocation, state, before_at, limit, wants_json=wants_json)
+    elif state or before_at is not None:
         raise CommandError(
             "An id and filters cannot be combined.", "Pass either an id, or --state and --before.", EXIT_USAGE
         )
-    elif params["dismiss"]:
+    elif dismiss:
         _dismiss_workflow(invocation, task_id, wants_json=wants_json)
     else:
         _show_workflow(invocation, task_id, wants_json=wants_json)
     return 0
 
 
-def _list_workflows(invocation: Invocation, params: dict[str, Any], *, wants_json: bool) -> None:
+def _list_workflows(
+    invocation: Invocation, state: WorkflowState | None, before_at: float | None, limit: int, *, wants_json: bool
+) -> None:
     with closing(load_app(invocation)) as app, cwd_in_path():
-        read = partial(app._celeriac.operations.workflows.list, params["state"])
-        pages = read_pages(lambda size, at: read(limit=size, before_at=at), params["limit"], params["before_at"])
+        read = partial(app._celeriac.operations.workflows.list, state)
+        pages = read_pages(lambda size, at: read(limit=size, before_at=at), limit, before_at)
     listed = [each for page in pages for each in page.workflows]
     found = WorkflowPage(listed, pages[-1].next_before_at, pages[0].has_history)
     if wants_json:
@@ -73,7 +84,7 @@ def _list_workflows(invocation: Invocation, params: dict[str, Any], *, wants_jso
     if not found.has_history:
         print_history_hint()
     if not wants_json:
-        _show_list(invocation, found, params["state"])
+        _show_list(invocation, found, state)
 
 
 def _dismiss_workflow(invocation: Invocation, task_id: str, *, wants_json: bool) -> None:

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, get_args
 
 import click
+from msgspec import Struct
 
 from celeriac._core.model.errors import CeleriacWarning
 from celeriac.cli.command import CliCommand
@@ -27,6 +28,7 @@ from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation
 from celeriac.cli.output.as_data import dump
 from celeriac.cli.output.text import counted, in_clauses
+from celeriac.cli.typed_options import pass_group
 
 if TYPE_CHECKING:
     from celeriac.cli.commands.doctor.app_checks import Loaded
@@ -51,6 +53,16 @@ _SKIPPED = frozenset({"node_modules", "site-packages", "build", "__pycache__"})
 _TESTS = frozenset({"test", "tests", "testing"})
 _REQUIRES_CELERY = re.compile(r"celery(?![\w.-])", re.IGNORECASE)
 _GUIDE = 'see "Installing it" in docs/reference/celery/compatibility-package.md'
+
+
+class _ServerChecks(Struct, frozen=True):
+    """The options that say whether and how the servers and the stored work are checked."""
+
+    no_servers: bool
+    timeout_s: float
+    sample: int
+    peek: bool
+    replay: bool
 
 
 @click.command(cls=CliCommand, epilog=_EPILOG)
@@ -78,8 +90,11 @@ _GUIDE = 'see "Installing it" in docs/reference/celery/compatibility-package.md'
 @click.option("--replay", is_flag=True, help="Replay suspended durable tasks. Only their code outside steps runs.")
 @click.option("--strict", is_flag=True, help="Exit with 1 also if there are warnings.")
 @click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
+@pass_group("servers", _ServerChecks)
 @click.pass_obj
-def doctor(invocation: Invocation, /, paths: Sequence[Path], strict: bool, wants_json: bool, **servers: Any) -> int:
+def doctor(
+    invocation: Invocation, /, paths: Sequence[Path], servers: _ServerChecks, strict: bool, wants_json: bool
+) -> int:
     """Check the project in PATHS, the installed packages that depend on Celery, the servers and the stored calls. No task is run."""
     source = Source()
     own = dict.fromkeys(file for path in paths or [Path()] for file in _project_files(path.resolve()))
@@ -88,7 +103,7 @@ def doctor(invocation: Invocation, /, paths: Sequence[Path], strict: bool, wants
     # The project may print, and the findings repeat the warnings with their places.
     with redirect_stdout(sys.stderr), warnings.catch_warnings():
         warnings.simplefilter("ignore", CeleriacWarning)
-        found = list(dict.fromkeys(_check(invocation, source, **servers)))
+        found = list(dict.fromkeys(_check(invocation, source, servers)))
     levels = get_args(Level)
     found.sort(key=lambda one: (levels.index(one.level), one.place is not None, one.place or ()))
     counts = {level: sum(one.level == level for one in found) for level in levels}
@@ -111,9 +126,7 @@ def _as_data(one: Finding) -> dict[str, Any]:
     return {"level": one.level, "check": one.check, "file": file, "line": line, "message": one.message}
 
 
-def _check(
-    invocation: Invocation, source: Source, no_servers: bool, timeout_s: float, **release: Any
-) -> Iterator[Finding]:
+def _check(invocation: Invocation, source: Source, servers: _ServerChecks) -> Iterator[Finding]:
     from celeriac.cli.commands.doctor.alembic_checks import check_alembic
     from celeriac.cli.commands.doctor.app_checks import Loaded, check_servers, check_settings
     from celeriac.cli.commands.doctor.definition_checks import check_definitions, check_sender, check_start
@@ -144,13 +157,15 @@ def _check(
     if loaded.app is None:
         reason = "the app cannot be loaded" if later else "name the app with -A"
         yield Finding("note", "app", f"computed settings, servers and queues were not checked: {reason}")
-    elif not no_servers:
-        later += check_servers(loaded.app, loaded.tasks, source, timeout_s)
+    elif not servers.no_servers:
+        later += check_servers(loaded.app, loaded.tasks, source, servers.timeout_s)
         later += check_file_modes(loaded.app.conf)
         if _can_read_work(loaded, later):
             with cwd_in_path():
                 later += check_start(loaded.app, loaded.tasks)
-                later += check_release(loaded.app, source, **release)
+                later += check_release(
+                    loaded.app, source, sample=servers.sample, peek=servers.peek, replay=servers.replay
+                )
     # A refused name or setting also fails the import or the connection, and is reported once.
     causes = [one for one in found if one.level == "error" and one.place]
     yield from (one for one in later if not any(c.message in one.message or c.place == one.place for c in causes))

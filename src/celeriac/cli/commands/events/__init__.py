@@ -13,11 +13,12 @@ from celeriac._core.logs.setup import LogOptions, report_fatal_error, setup_logs
 from celeriac._core.system.signals import Signals, set_handler
 from celeriac._core.wire.serialization.serializers import JSON
 from celeriac.cli.command import DeferredRun, OverridableCommand
-from celeriac.cli.daemon import daemon_options, daemonize
+from celeriac.cli.daemon import DaemonOptions, daemon_options, daemonize
 from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation
 from celeriac.cli.params import LEVEL
+from celeriac.cli.typed_options import pass_options
 from celeriac.events.messages import Event
 
 if TYPE_CHECKING:
@@ -35,6 +36,18 @@ Examples:
 Workers always send worker events. They send task events when started with -E, or after
 `celeriac control enable_events`. The live table lists its keys. Press Ctrl-C to exit.
 """
+
+
+class _EventsOptions(DaemonOptions, frozen=True):
+    """The options of ``events``."""
+
+    dump: bool = False
+    as_json: bool = False
+    only: str = "#"
+    camera: str | None = None
+    freq: float = 1.0
+    maxrate: str | None = None
+    loglevel: str = "WARNING"
 
 
 @click.command(cls=OverridableCommand, epilog=_EPILOG)
@@ -57,29 +70,30 @@ Workers always send worker events. They send task events when started with -E, o
 @click.option("-l", "--loglevel", type=LEVEL, default="WARNING", metavar="LEVEL", help="Log level, with --logfile.")
 @click.option("-f", "--logfile", metavar="FILE", help="Log file for a camera's output.")
 @daemon_options
+@pass_options(_EventsOptions)
 @click.pass_obj
-def events(invocation: Invocation, /, **params: Any) -> DeferredRun:
+def events(invocation: Invocation, /, options: _EventsOptions) -> DeferredRun:
     """Monitor worker and task events."""
-    if params["detach"] and not params["camera"]:
+    if options.detach and not options.camera:
         raise CommandError("--detach would discard the events.", "Add --camera, or redirect --dump.", EXIT_USAGE)
-    app = daemonize("events", invocation, params)
-    if params["logfile"]:
-        setup_logs(LogOptions(params["loglevel"], params["logfile"], redirect_stdouts=bool(params["camera"])))
-    return DeferredRun(lambda: _watch(invocation, app, params))
+    app, options = daemonize("events", invocation, options)
+    if options.logfile:
+        setup_logs(LogOptions(options.loglevel, options.logfile, redirect_stdouts=bool(options.camera)))
+    return DeferredRun(lambda: _watch(invocation, app, options))
 
 
 @report_fatal_error()
-def _watch(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> int:
+def _watch(invocation: Invocation, app: Celeriac, options: _EventsOptions) -> int:
     app.events.bus()  # report a misconfigured broker now instead of retrying
-    if params["pidfile"] or params["detach"]:
+    if options.pidfile or options.detach:
         set_handler(Signals.SIGTERM, signal.default_int_handler)  # exit normally, which removes the pid file
     try:
-        if params["camera"]:
-            _run_camera(app, params)
-        elif params["dump"] or params["as_json"]:
-            _dump(app, params["only"], as_json=params["as_json"])
+        if options.camera:
+            _run_camera(app, options.camera, options)
+        elif options.dump or options.as_json:
+            _dump(app, options.only, as_json=options.as_json)
         else:
-            _show(invocation, app, params)
+            _show(invocation, app, options)
     except KeyboardInterrupt:
         return 0
     finally:
@@ -103,17 +117,17 @@ def _dump(app: Celeriac, only: str, *, as_json: bool) -> None:
     app.events.Receiver(handlers={"*": print_update}, routing_key=only).capture()
 
 
-def _run_camera(app: Celeriac, params: dict[str, Any]) -> None:
-    make = _camera_class(params["camera"])
+def _run_camera(app: Celeriac, class_path: str, options: _EventsOptions) -> None:
+    make = _camera_class(class_path)
     state = app.events.State()
     try:
-        camera = make(state, freq=params["freq"], maxrate=params["maxrate"])
+        camera = make(state, freq=options.freq, maxrate=options.maxrate)
     except ValueError as exc:
         raise CommandError(
             f"--maxrate: {exc}.", "Use a number per second, or a rate such as 10/m.", EXIT_USAGE
         ) from exc
     with camera:
-        app.events.Receiver(handlers={"*": state.event}, routing_key=params["only"]).capture()
+        app.events.Receiver(handlers={"*": state.event}, routing_key=options.only).capture()
 
 
 def _camera_class(path: str) -> Any:
@@ -127,13 +141,13 @@ def _camera_class(path: str) -> Any:
         ) from exc
 
 
-def _show(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> None:
+def _show(invocation: Invocation, app: Celeriac, options: _EventsOptions) -> None:
     if not sys.stdout.isatty():
         raise CommandError("The live table needs a terminal.", "Use --dump to print one line per event.", EXIT_USAGE)
     from celeriac.cli.commands.events.keys import KeyCommands
     from celeriac.cli.commands.events.live_table import live
 
     state = app.events.State()
-    receiver = app.events.Receiver(handlers={"*": state.event}, routing_key=params["only"])
-    with live(invocation, state, params["freq"], KeyCommands(app, state, receiver.stop)):
+    receiver = app.events.Receiver(handlers={"*": state.event}, routing_key=options.only)
+    with live(invocation, state, options.freq, KeyCommands(app, state, receiver.stop)):
         receiver.capture()

@@ -9,7 +9,7 @@ import socket
 import sys
 import time
 import traceback
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -33,7 +33,7 @@ from celeriac.app.worker_options import queues_of, spawns_all
 from celeriac.cli import params as cli_params
 from celeriac.cli.command import DeferredRun, OverridableCommand, ignored_option, without_none
 from celeriac.cli.commands.worker.probe import Probe
-from celeriac.cli.daemon import daemon_options, daemonize, release_terminal
+from celeriac.cli.daemon import DaemonOptions, daemon_options, daemonize, release_terminal
 from celeriac.cli.extra_settings import read_settings
 from celeriac.cli.failure import EXIT_CONFIG, CommandError
 from celeriac.cli.find_app import cwd_in_path
@@ -41,6 +41,7 @@ from celeriac.cli.invocation import Invocation, is_app_imported, load_app, load_
 from celeriac.cli.node_name import node_name
 from celeriac.cli.output.banner import BannerFacts, format_banner
 from celeriac.cli.pidfile import remove_pidfiles
+from celeriac.cli.typed_options import pass_options
 from celeriac.cli.user_options import user_values
 from celeriac.worker.config import UNREACHABLE, UNREACHABLE_HINT, WorkerConfig, with_pools_of
 from celeriac.worker.launcher import fork_launcher
@@ -67,6 +68,43 @@ rest. Repeat the signal to stop sooner. SIGHUP restarts it. No task is lost, eve
 
 _COUNT = cli_params.OrEmpty(click.IntRange(min=0))
 _SECONDS = cli_params.OrEmpty(click.FloatRange(min=0))
+
+
+class WorkerOptions(DaemonOptions, frozen=True):
+    """The options of ``worker``. None stands for one that was not given, so that the app's setting applies."""
+
+    concurrency: int | str | None = None
+    pool: str | None = None
+    single_process: bool | None = None
+    autoscale: str | None = None
+    autoreload: bool = False
+    async_slots: int | None = None
+    queues: Sequence[str] | None = None
+    exclude_queues: Sequence[str] | None = None
+    include: Sequence[str] | None = None
+    loglevel: str | None = None
+    log_json: bool | None = None
+    time_limit: float | None = None
+    soft_time_limit: float | None = None
+    pool_start_method: str | None = None
+    max_tasks_per_child: int | None = None
+    max_memory_per_child: int | None = None
+    prefetch_multiplier: int | None = None
+    grace: float | None = None
+    task_events: bool | None = None
+    task_history: bool | None = None
+    without_heartbeat: bool | None = None
+    heartbeat_interval: float | None = None
+    gossip: bool | None = None
+    mingle: bool | None = None
+    beat: bool | None = None
+    scheduler: str | None = None
+    schedule_filename: str | None = None
+    http_port: int | None = None
+    http_host: str | None = None
+    purge: bool = False
+    statedb: str | None = None
+    settings: Sequence[str] = ()
 
 
 @click.command(cls=OverridableCommand, epilog=_EPILOG)
@@ -162,27 +200,28 @@ _SECONDS = cli_params.OrEmpty(click.FloatRange(min=0))
 @ignored_option("-O", "--optimization", is_flag=False, why="tasks always go to a free process")
 @ignored_option("--disable-prefetch", why="tasks waiting behind a long task move to a free process automatically")
 @click.argument("settings", nargs=-1, type=click.UNPROCESSED, metavar="[-- SETTING=VALUE ...]")
+@pass_options(WorkerOptions)
 @click.pass_obj
-def worker(invocation: Invocation, /, **params: Any) -> DeferredRun:
+def worker(invocation: Invocation, /, options: WorkerOptions) -> DeferredRun:
     """Start a worker that runs tasks from the queues."""
     # This handler applies until the worker installs its own.
     set_handler(Signals.SIGTERM, _exit_during_startup)
     block(Signals.SIGHUP)  # until the worker can restart
-    extra = read_settings(params["settings"])
-    maybe_patch_concurrency(["--pool", params["pool"] or ""])  # the pool may come from the environment
-    params["loaded_at"] = time.time()
-    if params["autoreload"]:
+    extra = read_settings(options.settings)
+    maybe_patch_concurrency(["--pool", options.pool or ""])  # the pool may come from the environment
+    loaded_at = time.time()
+    if options.autoreload:
         importlib.import_module("celeriac.worker.autoreload").require_watchfiles()
-    with surviving_bad_code(invocation, params):
-        pool = params["pool"] or extra.get("worker_pool")
-        if params["single_process"] or spawns_all(params["pool_start_method"] or extra.get("worker_start")):
+    with surviving_bad_code(invocation, loaded_at, autoreload=options.autoreload):
+        pool = options.pool or extra.get("worker_pool")
+        if options.single_process or spawns_all(options.pool_start_method or extra.get("worker_start")):
             pool = None  # no launcher is needed
-        app = daemonize("worker", invocation, params, load=partial(_load_app, pool), keeps_terminal=True)
+        app, options = daemonize("worker", invocation, options, load=partial(_load_app, pool), keeps_terminal=True)
     app.conf.update(extra)
-    if params["include"]:
-        app.conf["include"] = (*app.conf["include"], *params["include"])
-    params["user_values"] = user_values()
-    return DeferredRun(lambda: _run(invocation, app, params))
+    if options.include:
+        app.conf["include"] = (*app.conf["include"], *options.include)
+    app_options = user_values()
+    return DeferredRun(lambda: _run(invocation, app, options, app_options, loaded_at))
 
 
 def _load_app(pool: object, invocation: Invocation) -> Celeriac:
@@ -218,21 +257,23 @@ def ineffective_options(
         yield "--async-slots", f"this worker has no asyncio pool{how}"
 
 
-def _run(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> int:
+def _run(
+    invocation: Invocation, app: Celeriac, options: WorkerOptions, app_options: Mapping[str, object], loaded_at: float
+) -> int:
     # Keep the directory on the path for the worker's lifetime, so that modules named in settings and imports inside
     # tasks are found as with `python -m celeriac`.
     with cwd_in_path():
-        with surviving_bad_code(invocation, params):
+        with surviving_bad_code(invocation, loaded_at, autoreload=options.autoreload):
             load_tasks(app)  # first, to report an import error with a hint
-            instance = _make_worker(invocation, app, params)
-        config = structs.replace(instance.config, autoreload=params["autoreload"], loaded_at=params["loaded_at"])
+            instance = _make_worker(invocation, app, options, app_options)
+        config = structs.replace(instance.config, autoreload=options.autoreload, loaded_at=loaded_at)
         instance.config = config
         _check_root(config)
-        for option, why in ineffective_options(config, params["concurrency"] or None, params["async_slots"] or None):
+        for option, why in ineffective_options(config, options.concurrency or None, options.async_slots or None):
             notice(invocation, f"{option} has no effect: {why}.")
         # --purge applies only to the first start, not when the worker restarts itself.
         remember_launch(config.workdir)
-        purge = config.queues if params["purge"] and not was_restarted() else None
+        purge = config.queues if options.purge and not was_restarted() else None
 
         gc.collect()  # the garbage of the app's import must not be frozen
         with _lasting_imports():
@@ -318,21 +359,12 @@ def _banner(
     return format_for
 
 
-def _make_worker(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> AppWorker:
-    hostname = node_name(params["hostname"], socket.gethostname())
-    options = without_none(
-        {
-            "hostname": hostname,
-            "loglevel": params["loglevel"],
-            "logfile": params["logfile"],
-            "pool_start_method": params["pool_start_method"],
-            # As in Celery, 0 defers to the setting, in which 0 means no limit.
-            "prefetch_multiplier": params["prefetch_multiplier"] or None,
-            **{name: params[name] for name in _FORWARDED_OPTIONS},
-        }
-    )
-    own = without_none({"grace_s": params["grace"], "log_json": params["log_json"], "log_color": invocation.color})
-    instance = app.Worker(**options, **params.get("user_values", {}))
+def _make_worker(
+    invocation: Invocation, app: Celeriac, options: WorkerOptions, app_options: Mapping[str, object]
+) -> AppWorker:
+    """Return the app's worker. `app_options` are the values of the options in ``app.user_options``."""
+    own = without_none({"grace_s": options.grace, "log_json": options.log_json, "log_color": invocation.color})
+    instance = app.Worker(**_worker_arguments(options), **app_options)
     config = instance.config
     instance.config = structs.replace(
         config,
@@ -344,31 +376,41 @@ def _make_worker(invocation: Invocation, app: Celeriac, params: dict[str, Any]) 
     return instance
 
 
-_FORWARDED_OPTIONS = (
-    "concurrency",
-    "pool",
-    "single_process",
-    "async_slots",
-    "autoscale",
-    "queues",
-    "exclude_queues",
-    "time_limit",
-    "soft_time_limit",
-    "max_tasks_per_child",
-    "max_memory_per_child",
-    "task_events",
-    "task_history",
-    "without_heartbeat",
-    "heartbeat_interval",
-    "gossip",
-    "mingle",
-    "statedb",
-    "http_port",
-    "http_host",
-    "beat",
-    "scheduler",
-    "schedule_filename",
-)
+def _worker_arguments(options: WorkerOptions) -> dict[str, Any]:
+    """Return the keyword arguments of ``app.Worker`` for the options that were given."""
+    return without_none(
+        {
+            "hostname": node_name(options.hostname, socket.gethostname()),
+            "loglevel": options.loglevel,
+            "logfile": options.logfile,
+            "pool_start_method": options.pool_start_method,
+            # As in Celery, 0 defers to the setting, in which 0 means no limit.
+            "prefetch_multiplier": options.prefetch_multiplier or None,
+            "concurrency": options.concurrency,
+            "pool": options.pool,
+            "single_process": options.single_process,
+            "async_slots": options.async_slots,
+            "autoscale": options.autoscale,
+            "queues": options.queues,
+            "exclude_queues": options.exclude_queues,
+            "time_limit": options.time_limit,
+            "soft_time_limit": options.soft_time_limit,
+            "max_tasks_per_child": options.max_tasks_per_child,
+            "max_memory_per_child": options.max_memory_per_child,
+            "task_events": options.task_events,
+            "task_history": options.task_history,
+            "without_heartbeat": options.without_heartbeat,
+            "heartbeat_interval": options.heartbeat_interval,
+            "gossip": options.gossip,
+            "mingle": options.mingle,
+            "statedb": options.statedb,
+            "http_port": options.http_port,
+            "http_host": options.http_host,
+            "beat": options.beat,
+            "scheduler": options.scheduler,
+            "schedule_filename": options.schedule_filename,
+        }
+    )
 
 
 def _describe_app(invocation: Invocation, app: Celeriac) -> str:
@@ -382,7 +424,7 @@ def _backend_address(app: Celeriac) -> str | None:
 
 
 @contextmanager
-def surviving_bad_code(invocation: Invocation, params: dict[str, Any]) -> Iterator[None]:
+def surviving_bad_code(invocation: Invocation, loaded_at: float, *, autoreload: bool) -> Iterator[None]:
     """After a reload, report an error in the block, wait for the next change of the source, and restart.
 
     Errors propagate on the first start, and without ``--autoreload``.
@@ -390,7 +432,7 @@ def surviving_bad_code(invocation: Invocation, params: dict[str, Any]) -> Iterat
     try:
         yield
     except Exception as exc:
-        if not params["autoreload"] or not was_restarted():
+        if not autoreload or not was_restarted():
             raise
         from celeriac.worker.autoreload import wait_for_change
 
@@ -399,7 +441,7 @@ def surviving_bad_code(invocation: Invocation, params: dict[str, Any]) -> Iterat
         else:
             traceback.print_exc()
         click.echo("The worker takes no tasks until a source file changes again.", err=True)
-        wait_for_change(invocation.workdir, params["loaded_at"], files=_files_of(exc))
+        wait_for_change(invocation.workdir, loaded_at, files=_files_of(exc))
         restart_process(runs_exit_handlers=True)
 
 
