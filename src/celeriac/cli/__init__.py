@@ -33,6 +33,7 @@ def main(argv: Sequence[str] | None = None, *, prog_name: str = PROGRAM, app: Ce
     # This must come first: a file or socket opened earlier would get the descriptor of a missing stream.
     open_missing_streams()
     prepare_streams()
+
     _patch_for_pool(sys.argv[1:] if argv is None else argv)
     from celeriac.cli.program import run
 

@@ -105,6 +105,7 @@ def run_bulk(action: BulkAction, words: BulkWords, bulk: BulkOptions, *, must_co
     """
     report = preview = action.preview()
     _warn(preview.warnings)
+
     if preview.count and not bulk.dry_run:
         if not bulk.yes and (must_confirm or (preview.warnings and sys.stdin.isatty())):
             confirm(f"{words.verb} {counted(preview.count, words.noun)}?", "--yes or -f")
@@ -123,6 +124,7 @@ def run_bulk(action: BulkAction, words: BulkWords, bulk: BulkOptions, *, must_co
     else:
         done = f"Would {words.verb.lower()}" if bulk.dry_run else words.done
         click.echo(f"{done} {counted(report.count, words.noun)}.")
+
     if report.count < preview.count and not (report.skipped or late_warnings):
         click.echo(f"The other {preview.count - report.count:,} were no longer there.", err=True)
     if report.skipped:

@@ -77,6 +77,8 @@ class GlobalOptionHint(click.Command):
             if not isinstance(error.__cause__, UnknownPool) or not _names_app(ctx):
                 raise
             self._load_user_options(ctx)  # the app may add the pool's name
+
+        # The app is imported now, so the second attempt knows its options and its pools.
         rest = super().parse_args(ctx, args)
         take_values(ctx)
         return rest

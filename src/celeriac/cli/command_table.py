@@ -65,6 +65,7 @@ class CommandTable(MutableMapping[str, click.Command]):
             return self._added[name]
         if name in self._removed:
             raise KeyError(name)
+
         command: click.Command | None
         if name in _MODULES:
             command = getattr(importlib.import_module(module_of(name)), _MODULES[name])

@@ -108,16 +108,21 @@ def daemonize(
         _switch_interpreter(options.executable)
         if not os.environ.get("C_FAKEFORK"):
             _Detaching.started_fd = daemons.detach()
+
+    # The app is imported before the user changes, and no file is created until after that.
     app = load(invocation)
     missing = [name for name in _FROM_SETTINGS if getattr(options, name) in (None, "")]
     options = replace(options, **{name: app.conf[f"{program}_{name}"] for name in missing})
+
     if options.umask is not None and options.umask != "":
         require_fork("--umask", "set the permissions of the folder, which new files inherit")
         os.umask(umask_of(options.umask))
     change_user(options.uid, options.gid)
+
     node = node_name(options.hostname, socket.gethostname())
     if options.pidfile:
         create_pidfile(app.conf.resolve_path(file_name_of(str(options.pidfile), node, 0)))
+
     if _Detaching.started_fd >= 0:
         if options.logfile:
             path = app.conf.resolve_path(file_name_of(str(options.logfile), node, 0))
@@ -142,11 +147,13 @@ def release_terminal() -> None:
     """Redirect the standard streams and let the foreground process exit with 0. Does nothing unless detaching."""
     if _Detaching.started_fd < 0:
         return
+
     sys.stdout.flush()
     sys.stderr.flush()
     null = os.open(os.devnull, os.O_RDWR)
     for target, source in enumerate((null, null, _Detaching.stderr_fd)):
         os.dup2(source, target)
+
     try:
         os.write(_Detaching.started_fd, b"!")
     except BrokenPipeError:

@@ -76,6 +76,7 @@ def load_command(name: str) -> click.Command | None:
     entry = installed_commands().get(name)
     if entry is None:
         return None
+
     source = f"The command {name} ({entry.value})"
     try:
         command = entry.load()
@@ -88,6 +89,7 @@ def load_command(name: str) -> click.Command | None:
         raise CommandError(
             f"{source} could not be imported: {exc!r}", hint, EXIT_SOFTWARE, user_traceback(exc)
         ) from exc
+
     if not isinstance(command, click.Command):
         raise CommandError(f"{source} is not a click command.", "Decorate it with @click.command().", EXIT_SOFTWARE)
     return command

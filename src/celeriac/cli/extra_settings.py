@@ -48,6 +48,7 @@ def read_settings(arguments: Iterable[str], group: str = "worker") -> dict[str, 
 
     Dots in a key become underscores, and a key that starts with a dot is prefixed with `group`. A value is parsed as
     JSON if possible (8, true, null, ["a"]) and is a string otherwise. A prefix sets the type explicitly: ``(str)8``.
+    So ``worker.prefetch_multiplier=8`` gives ``{"worker_prefetch_multiplier": 8}``.
 
     Raises:
         click.UsageError: An argument is not a valid setting.
@@ -60,6 +61,7 @@ def read_settings(arguments: Iterable[str], group: str = "worker") -> dict[str, 
                 f"{mask_url(argument)!r} is not a setting. After `--` write settings as name=value: "
                 "-- worker.prefetch_multiplier=8"
             )
+
         name = key.strip().lower().replace(".", "_")
         if name.startswith("_"):
             name = f"{group}{name}"
@@ -80,6 +82,7 @@ def _value(key: str, text: str) -> Any:
         except (ValueError, TypeError) as exc:
             detail = f" ({exc})" if shown == typed["value"] else ""  # the exception may quote the value
             raise click.UsageError(f"{argument!r}: {shown!r} is no {kind}{detail}.") from None
+
     if text in {"True", "False", "None"}:
         return {"True": True, "False": False, "None": None}[text]
     try:

@@ -110,6 +110,7 @@ def to_command_error(error: CeleriacError) -> CommandError:
             if dependency is not None and dependency.command:
                 reason = str(error).replace(str(dependency), dependency.reason)
                 return CommandError(" ".join(reason.split()), f"To install it, run: {dependency.command}", exit_code)
+
             has_advice = isinstance(error, OperationalError) and error.has_advice
             if has_advice or "manage.py migrate" in text:  # the message has the next step
                 return CommandError(text, exit_code=exit_code)

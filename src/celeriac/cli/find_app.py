@@ -191,18 +191,22 @@ def _in_module(module: ModuleType) -> Celeriac:
         found = getattr(module, name, None)
         if isinstance(found, Celeriac):
             return found
+
     if hasattr(module, "__path__"):
         below = _app_in_celery_submodule(module)
         if below is not None:
             return below
+
     for value in tuple(vars(module).values()):
         # Check the real type: a proxy such as `current_app` passes isinstance and would create an app.
         if issubclass(type(value), Celeriac):
             assert isinstance(value, Celeriac)
             return value
+
     for value in (*(getattr(module, name, None) for name in _NAMES), *vars(module).values()):
         if _is_celery_app(value):
             return _require_app(value)
+
     create = (
         f"Write `app = Celeriac({module.__name__!r})` in it, or name the app's module and attribute: -A module:name"
     )

@@ -48,6 +48,7 @@ def run_hand_back(operations: Operations, names: Sequence[str], bulk: BulkOption
     except NotImplementedError as exc:
         hint = _ON_RABBITMQ if operations.servers.broker_facts().name == "amqp" else _ELSEWHERE
         raise CommandError(f"Nothing was changed: {exc}.", hint, EXIT_UNAVAILABLE) from exc
+
     try:
         kept = _preview_and_run(action, bulk)
     except WorkersRunning as exc:
@@ -55,6 +56,7 @@ def run_hand_back(operations: Operations, names: Sequence[str], bulk: BulkOption
             f"Stop all Celeriac workers, and run this again. One that was killed counts for {LOST_S:.0f} more seconds."
         )
         raise CommandError(f"Cannot hand back: {exc}.", hint, EXIT_NOT_YET) from exc
+
     if kept:
         hint = "Let a Celeriac worker finish them, or hand them back with --force. --json lists all ids."
         raise CommandError(f"Not handed back: {counted(len(kept), 'task')}.", hint, EXIT_FAILED, _describe(kept))
@@ -65,16 +67,19 @@ def _preview_and_run(action: HandBack, bulk: BulkOptions) -> Sequence[KeptTask]:
     is_dry_run = bulk.dry_run
     if not is_dry_run:
         action.require_no_workers()
+
     preview = action.preview()
     _show(preview)
     count = preview.counts.total()
     kept = preview.kept
+
     if not is_dry_run:
         if (count or preview.obsolete) and not bulk.yes:
             confirm(f"Hand {counted(count, 'task')} back to Celery?", "--yes")
         count = _run(action, count)
         action.require_no_workers()  # one may have started meanwhile
         kept = action.preview().kept
+
     if bulk.wants_json:
         counts = {"dry_run": is_dry_run, "count": count, "obsolete": preview.obsolete}
         click.echo(as_data.dump({**counts, "kept": msgspec.to_builtins(kept)}))

@@ -66,6 +66,7 @@ def _import_app(invocation: Invocation) -> Celeriac:
         return invocation.app
     if not invocation.app_path:
         return _default_app(invocation)
+
     from celeriac.cli.find_app import AppNotFound, find_app
 
     try:
@@ -73,6 +74,7 @@ def _import_app(invocation: Invocation) -> Celeriac:
     except AppNotFound as exc:
         message = f"{invocation.app_source} {invocation.app_path}: {exc.message}"
         raise CommandError(message, exc.hint, EXIT_SOFTWARE if exc.details else EXIT_USAGE, exc.details) from exc
+
     app.set_current()
     _read_settings(app, invocation.config)
     return app
@@ -87,6 +89,7 @@ def _read_settings(app: Celeriac, config: str = "") -> None:
         with cwd_in_path():
             if config:
                 app.add_defaults(read_source(resolve(config)))
+            # The settings are read on their first use.
             len(app.conf)
     except CeleriacError:
         raise
@@ -107,11 +110,13 @@ def _default_app(invocation: Invocation) -> Celeriac:
     app._celeriac.is_fallback = False  # the notice below replaces the warning of a sender
     app.conf.pin_directory()
     _read_settings(app)
+
     # A program may have made its own app current before it runs the command line.
     if app.main != "default" or app.conf["broker_url"] != app.conf.defaults["broker_url"]:
         return app
     if not app.conf["broker_in_file"]:
         return app
+
     where = Path.cwd()
     if _needs_store() and not app.conf["result_backend"] and app._celeriac.operations.servers.missing_database():
         raise CommandError(

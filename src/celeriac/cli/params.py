@@ -139,6 +139,7 @@ class SecondsOrDateTimeType(DateTimeType):
                 text = f"{value!r} is neither seconds (300) nor a date and time ({_example_datetime()})"
                 raise _bad_parameter(text, param, ctx) from exc
             return moment
+
         if not math.isfinite(seconds):
             raise _bad_parameter(
                 f"{value!r} is not a valid time. Use seconds (300) or a date and time ({_example_datetime()})",

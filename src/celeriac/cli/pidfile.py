@@ -80,11 +80,13 @@ def create_pidfile(name: str) -> None:
             fd = open_or_create(path, 0o644, follow_symlinks=False)
             file = stack.enter_context(os.fdopen(fd, "r+", errors="replace"))
             has_lock = _try_lock(fd, TRY_EXCLUSIVE)
+
             text = file.read()
             pid = _pid_in(text)
             if text.strip() and not pid:
                 message = f"--pidfile {name}: the file exists and holds no process id."
                 raise CommandError(message, "Remove the file, or choose another path.", EXIT_CANNOT_CREATE)
+
             # The file holds this process's own id after SIGHUP, and in a container that was restarted.
             if pid != own_pid:
                 if not has_lock or (pid and is_running(pid) and not _is_younger_than_file(pid, fd)):
@@ -93,13 +95,16 @@ def create_pidfile(name: str) -> None:
                     raise CommandError(message, "Stop that process, or choose another path.", EXIT_CANNOT_CREATE)
                 if pid:
                     click.echo(f"Replacing the stale pid file {name}.", err=True)
+
             file.seek(0)
             file.write(f"{own_pid}\n")
             file.truncate()
+            # The file stays open, and so keeps its lock, until the process exits.
             _locked_files.enter_context(stack.pop_all())
     except OSError as exc:
         hint = "Choose a file in a directory that exists and that this user may write to."
         raise CommandError(f"--pidfile {name}: {exc.strerror}.", hint, EXIT_CANNOT_CREATE) from exc
+
     _created[path] = own_pid
     atexit.register(remove_pidfiles)
 

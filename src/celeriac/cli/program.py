@@ -206,13 +206,16 @@ def program(ctx: click.Context, /, options: _GlobalOptions) -> None:
 
     Use -A to select the app: a Python module that contains `app = Celeriac("name")`.
     """
+    # This comes first, because a restart needs the directory and the environment from before these changes.
     if ctx.obj is None or options.workdir:
         remember_launch()
     if options.workdir:
         _change_to(options.workdir)
+
     _export(options)
     if options.skip_checks:
         os.environ["CELERY_SKIP_CHECKS"] = "true"
+
     # NO_COLOR counts when it is set to anything at all (no-color.org).
     color = False if os.environ.get("NO_COLOR") else None
     handed_in = ctx.obj
@@ -228,9 +231,11 @@ def program(ctx: click.Context, /, options: _GlobalOptions) -> None:
         app=handed_in,
         workdir=_current_directory() if handed_in is None else "",
     )
+
     if ctx.invoked_subcommand not in _WARN_NO_EFFECT:
         # Reset when `_notices` exits.
         warnings.simplefilter("ignore", NoEffectWarning)
+
     if ctx.invoked_subcommand is None:
         click.echo(ctx.get_help())
     elif _expects_loaded_app(ctx.invoked_subcommand):
@@ -297,6 +302,7 @@ def run(argv: Sequence[str] | None, *, prog_name: str, app: Celeriac | None = No
             )
             if isinstance(answer, DeferredRun):
                 answer = answer.run()
+
         # Flush now instead of at interpreter exit, so that a closed pipe is handled quietly below.
         sys.stdout.flush()
     except click.exceptions.Abort as exc:

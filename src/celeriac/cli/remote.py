@@ -327,6 +327,7 @@ def _build_custom_subcommand(custom: CustomCommand, run: RemoteRunner) -> click.
             arguments[custom.variadic] = [_convert(custom.variadic, kind, word) for word in rest]
         elif rest:
             raise click.UsageError(f"{custom.name} takes at most {len(positional)} arguments, not {len(words)}.")
+
         remote = merge_remote_options(GivenRemoteOptions(timeout_s=custom.default_timeout), _given_to_group(ctx), given)
         return run(ctx.obj, Command(custom.name, custom.kind, custom.help), arguments, remote)
 
@@ -355,6 +356,7 @@ def _parameter(argument: Argument) -> Callable[[Any], Any]:
             return click.option(name, argument.name, is_flag=True, help=argument.help)
         shown = f"{argument.help.rstrip('.')}. [default: {argument.default}]"
         return click.option(name, argument.name, cls=OverridableOption, metavar="NAME", help=shown)
+
     metavar = "ID" if argument.name in {"task_id", "ids"} else argument.name.upper()
     if argument.kind == "pairs":
         return click.argument(argument.name, nargs=-1, required=argument.is_required, metavar="NAME=VALUE...")

@@ -61,21 +61,25 @@ def main() -> NoReturn:
 def _run() -> int:
     prepare_streams()
     warnings.simplefilter("ignore", NoEffectWarning)  # the main process has shown them
+
     channel = ProcessChannel[StartProcess](parent_descriptor())
     for signum in (*STOP_SIGNALS, Signals.SIGHUP):
         set_handler(signum, ignore_signal)  # they may be sent to all processes, and the supervisor decides
     install_debugger_signal()
+
     wait_readable([channel.fileno()], _LAUNCH_WAIT_S)
     received = channel.receive()
     assert received is not None
     message, (*descriptors, known_servers_fd) = received
     map_known_servers(known_servers_fd)
     os.close(known_servers_fd)
+
     launch: Launch = pickle.loads(message.launch)
     files = None if launch.child is None else _ChildFiles(*descriptors)
     if files is not None and files.lifeline is not None:
         kill_group_with_writer(files.lifeline)  # before the import, which may be slow and may start programs
         os.close(files.lifeline)
+
     try:
         with _advising_on_import():
             app = _import_app(launch)
@@ -87,6 +91,7 @@ def _run() -> int:
     except (CommandError, CeleriacError) as exc:
         (exc if isinstance(exc, CommandError) else to_command_error(exc)).show()
         return EXIT_FATAL
+
     _run_child(app, launch, files)
     return 0
 
@@ -94,9 +99,11 @@ def _run() -> int:
 def _run_child(app: Celeriac, launch: Launch, files: _ChildFiles) -> None:
     assert launch.child is not None
     position, table = launch.child
+
     # This process has read the encryption keys itself, and they may be newer than the worker's.
     results = launch.config.results
     results = replace(results, accept=(*results.accept, *key_ring_names(app.conf)))
+
     slot_table = map_slot_table(files.slot_table, table.offset, table.size)
     os.close(files.slot_table)
     run_child(
@@ -123,16 +130,19 @@ def _advising_on_import() -> Iterator[None]:
 def _import_app(launch: Launch) -> Celeriac:
     if launch.config.workdir:
         os.chdir(launch.config.workdir)
+
     AppWorker._is_forbidden = True  # noqa: SLF001 - not for applications
     prepare(launch.program)
     _rename_main_definitions()
     config_module = os.environ.get("CELERY_CONFIG_MODULE", "")  # --config is exported there
     app = import_app(Invocation(launch.app_path, app_source="the worker's app", config=config_module, quiet=True))
+
     unread = _adopt_settings(app, launch.settings)
     load_tasks(app)
     if unread := unread.difference(app.conf.without_defaults()):
         text = f"the settings {sorted(unread)} cannot be pickled for the worker's processes; set them at import"
         warnings.warn(text, CeleriacWarning, stacklevel=1)
+
     if launch.config.pool_restarts:
         import_requested_modules()
     AppWorker._is_forbidden = False  # noqa: SLF001 - as above
@@ -143,6 +153,7 @@ def _adopt_settings(app: Celeriac, settings: Mapping[str, bytes | None]) -> set[
     """Apply what the main process has changed since its import. Return the names whose values cannot be read."""
     own = app.conf.without_defaults()
     own_pickles = pickle_each(own)
+
     unread: set[str] = set()
     for name, pickled in settings.items():
         if pickled is None:

@@ -1,8 +1,9 @@
 """Decorators that pass the values of a command's options as typed objects.
 
 Click passes each value as a keyword argument, and most commands simply name them as parameters. Options that belong
-together become one object with `pass_group`. A command with dozens of options takes a single object with `pass_options`.
-The command's callback still takes click's keywords, so ``ctx.invoke`` and direct calls work as for any other command.
+together become one object with `pass_group`. With `pass_options`, a command takes all of its options as one object, and
+also accepts those that another program has appended to it. Either way the command's callback takes click's keywords, so
+``ctx.invoke`` and direct calls work as for any other command.
 """
 
 from __future__ import annotations

@@ -30,6 +30,7 @@ def _is_command(ctx: click.Context) -> bool:
 
 def _declared(app: Celeriac, ctx: click.Context) -> list[click.Parameter]:
     taken = {word for own in ctx.command.params for word in (own.name, *own.opts)}
+
     options: list[click.Parameter] = []
     for group in dict.fromkeys(("preload", ctx.info_name or "")):
         for option in app.user_options.get(group, ()):
@@ -41,6 +42,7 @@ def _declared(app: Celeriac, ctx: click.Context) -> list[click.Parameter]:
                 message = f"{where}: the command {ctx.info_name} already has the option {min(map(str, clash))}."
                 raise CommandError(message, "Give your option another name.", EXIT_CONFIG)
             options.append(option)
+
     return sorted(dict.fromkeys(options), key=lambda option: option.name or "")
 
 
@@ -71,11 +73,13 @@ def apply_user_options(app: Celeriac) -> None:
         ctx = ctx.parent
     if ctx is None or ctx.meta.get(_APPLIED):
         return
+
     ctx.meta[_APPLIED] = True
     if _VALUES not in ctx.meta:
         # Parsing no arguments applies the defaults and the environment, and reports a missing required option.
         parser = click.Command(ctx.info_name, params=_declared(app, ctx))
         ctx.meta[_VALUES] = parser.make_context(ctx.info_name, [], ctx.parent).params
+
     names = {option.name for option in app.user_options.get("preload", ())}
     if names:
         options = {name: value for name, value in ctx.meta[_VALUES].items() if name in names}

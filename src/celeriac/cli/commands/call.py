@@ -85,11 +85,13 @@ def call(
     """Send the task NAME and print its id. With --wait, also print its result."""
     app = load_app(invocation)
     _check_times(sending)
+
     options = without_none(asdict(sending))
     result = _send(invocation, app, name, args=args or [], kwargs=kwargs or {}, options=options)
     if wait_s is None:
         click.echo(result.id)
         return 0
+
     if not wants_json:
         click.echo(result.id)
     answer = read_result(result, wait_s)

@@ -60,6 +60,7 @@ def console(
     access = read_access(server, user_header=user_header, trusted_proxies=trusted_proxy, metrics_token=metrics_token)
     if access.metrics_token and not (access.token or access.user_header or is_loopback(server.host)):
         access = replace(access, token=secrets.token_urlsafe())  # only for scraping: nobody can open the pages
+
     from celeriac.console import console_app  # imports Starlette
 
     def announce(url: str) -> None:

@@ -62,9 +62,11 @@ def _run(invocation: Invocation, command: Command, arguments: dict[str, Any], re
         received, missed = _revoke(app, terminate, arguments, remote)
     else:
         received = broadcast_command(app, command.name, arguments, remote)
+
     keeps = command.name == "terminate_and_keep"
     if keeps and not received.exit_code:
         missed = not_terminated(arguments["task_id"], received.answers.values())
+
     if remote.wants_json:
         print_json(received)
     elif is_for_scripts():
@@ -75,6 +77,7 @@ def _run(invocation: Invocation, command: Command, arguments: dict[str, Any], re
             text = click.style(f"error: {error}", fg="red") if error else _reply_text(answer)
             click.echo(f"{click.style(node, bold=True)}: {text}")
     warn_missing_replies(invocation, received, remote)
+
     if missed:
         effect = "It is not revoked." if keeps else _effect_of_revocation(app)
         raise CommandError(
@@ -121,11 +124,13 @@ def _revoke(
         raise CommandError(f"{exc}.", "Correct --signal.", EXIT_USAGE) from exc
     except NotImplementedError as exc:
         raise CommandError(f"{exc}.", NO_REMOTE_CONTROL_HINT, EXIT_CONFIG) from exc
+
     if not replies and not app._celeriac.operations.servers.broker_facts().cancels:
         hint = "Set state_backend, or try again when a worker runs."
         raise CommandError(f"No nodes replied. {_effect_of_revocation(app)}", hint, EXIT_UNAVAILABLE)
     if not (replies or terminate or remote.wants_json):
         click.echo(f"No nodes replied. {_effect_of_revocation(app)}", err=True)
+
     found = {node: answer for reply in replies or () for node, answer in reply.items()}
     answers = [answer for reply in replies or () for answer in reply.values()]  # two nodes may have one name
     missed = not_terminated(arguments["task_id"], answers) if terminate else ()

@@ -76,14 +76,17 @@ def durable(
         except NotImplementedError as exc:
             raise CommandError(str(exc), exit_code=EXIT_CONFIG) from exc
     warn_of_unreadable(page.unreadable)
+
     if wants_json:
         click.echo(as_data.dump(msgspec.to_builtins(page)))
         return 0
+
     if page.tasks:
         _show_tasks(invocation, page.tasks)
     elif page.cursor is None:
         is_filtered = any((task, awaits, search, cursor))
         click.echo("No unfinished durable task matches." if is_filtered else "No unfinished durable tasks.")
+
     if page.cursor is not None:
         click.echo(f"For the next page, add: --cursor {page.cursor}", err=True)
     return 0
@@ -109,4 +112,5 @@ def _show_tasks(invocation: Invocation, tasks: Sequence[DurableTask]) -> None:
             "-" if wait is None else f"{format_duration(max(0, now - wait.since_at))} ago",
             "-" if wait is None or wait.until_at is None else f"in {format_duration(max(0, wait.until_at - now))}",
         )
+
     make_display(invocation, now).console.print(rows)

@@ -52,13 +52,16 @@ def failures(ctx: click.Context, /, wanted: FailureFilter, wants_json: bool) -> 
         if has_filter or wants_json:  # a filter must never be ignored
             raise click.UsageError(f"put the options after `{ctx.invoked_subcommand}`", ctx)
         return None
+
     invocation: Invocation = ctx.obj
     summary = _open(invocation).failures.groups(wanted, scanned_max=None)
     warn_of_unreadable(summary.unreadable)
+
     if wants_json:
         groups = [as_data.failure_group_to_dict(group) for group in summary.groups]
         click.echo(as_data.dump({"groups": groups, "totals": asdict(summary.totals)}))
         return 0
+
     from celeriac.cli.output.tables import make_display, show_failure_groups
 
     show_failure_groups(make_display(invocation, time.time()), summary.groups)
@@ -68,6 +71,7 @@ def failures(ctx: click.Context, /, wanted: FailureFilter, wants_json: bool) -> 
         click.echo(f"To run a group again: {suggest_command('retry --group GROUP')}")
     else:
         click.echo("No failures." if wanted == FailureFilter() else "No matching failures.")
+
     if dropped := summary.totals.dropped:
         click.echo(f"Dropped so far for lack of room: {dropped:,} (task_failure_count_max, task_failure_bytes_max).")
     if not load_app(invocation).conf["task_keep_failures"]:
@@ -85,6 +89,7 @@ def list_tasks(invocation: Invocation, /, wanted: FailureFilter, limit: int, wan
     """List the tasks themselves, newest first."""
     page = _open(invocation).failures.list(wanted, limit=limit or None, scanned_max=None)
     warn_of_unreadable(page.unreadable)
+
     if wants_json:
         click.echo(as_data.dump([as_data.dead_letter_to_dict(each) for each in page.tasks]))
     elif wants_ids:
@@ -95,6 +100,7 @@ def list_tasks(invocation: Invocation, /, wanted: FailureFilter, limit: int, wan
         from celeriac.cli.output.tables import make_display, show_dead_letters
 
         show_dead_letters(make_display(invocation, time.time()), page.tasks)
+
     if page.next_until is not None:
         click.echo(f"Showing the newest {len(page.tasks):,} (-n 0 shows all).", err=True)
     return 0

@@ -52,6 +52,7 @@ def gateway(
     patterns = [name for names in expose for name in names]
     if not patterns and not access.read_only:
         raise CommandError("No task is exposed.", "Name the tasks that clients may call with --expose.", EXIT_USAGE)
+
     from celeriac.web.gateway import exposed_tasks, gateway_app  # imports Starlette
 
     app = load_app(invocation)

@@ -60,6 +60,7 @@ def bootsteps(invocation: Invocation, /, blueprints: Sequence[str]) -> None:
     """Draw the app's bootsteps. An arrow points to what must start first."""
     app = load_app(invocation)
     drawn = _Graph()
+
     with cwd_in_path():
         app._celeriac.load_tasks()
         shown = [name for name in _BLUEPRINTS if name in (blueprints or _BLUEPRINTS)]
@@ -71,6 +72,7 @@ def bootsteps(invocation: Invocation, /, blueprints: Sequence[str]) -> None:
                 drawn.add(step, label_of(step), *needed, *parts)
                 for part in parts:
                     drawn.add(part, f"{part} (built in)")
+
     for first, second in pairwise(shown):
         drawn.add(second, "", first)
     click.echo(drawn.dot("bootsteps"))
@@ -101,16 +103,19 @@ def workers(invocation: Invocation, /, words: Sequence[str], timeout_s: float) -
     given = {name: value for name, _, value in (word.partition(":") for word in words)}
     if unknown := given.keys() - set(_WORKER_ARGUMENTS):
         raise click.UsageError(f"Unknown argument {min(unknown)!r}; use {', '.join(_WORKER_ARGUMENTS)}.")
+
     app = load_app(invocation)
     if given.get("nodes"):
         slots = _given_slots(given["nodes"], given.get("threads", ""))
     else:
         slots = _live_slots(app, timeout_s)
+
     stores = {
         "Broker": given.get("broker") or broker_url(app.conf),
         "Result store": given.get("backend") or str(backend_url(app.conf)),
     }
     stores = {name: url for name, url in stores.items() if url.partition(":")[0] != "disabled"}
+
     click.echo(_draw_workers(slots, stores, given).dot("workers"))
 
 
@@ -130,9 +135,11 @@ def _draw_workers(slots: Mapping[str, int], stores: Mapping[str, str], given: Ma
     is_generic = "generic" in given
     workers_max = _count("wmax", given.get("wmax", _WORKERS_MAX))
     slots_max = _count("tmax", given.get("tmax", _SLOTS_MAX))
+
     drawn = _Graph()
     for name, url in stores.items():
         drawn.add(name, name if is_generic else f"{name}\n{mask_url(url)}")
+
     for node, count in list(slots.items())[:workers_max]:
         drawn.add(("worker", node), "Worker" if is_generic else node, *stores)
         for slot in range(1, min(count, slots_max) + 1):

@@ -71,6 +71,7 @@ def history(invocation: Invocation, /, task_id: str | None, wanted: _Filters, li
     """List finished runs, the newest first, or show all runs of the task ID."""
     if task_id is not None and wanted != _Filters():
         raise CommandError("An id and filters cannot be combined.", "Pass either an id or filters.", EXIT_USAGE)
+
     with closing(load_app(invocation)) as app, cwd_in_path():
         if task_id is None:
             pages = _search(app, wanted, limit)
@@ -79,12 +80,14 @@ def history(invocation: Invocation, /, task_id: str | None, wanted: _Filters, li
         else:
             page = RunPage(app._celeriac.history.runs(task_id))
         has_history = bool(page.runs) or app._celeriac.history.has_runs()
+
     if wants_json:
         runs = [{name: msgspec.to_builtins(getattr(run, name)) for name in run.__struct_fields__} for run in page.runs]
         click.echo(as_data.dump({"runs": runs, "next_before_at": page.next_before_at, "has_history": has_history}))
     else:
         _show(invocation, page.runs, is_full=task_id is not None)
         print_next_page(page.next_before_at)
+
     if not has_history:
         print_history_hint()
     if task_id is not None and not page.runs:
@@ -125,6 +128,7 @@ def _show(invocation: Invocation, runs: Sequence[TaskRun], *, is_full: bool) -> 
         click.echo(
             f"{ended}  {click.style(run.id, bold=True)}  {state_word(run.state)}  {call}", color=invocation.color
         )
+
         runtime = [] if run.runtime_s is None else [f"{run.runtime_s:.3f} s"]
         facts = [run.queue, run.worker, run.release and f"release {run.release}", *runtime]
         lines = [f"{run.outcome or '-'}"[:chars_max] + f"  ({', '.join(filter(None, facts))})"]

@@ -61,9 +61,11 @@ def _run(invocation: Invocation, command: Command, arguments: dict[str, Any], re
     app = load_app(invocation)
     if command.name == "stack":
         return _stack(app, arguments["task_id"], remote)
+
     if command.name in _TASKS and not remote.wants_json and not is_for_scripts():
         arguments = {**arguments, "safe": True}
     received = broadcast_command(app, command.name, arguments, remote)
+
     if remote.wants_json:
         print_json(received)
     elif is_for_scripts():
@@ -91,6 +93,7 @@ def _stack(app: Celeriac, task_id: str, remote: RemoteOptions) -> int:
     except NotImplementedError as exc:
         hint = "On the worker's machine, SIGUSR1 makes it log the stacks of all its threads."
         raise CommandError(f"{exc}.", hint, EXIT_CONFIG) from exc
+
     if remote.wants_json:
         click.echo(as_data.dump({"id": task_id, **to_builtins(found)}))
     else:
@@ -102,14 +105,17 @@ def _show(invocation: Invocation, command: Command, received: NodeReplies) -> No
     failed = {node: error for node, answer in received.answers.items() if (error := error_of(answer))}
     for node, error in failed.items():
         click.echo(f"{node}: {click.style('error', fg='red')}: {error}", err=True)
+
     answers = {node: answer for node, answer in received.answers.items() if node not in failed}
     if command.name in _TASKS:
         _show_tasks(invocation, command, answers)
         return
+
     if command.name == "query_task":
         answers = {node: _summarize_tasks(answer) for node, answer in answers.items()}
     elif command.name == "active_queues":
         answers = {node: [queue.get("name") for queue in answer] for node, answer in answers.items()}
+
     for node, answer in answers.items():
         text = answer.get("ok") if isinstance(answer, dict) and set(answer) == {"ok"} else None
         if text is not None and "\n" not in str(text):
@@ -124,6 +130,7 @@ def _show_tasks(invocation: Invocation, command: Command, answers: dict[str, Any
     if not any(answers.values()):
         click.echo(_TASKS[command.name])
         return
+
     from celeriac.cli.output.nodes import show_scheduled, show_tasks
     from celeriac.cli.output.tables import make_display
 

@@ -53,16 +53,22 @@ class _Entry(Struct):
 
 
 def _parse(line: str) -> _Entry | None:
-    """Return the record that `line` begins, or None if it continues the previous one."""
+    """Return the record that `line` begins, or None if it continues the previous one.
+
+    A record about a task begins like ``[2030-01-31 09:00:00,123: INFO/MainProcess] Task proj.add[ID] received``.
+    """
+    # A JSON record is rewritten in the text format, so that one pattern reads both.
     more: list[str] = []
     if line.startswith("{"):
         with suppress(msgspec.DecodeError):
             record = msgspec.json.decode(line, type=_JsonRecord)
             first, *more = record.message.split("\n") + record.exception.splitlines()
             line = f"[{record.time.replace('T', ' ')}: {record.level}/{record.process}] {first}"
+
     text = _TEXT_RECORD.match(line)
     if text is None:
         return None
+
     about = _ABOUT_TASK.match(text[1])
     if about is None:
         return _Entry(line, more)

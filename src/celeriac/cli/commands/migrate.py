@@ -96,12 +96,14 @@ def migrate(
             if destination is not None or wants_messages or dry_run:
                 raise click.UsageError("--unmark takes one URL and no other option.")
             return _unmark(app, source)
+
         if destination is None:
             raise click.UsageError("Missing argument 'DESTINATION'.")
         if not wants_messages and can_move(app.conf, source, destination):
             with ExitStack() as stack:
                 move = StoreMove(app, source, destination, stack)
                 return _move(move, dry_run=dry_run, yes=yes, is_quiet=invocation.quiet)
+
         if dry_run:
             raise click.UsageError("--dry-run does not apply when only messages are moved; see `celeriac queues`.")
         return _move_messages(app, source, destination, messages, timeout_s=timeout, is_quiet=invocation.quiet)
@@ -124,10 +126,12 @@ def _move(move: StoreMove, *, dry_run: bool, yes: bool, is_quiet: bool) -> int:
     if not dry_run:
         move.require_unused()
         move.recover_claims()
+
     survey = move.survey()
     click.echo(f"From {move.source.name} to {move.destination.name}:")
     rows = [f"{tally.count:>12,}  {noun}" for noun, tally in survey.missing.items()]
     click.echo("\n".join(rows) or "  nothing to copy")
+
     for role, store in move.stores_elsewhere().items():
         try:
             with closing(store):
@@ -136,14 +140,17 @@ def _move(move: StoreMove, *, dry_run: bool, yes: bool, is_quiet: bool) -> int:
             click.echo(f"The app's {role}: {exc}.")
         else:
             click.echo(f"The app's {role} is {name_of(store)}. Go on using it, or move it separately.")
+
     if survey.conflicts and not move.is_complete:
         hint = "Choose an empty destination, or delete these there."
         raise CommandError("The destination has other records of these names.", hint, details=_listed(survey.conflicts))
     if dry_run:
         _report_left(survey if move.is_complete else Survey(unsupported=survey.unsupported))
         return 0
+
     if sys.stdin.isatty() and not yes:
         click.confirm("Workers will refuse the source from now on. Move?", abort=True)
+
     copied = Counter[str]()
     shown_at = time.monotonic()
 
@@ -189,8 +196,10 @@ def _move_messages(
     # Celery's tables are no broker of ours, so they have no state.
     if messages.ack_messages and not is_selection and not has_kombu_tables(app.conf, source):
         _hand_over(app, source, destination)
+
     callback = None if is_quiet else _show
     state = migrate_tasks(source, destination, app=app, callback=callback, timeout=timeout_s, **asdict(messages))
+
     if source != destination:
         click.echo("Only messages were migrated. Any results, state and dead letters stay where they are.", err=True)
     is_move = messages.ack_messages
@@ -198,6 +207,7 @@ def _move_messages(
     if is_move and state.delayed:
         text = f"Delayed messages left in the source: {state.delayed:,}. Add -F to move each one when it is due."
         click.echo(text, err=True)
+
     has_reached_limit = messages.limit and state.count >= messages.limit
     if not has_reached_limit:
         _report_missed(state)
@@ -210,8 +220,10 @@ def _report_missed(state: MigrationState) -> None:
         click.echo(
             "The source cannot count all messages, such as those that workers hold, so some may remain.", err=True
         )
+
     if not state.missed and not state.shared_delayed:
         return
+
     lines = ["Not migrated:"]
     for queue, count in sorted(state.missed.items()):
         note = " (the queue is paused)" if queue in state.paused_queues else ""

@@ -41,6 +41,7 @@ def notify(invocation: Invocation, /, task_id: str, name: str, value: Any, key: 
         load_tasks(app)  # to know which are durable
         before = app._celeriac.operations.tasks.journal(task_id)
         is_accepted = app._celeriac.operations.tasks.notify(task_id, name, value, key=key)
+
     if wants_json:
         click.echo(as_data.dump({"id": task_id, "name": name, "accepted": is_accepted}))
     elif is_accepted:
@@ -49,6 +50,7 @@ def notify(invocation: Invocation, /, task_id: str, name: str, value: Any, key: 
         click.echo("Not sent: the task is over.")
     else:
         click.echo(f"Not sent: the event {name!r} with the key {key!r} was sent before, or the task is over.")
+
     wait = before and before.wait
     if is_accepted and wait and wait.events and name not in wait.events:
         notice(invocation, f"The task keeps it for later. It now waits for {' or '.join(map(repr, wait.events))}.")

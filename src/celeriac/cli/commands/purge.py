@@ -73,25 +73,30 @@ def purge(invocation: Invocation, /, options: _PurgeOptions) -> int:
         return _purge_everything(app, options.confirm, is_dry_run=options.dry_run)
     if options.dry_run or options.confirm:
         raise click.UsageError("--dry-run and --confirm need --everything. To count messages, use `celeriac queues`.")
+
     chosen = without_none({"queues": options.queues or None, "exclude_queues": options.exclude_queues or None})
     names = app._celeriac.worker_config(**chosen).queues  # those that a worker with these options would consume from
     queues = open_operations(app).queues
     waiting = {depth.queue: depth.waiting for depth in queues.list()}
+
     if may_have_waiting_tasks(app):
         click.echo(_NO_CLEAN_UP, err=True)
     if not options.force:
         total = sum(waiting.get(name, 0) for name in names)
         confirm(f"Permanently delete {counted(total, 'message')} from {', '.join(names)}?", "-f")
+
     # Count before and after, because a task may enter or leave the delay queues meanwhile, or be between two of them.
     unreached = queues.count_shared_delayed()
     count = sum(queues.purge(name) for name in names)
     unreached = max(unreached, queues.count_shared_delayed())
+
     click.echo(f"Deleted {counted(count, 'message')} from {', '.join(names)}.")
     _report_skipped({name: number for name, number in waiting.items() if number and name not in names}, options)
     if remains := _contents(app, names):
         click.echo(f"These remain: {remains}.", err=True)
         if app._celeriac.operations.servers.broker_facts().is_movable:
             click.echo("To empty a copy of a store, use --everything.", err=True)
+
     if unreached:
         raise CommandError(
             f"The delay queues, which all queues share, hold {counted(unreached, 'task')} that a purge cannot reach. "
@@ -114,6 +119,7 @@ def _contents(app: Celeriac, names: Sequence[str] = ()) -> str:
     with suppress(CeleriacError), closing(ScheduleStore(app)) as store:  # a purge does not need the state store
         if store.local_file is None:
             counts["stored schedule"] = len(store.entries.read())
+
     parts = [counted(count, noun) for noun, count in counts.items() if count]
     if not app._celeriac.operations.servers.broker_facts().admin_sees_all:
         parts.append("any claimed or delayed tasks that this broker does not show")
@@ -128,6 +134,7 @@ def _purge_everything(app: Celeriac, confirmed: Collection[str], *, is_dry_run: 
             "Delete its queues with its own tools. To empty the state store, pass that store's URL with -b.",
             EXIT_USAGE,
         )
+
     with ExitStack() as stack:
         clearing = StoreClearing(app, stack)
         inventories = clearing.inventories()
@@ -138,6 +145,7 @@ def _purge_everything(app: Celeriac, confirmed: Collection[str], *, is_dry_run: 
             click.echo(f"The {store} cannot be emptied, and stays as it is.")
         if is_dry_run:
             return 0
+
         _confirm_stores(inventories, confirmed)
         if users := ", ".join(sorted(clearing.users())):
             hint = "Check that this is the right store, and stop its workers and schedulers."

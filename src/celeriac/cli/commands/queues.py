@@ -87,20 +87,25 @@ def queues(ctx: click.Context, /, names: Sequence[str] | None, interval_s: float
     if ctx.invoked_subcommand is not None:
         if names is not None:  # a filter must never be ignored
             raise click.UsageError(f"-Q does not apply to `{ctx.invoked_subcommand}`; name the queue after it", ctx)
+        # A --json before the name of the subcommand also applies to it.
         ctx.default_map = {ctx.invoked_subcommand: {"wants_json": wants_json}}
         return None
+
     invocation: Invocation = ctx.obj
     app = load_app(invocation)
     if _report_missing_database(app, wants_json):
         return 0
+
     stats = open_operations(app).queues.stats(names or (), interval_s=interval_s)
     _show_paused_tasks(app._celeriac.operations)
+
     if wants_json:
         click.echo(as_data.dump([as_data.queue_to_dict(each) for each in stats]))
         return 0
     if not stats:
         click.echo("There are no queues yet: nothing was sent, or it was sent to another broker.")
         return 0
+
     from celeriac.cli.output.tables import make_display, show_depths
 
     show_depths(make_display(invocation, time.time()), [each.depth for each in stats], stats)
@@ -157,6 +162,7 @@ def peek(invocation: Invocation, /, queue: str, limit: int, force: bool, wants_j
     app = load_app(invocation)
     if _report_missing_database(app, wants_json):
         return 0
+
     operations = open_operations(app)
     _warn_if_unknown(operations, queue)
     try:
@@ -165,12 +171,14 @@ def peek(invocation: Invocation, /, queue: str, limit: int, force: bool, wants_j
         raise CommandError(
             f"Nothing was listed: {exc}.", "On the command line, that is --force.", EXIT_UNAVAILABLE
         ) from exc
+
     if wants_json:
         click.echo(as_data.dump([as_data.message_to_dict(one) for one in waiting]))
         return 0
     if not waiting:
         click.echo(f"The queue {queue} is empty.")
         return 0
+
     from celeriac.cli.output.tables import make_display, show_waiting
 
     show_waiting(make_display(invocation, time.time()), waiting)
@@ -190,6 +198,7 @@ def keys(invocation: Invocation, /, queue: str, limit: int, key: str | None, wan
     operations = open_operations(load_app(invocation))
     _warn_if_unknown(operations, queue)
     found = operations.queues.keys(queue, limit=limit, key=key)
+
     if wants_json:
         click.echo(as_data.dump([as_data.key_to_dict(each) for each in found]))
     elif found:
@@ -256,6 +265,7 @@ def search(
     """List the waiting and delayed tasks in QUEUE that match, page by page."""
     page = _open_queue(invocation, queue).queues.search(queue, wanted, limit=limit or None, cursor=cursor, whole=whole)
     warn_of_unreadable(page.unreadable)
+
     if wants_json:
         tasks = [as_data.message_to_dict(one) for one in page.tasks]
         click.echo(
@@ -264,12 +274,14 @@ def search(
             )
         )
         return 0
+
     from celeriac.cli.output.tables import make_display, show_waiting
 
     if page.tasks:
         show_waiting(make_display(invocation, time.time()), page.tasks)
     elif page.cursor is None:
         click.echo("No matching tasks.")
+
     if page.cursor is not None:
         why = "" if len(page.tasks) == limit else f"Only {page.examined:,} tasks were searched; --whole searches all. "
         click.echo(f"{why}For the next page, add: --cursor {quote(page.cursor)}", err=True)
@@ -298,18 +310,21 @@ def count(
     warn_of_unreadable(found.unreadable)
     shown = [*found.counts.items()][: limit or None]
     total = sum(found.counts.values())
+
     if wants_json:
         rows = [{"value": value, "count": number} for value, number in shown]
         click.echo(
             as_data.dump({"counts": rows, "total": total, "examined": found.examined, "is_sample": found.is_sample})
         )
         return 0
+
     from celeriac.cli.output.tables import make_display, show_counts
 
     if shown:
         show_counts(make_display(invocation, time.time()), by or "task", shown, total, found.is_sample)
     else:
         click.echo("No matching tasks.")
+
     if found.arguments and by not in found.arguments:
         click.echo(f"Arguments for --by: {', '.join(found.arguments)}", err=True)
     if len(found.counts) > len(shown):
@@ -432,12 +447,14 @@ def dead(invocation: Invocation, /, wanted: DeadLetterFilter, limit: int, wants_
     app = load_app(invocation)
     if _report_missing_database(app, wants_json):
         return 0
+
     operations = open_operations(app)
     # Fetch one extra to find out whether there are more.
     found = operations.dead_letters.search(wanted, limit=limit + 1 if limit else None)
     warn_of_unreadable(found.unreadable)
     dead_letters = found.tasks
     shown = dead_letters[: limit or None]
+
     if wants_json:
         click.echo(as_data.dump([as_data.dead_letter_to_dict(dead_letter) for dead_letter in shown]))
         return 0
@@ -448,6 +465,7 @@ def dead(invocation: Invocation, /, wanted: DeadLetterFilter, limit: int, wants_
     if not shown:
         click.echo("No dead letters." if wanted == DeadLetterFilter() else "No matching dead letters.")
         return 0
+
     from celeriac.cli.output.tables import make_display, show_dead_letters
 
     show_dead_letters(make_display(invocation, time.time()), shown)
@@ -511,11 +529,14 @@ def pause(
     """Stop all workers consuming from QUEUE, or from one of its keys, until it is resumed. Running tasks continue."""
     if tasks or not names:
         return _set_tasks_paused(invocation, tasks, names, key, is_paused=True, wants_json=wants_json)
+
     app = load_app(invocation)
     operations = open_operations(app)
+    # Check every name before the first pause, so that a mistake changes nothing.
     for name in names:
         if _warn_if_unknown(operations, name) and name in load_tasks(app):
             raise click.UsageError(f"{name} is a task, not a queue; use `queues pause --task {name}`")
+
     for name in names:
         pauses = _pauses_of(operations, name)
         for task in operations.queues.pause(name, key=key):
@@ -528,6 +549,7 @@ def pause(
             click.echo(f"No task of the queue {name} waits under that key now.", err=True)
         has_changed = _pauses_of(operations, name) != pauses
         _report_pause(_subject(name, key), is_paused=True, has_changed=has_changed, wants_json=wants_json)
+
     if wants_json:
         _dump_pauses(names, key, is_paused=True)
     return 0
@@ -545,6 +567,7 @@ def resume(
     """Let workers consume from QUEUE, or from one of its keys, again."""
     if tasks or not names:
         return _set_tasks_paused(invocation, tasks, names, key, is_paused=False, wants_json=wants_json)
+
     operations = open_operations(load_app(invocation))
     for name in names:
         _warn_if_unknown(operations, name)
@@ -553,6 +576,7 @@ def resume(
         has_changed = _pauses_of(operations, name) != pauses
         _report_pause(_subject(name, key), is_paused=False, has_changed=has_changed, wants_json=wants_json)
         _show_paused_keys(operations, name)
+
     _show_paused_tasks(operations)
     if wants_json:
         _dump_pauses(names, key, is_paused=False)
@@ -576,6 +600,7 @@ def _set_tasks_paused(
 ) -> int:
     if not tasks or key is not None:
         raise click.UsageError("give QUEUE, with or without --key, or else --task NAME")
+
     operations = open_operations(load_app(invocation))
     change = operations.queues.pause_task if is_paused else operations.queues.resume_task
     scope = f"all queues, not only in {', '.join(names)}" if names else "all queues"
@@ -585,6 +610,7 @@ def _set_tasks_paused(
         done = f"{'Paused' if is_paused else 'Resumed'} the task {task} in {scope}."
         unchanged = f"The task {task} was {'already' if is_paused else 'not'} paused."
         click.echo(unchanged if is_paused == was_paused else done, err=wants_json)
+
     if wants_json:
         click.echo(as_data.dump([{"task": task, "paused": is_paused} for task in tasks]))
     return 0

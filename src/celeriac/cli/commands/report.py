@@ -36,6 +36,7 @@ def report(invocation: Invocation) -> int:
     """Print versions, settings and queues for a bug report. Passwords and keys are hidden."""
     app = load_app(invocation)
     failed = False
+
     for title, lines in (
         ("software", _software()),
         ("app", _app(invocation, app)),

@@ -113,10 +113,12 @@ def _follow(handle: AsyncResult[Any], wait_s: float | None, wants_json: bool) ->
         if wants_json:
             click.echo(as_json(ResultSnapshot(handle.id, state, value, traceback, None)))
             return
+
         progress = progress_of(value)
         line = f"{time.strftime('%H:%M:%S')}  {format_state(state, value)}"
         if progress is not None and (redraws or value == progress.as_meta()):
             line = f"{time.strftime('%H:%M:%S')}  {state}  {format_progress(progress)}"
+
         clear = _CLEAR_LINE if has_bar else ""
         has_bar = redraws and progress is not None
         if has_bar:
@@ -154,14 +156,17 @@ def _explain_dead_letter(app: Celeriac, answer: ResultSnapshot) -> None:
     """Print why a task has no result: it is a dead letter, or something keeps it from running."""
     if answer.state in READY_STATES:
         return
+
     servers = app._celeriac.operations.servers
     dead_letter = None
     if answer.state == PENDING and servers.broker_facts().shared and servers.can_administer():
         dead_letter = open_operations(app).dead_letters.find(answer.id)
+
     if dead_letter is None:
         if reason := reason_for_delay(app.AsyncResult(answer.id)):
             click.echo(reason, err=True)
         return
+
     state = "parked" if dead_letter.parked else "a dead letter"
     click.echo(
         without_controls(f"The task is {state} in the queue {dead_letter.message.queue}: {dead_letter.reason}"),

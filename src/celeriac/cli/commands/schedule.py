@@ -117,6 +117,7 @@ def _schedules(invocation: Invocation) -> Iterator[Schedules]:
     app = load_app(invocation)
     if app.conf["beat_scheduler"]:
         notice(invocation, "beat_scheduler is set. Only the default scheduler uses the entries and runs shown here.")
+
     try:
         with cwd_in_path():
             load_tasks(app)
@@ -152,6 +153,7 @@ def list_entries(invocation: Invocation, /, wants_json: bool) -> None:
                 notice(invocation, warning.text)
         else:
             click.echo("There are no periodic tasks.")
+
         app = load_app(invocation)
         known = load_tasks(app)
         for info in infos:
@@ -266,6 +268,7 @@ def next_runs(invocation: Invocation, /, name: str | None, count: int) -> None:
             if entry is not None and not entry.enabled:
                 click.echo(f"{name} is paused. If it were resumed now, it would run at these times:")
         runs = [(at.timestamp(), each, at) for each in names for at in schedules.next(each, count)]
+
     for _, each, at in sorted(runs)[:count]:
         own = "" if at.utcoffset() == moment_at(at.timestamp(), None).utcoffset() else f"  ({at:{_TIME_FORMAT}})"
         click.echo(f"{_local(at)}  {each}{own}")
@@ -300,10 +303,12 @@ def _as_dict(app: Celeriac, info: EntryInfo) -> dict[str, Any]:
             "schedule": describe_schedule(entry.schedule),
             "timezone": entry.timezone and str(entry.timezone),
         }
+
         hidden = app._celeriac.operations.tasks.hidden_arguments(entry.task)
         args, kwargs = hidden.in_values(entry.args, entry.kwargs) if hidden else (entry.args, entry.kwargs)
         data |= with_reprs(_plain({"args": args, "kwargs": kwargs, "options": entry.options}))
         data |= {name: getattr(entry, name) for name in ("enabled", "missed", "deadline_s", "overlap", "jitter_s")}
+
     return {
         **data,
         **{name: moment and moment.isoformat() for name, moment in times.items()},
@@ -330,6 +335,7 @@ def _show(invocation: Invocation, infos: Sequence[EntryInfo]) -> None:
             cells = [Text(entry.task), Text(describe_schedule(entry.schedule)), coming]
         rows.add_row(Text(str(info.name)), *cells, _local(info.last_run_at), count(info.total_run_count), info.source)
     make_display(invocation, time.time()).console.print(rows)
+
     for info in infos:
         if info.error:
             click.echo(f"{'Not scheduled' if info.entry is None else 'Ignored'}: {info.error}", err=True)

@@ -56,9 +56,11 @@ def _show_requirements(invocation: Invocation, action: str, queues: Sequence[str
             "For the tables in a SQL database, run `celeriac schema sql`. The guide Security covers the other brokers.",
             EXIT_CONFIG,
         )
+
     if wants_json:
         click.echo(as_data.dump(msgspec.to_builtins(requirements)))
         return
+
     if action == "show":
         from celeriac.cli.output.tables import make_display, show_resources
 
@@ -76,6 +78,7 @@ def _migrate(invocation: Invocation, action: str) -> None:
             "Other stores are prepared when they are used. `celeriac schema` shows what RabbitMQ, Kafka and SQS need.",
             EXIT_CONFIG,
         )
+
     for change in changes:
         if action == "sql":
             click.echo("\n".join([f"-- {change.database}", *(f"{statement};" for statement in change.statements)]))

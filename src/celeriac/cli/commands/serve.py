@@ -42,6 +42,7 @@ def serve(url: str, directory: Path, any_name: bool) -> DeferredRun:
     """Serve queues and results from a SQLite file at a zeromq:// or pyro:// URL."""
     logging.basicConfig(format="[%(asctime)s: %(levelname)s] %(message)s")
     raise_descriptor_limit()  # each client needs several
+
     try:
         server = open_server(url, directory, any_name)
     except ImproperlyConfigured as exc:
@@ -54,6 +55,7 @@ def serve(url: str, directory: Path, any_name: bool) -> DeferredRun:
         received: list[int] = []
         for number in (Signals.SIGTERM, Signals.SIGINT):
             set_handler(number, lambda number, _: received.append(number))
+
         file = directory.absolute() / f"{'*' if any_name else server.address.store}.db"
         click.echo(f"Serving {file} at {server.address.location}.")
         server.run(lambda: not received)

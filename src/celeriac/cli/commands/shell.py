@@ -76,10 +76,12 @@ def namespace(app: Celeriac, with_tasks: bool = True) -> dict[str, Any]:
             short = name.rpartition(".")[2]
             if short.isidentifier():
                 names[short] = tasks[name]
+
     names |= {name: getattr(canvas, name) for name in _CANVAS}
     for name in celeriac.__all__:
         if not name.startswith("_"):
             names.setdefault(name, getattr(celeriac, name))
+
     # Added last, so that a task with one of these names cannot shadow the app.
     return {**names, "app": app, "celery": app}
 

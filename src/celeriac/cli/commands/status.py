@@ -77,11 +77,13 @@ def status(
     app = load_app(invocation)
     if test_warning:
         return _send_test_warning(app)
+
     if dismiss or wants_warnings:
         check_reachable(app, remote)
     for name in dismiss:
         app._celeriac.operations.workers.dismiss(name)
         click.echo(f"Dismissed {name}.", err=remote.wants_json)
+
     if wants_warnings:
         with cwd_in_path():
             warnings = app._celeriac.operations.health.warnings(timeout_s=remote.timeout_s)
@@ -90,9 +92,11 @@ def status(
         return EXIT_FAILED if warnings else 0
     if dismiss:
         return 0
+
     try:
         code = _show_nodes(invocation, app, remote)
     except CommandError:
+        # The warnings are also shown if no node has replied.
         _warn(invocation, app, remote)
         raise
     _warn(invocation, app, remote)
@@ -104,9 +108,11 @@ def _send_test_warning(app: Celeriac) -> int:
     if not channels:
         click.echo("Warnings have no destination. Set warning_mail_to or warning_webhook_url.", err=True)
         return EXIT_FAILED
+
     name = app.main or "app"
     text = f"[{name}] This is a test. Warnings will arrive here."
     test = Announcement(id=new_seed(), status="resolved", kind="test", names=(), text=text, app=name)
+
     code = 0
     for channel in channels:
         try:
@@ -135,6 +141,7 @@ def _show_nodes(invocation: Invocation, app: Celeriac, remote: RemoteOptions) ->
     nodes = NodeReplies(
         {node: _node(node, stats) for node, stats in received.answers.items()}, received.replies, received.listeners
     )
+
     if remote.wants_json:
         print_json(nodes)
     elif is_for_scripts():
@@ -144,6 +151,7 @@ def _show_nodes(invocation: Invocation, app: Celeriac, remote: RemoteOptions) ->
         from celeriac.cli.output.tables import make_display
 
         show_nodes(make_display(invocation, time.time()), nodes.answers)
+
     if not remote.wants_json and (is_for_scripts() or not invocation.quiet):
         print_count(nodes)
     warn_missing_replies(invocation, nodes, remote)

@@ -65,6 +65,7 @@ def top(
             return
         tasks = stats.list(period, sort=sort or "time")
         outliers = stats.outliers(period)
+
     if wants_json:
         click.echo(as_data.dump(to_builtins({"tasks": tasks[shown], "outliers": outliers})))
     elif not tasks:
@@ -81,14 +82,17 @@ def _show_task(invocation: Invocation, found: TaskStats, period: Period, wants_j
     if not (total.runs or total.discarded or total.loop_blocked_s):
         hint = f"`{suggest_command('top --period 7d')}` lists the tasks that have run. {_NO_RUNS_HINT}"
         raise CommandError(f"No run of {total.name} is recorded in the last {period}.", hint)
+
     if wants_json:
         click.echo(as_data.dump(to_builtins(found)))
         return
+
     if total.split_by is None:
         _print_table(invocation, "task", [total])
         click.echo("To see it for each customer or other argument, give the task the option stats_by.", err=True)
     else:
         _print_table(invocation, total.split_by, [replace(total, name="(all)"), *found.values])
+
     _print_discarded([total])
     if total.loop_blocked_s:
         click.echo(one_line(_describe_blocking(total)), err=True)
@@ -110,6 +114,7 @@ def _print_table(invocation: Invocation, title: str, rows: Sequence[RunStats]) -
     has_discarded = any(row.discarded for row in rows)  # rare, and the table is wide
     columns = (*_NUMBER_COLUMNS, "discarded") if has_discarded else _NUMBER_COLUMNS
     made = table((title, False), *((name, True) for name in columns))
+
     for row in rows:
         times_s = (row.wait_p50_s, row.wait_p95_s, row.run_p50_s, row.run_p95_s, row.run_total_s, row.cpu_s)
         made.add_row(

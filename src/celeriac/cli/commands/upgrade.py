@@ -86,6 +86,7 @@ def settings(invocation: Invocation, /, source: str | None, namespace: str | Non
     else:
         found = _read(source)
         namespace = detect_namespace(found) if namespace is None else namespace
+
     answer = review(found, namespace or None)
     if wants_json:
         click.echo(dump(_as_data(answer)))
@@ -156,15 +157,18 @@ def _show(answer: SettingsReview, source: str) -> None:
     click.echo(f"{source}: {counted(len(answer.findings) - len(own), 'setting')}")
     if answer.error:
         click.echo(f"\n{click.style('Configuration rejected', bold=True)}: {answer.error}")
+
     for verdict, title in _TITLES:
         found = answer.of(verdict)
         if found:
             click.echo(f"\n{click.style(title, bold=True)} ({len(found)})")
             _lines([(one.written, _describe(one)) for one in found])
+
     if own:
         names = ", ".join(one.written for one in own[:_OWN_MAX])
         more = f", and {len(own) - _OWN_MAX} more" if len(own) > _OWN_MAX else ""
         click.echo(f"\n{click.style('Your own', bold=True)} ({len(own)}): {names}{more}")
+
     if answer.differences:
         click.echo(f"\n{click.style('Not set, and different from Celery', bold=True)}")
         _lines(
@@ -176,6 +180,7 @@ def _show(answer: SettingsReview, source: str) -> None:
                 for one in answer.differences
             ]
         )
+
     click.echo(f"\n{_summary(answer)}")
 
 

@@ -122,6 +122,7 @@ def _show_list(invocation: Invocation, page: WorkflowPage, state: str | None) ->
         if each.failed:
             more = f" (and {each.failed_count - 1} more)" if each.failed_count > 1 else ""
             click.secho(f"    {_describe(each.failed[0])}{more}", fg="red", color=invocation.color)
+
     if not page.workflows and page.next_before_at is None:
         click.echo(f"No {state or 'open or failed'} workflows.")
     print_next_page(page.next_before_at)
@@ -134,6 +135,7 @@ def _show_graph(invocation: Invocation, graph: WorkflowGraph) -> None:
 
     title = f"{'Group of ' if graph.is_group else ''}{graph.name or 'Unknown name'}"
     click.echo(f"{title}: a workflow of {counted(graph.total, 'task')}{'' if graph.is_complete else ', not all shown'}")
+
     rows = table(("step", True), ("id", False), ("task", False), ("state", False))
     failed = {step.id for step in graph.failed}
     for node in graph.nodes:
@@ -142,6 +144,7 @@ def _show_graph(invocation: Invocation, graph: WorkflowGraph) -> None:
         shown_id = f"{sum(node.folded.values()):,} more" if node.folded else node.id
         rows.add_row(str(node.column + 1), Text(shown_id, no_wrap=True), Text(node.name or "?"), state)
     make_display(invocation, time.time()).console.print(rows)
+
     for step in graph.failed:
         click.secho(
             f"{_describe(step)}{'' if step.can_retry else ' (its message was not kept)'}",

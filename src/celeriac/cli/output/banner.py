@@ -82,6 +82,7 @@ def _rows(config: WorkerConfig, facts: BannerFacts) -> Iterable[_Row]:
             yield _Row("", "(broker_durability='power' prevents that)", is_remark=True)
     if facts.database:
         yield _Row("database", f"{facts.database} (new)" if facts.database_is_new else facts.database)
+
     yield _Row("results", _results(facts))
     yield _Row("concurrency", _concurrency(config.policy.pools))
     yield _Row("queues", ", ".join(config.queues))
@@ -89,6 +90,7 @@ def _rows(config: WorkerConfig, facts: BannerFacts) -> Iterable[_Row]:
         yield _Row("", f"not consumed here, but used by tasks: {', '.join(others)} (see -Q)")
     if facts.lacks_scheduler:
         yield _Row("schedules", "no scheduler is running; add -B, or start `celeriac -A APP beat`")
+
     if facts.purged is not None:
         yield _Row("purged", counted(facts.purged, "message"))
     yield _Row("tasks", _tasks(config.loglevel, facts.tasks))

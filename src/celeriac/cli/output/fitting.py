@@ -43,6 +43,7 @@ class FittedTable(Table):
         if widths is None:
             yield from self._as_lines(cells, options.max_width)
             return
+
         fitted = copy(self)
         fitted.columns = [
             replace(column, width=width, _cells=[_cut_name(each, width) for each in own] if _is_task(column) else own)
@@ -82,8 +83,11 @@ def _fit(columns: list[Column], cells: list[list[Any]], available: int) -> list[
             needed = max([needed, *(len(text) for text in texts if _UUID.fullmatch(text))])
         wanted.append(widest)
         widths.append(min(widest, needed))
+
     if sum(widths) > available:
         return None
+
+    # Give the remaining room away one character at a time, each to the narrowest column that is still cut.
     for _ in range(min(available, sum(wanted)) - sum(widths)):
         _, narrowest = min((width, index) for index, width in enumerate(widths) if width < wanted[index])
         widths[narrowest] += 1

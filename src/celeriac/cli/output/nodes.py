@@ -29,6 +29,7 @@ def show_nodes(display: Display, nodes: Mapping[str, Mapping[str, Any]]) -> None
         ("queues", False),
         *([("release", False)] if has_release else ()),
     )
+
     for name, node in nodes.items():
         if "error" in node:
             rows.add_row(Text(name), "", "", Text(str(node["error"]), style="red"))

@@ -48,6 +48,7 @@ def read_result(result: AsyncResult[Any], wait_s: float | None = None) -> Result
     if wait_s is not None:
         with suppress(ResultTimeoutError):
             result.get(timeout=wait_s, propagate=False)
+
     state = str(result.state)
     traceback = result.traceback
     date_done = result.date_done
@@ -96,7 +97,7 @@ def format_state(state: str, value: Any) -> str:
 
 
 def format_progress(progress: Progress) -> str:
-    """Format progress as one line, with a bar if the total is known."""
+    """Format progress as one line, with a bar if the total is known: ``[#####---------------]  25%  1/4  Reading``."""
     message = "".join(char if char.isprintable() else " " for char in progress.message)
     if progress.percent is None:
         return f"{progress.done:.12g}  {message}".rstrip()

@@ -75,6 +75,7 @@ def show_depths(display: Display, depths: Sequence[QueueCounts], stats: Sequence
         *((title, True) for title in ("oldest", "in/s", "out/s", "empty") if stats),
         ("", False),
     )
+
     for index, depth in enumerate(depths):
         rows.add_row(
             Text(shorten(depth.queue)),
@@ -183,6 +184,7 @@ def show_dead_letters(display: Display, dead_letters: Iterable[DeadTask]) -> Non
             tail.append(counted(dead_letter.crashes, "crash", "crashes"))
         head.append(f"  {', '.join(tail)}", style="dim")
         display.console.print(head, soft_wrap=True)
+
         why = Text("    ")
         why.append("parked: " if dead_letter.parked else "", style="yellow")
         why.append(one_line(dead_letter.reason, 2000), style="yellow" if dead_letter.parked else "red")
@@ -196,6 +198,7 @@ def show_failure_groups(display: Display, groups: Iterable[FailureGroup]) -> Non
         first, last = (format_duration(display.now - at) for at in (group.first_at, group.last_at))
         text = Text.assemble((f"{group.count:>7,}  {'various errors, such as ' * group.is_mixed}{group.task}", "bold"))
         text.append(f"  group {group.id}{'' if group.failed else ', dead letters'}", style="dim")
+
         place = error.worker and f" on {one_line(error.worker)}"
         raised = ": ".join(filter(None, (error.exception, error.text)))
         raised = in_clauses(one_line(raised, _ERROR_CHARS_MAX), indent=" " * 11)

@@ -100,14 +100,17 @@ def doctor(
     own = dict.fromkeys(file for path in paths or [Path()] for file in _project_files(path.resolve()))
     for file in (*(file for file in _package_files() if file not in own), *own):
         source.read(file, is_own=file in own)
+
     # The project may print, and the findings repeat the warnings with their places.
     with redirect_stdout(sys.stderr), warnings.catch_warnings():
         warnings.simplefilter("ignore", CeleriacWarning)
         found = list(dict.fromkeys(_check(invocation, source, servers)))
+
     levels = get_args(Level)
     found.sort(key=lambda one: (levels.index(one.level), one.place is not None, one.place or ()))
     counts = {level: sum(one.level == level for one in found) for level in levels}
     is_ok = not (counts["error"] or (strict and counts["warning"]))
+
     if wants_json:
         click.echo(dump({"ok": is_ok, "findings": [_as_data(one) for one in found]}))
     else:
@@ -145,6 +148,7 @@ def _check(invocation: Invocation, source: Source, servers: _ServerChecks) -> It
             examined += check_definitions(loaded.app, loaded.tasks, source)
             examined += check_values(loaded.app, loaded.tasks, source)
             examined += check_sender(loaded.app, source)
+
     found = [*source.findings, *_check_names(source, loaded), *check_settings(loaded, source)]
     if loaded.app is not None:
         found += check_topology(loaded.app, source)
@@ -153,6 +157,7 @@ def _check(invocation: Invocation, source: Source, servers: _ServerChecks) -> It
         found += check_options(loaded.app, loaded.tasks, source)
     yield from found
     yield from examined
+
     later = [loaded.failure] if loaded.failure else []
     if loaded.app is None:
         reason = "the app cannot be loaded" if later else "name the app with -A"
@@ -166,6 +171,7 @@ def _check(invocation: Invocation, source: Source, servers: _ServerChecks) -> It
                 later += check_release(
                     loaded.app, source, sample=servers.sample, peek=servers.peek, replay=servers.replay
                 )
+
     # A refused name or setting also fails the import or the connection, and is reported once.
     causes = [one for one in found if one.level == "error" and one.place]
     yield from (one for one in later if not any(c.message in one.message or c.place == one.place for c in causes))
@@ -205,6 +211,7 @@ def _check_names(source: Source, loaded: Loaded) -> Iterator[Finding]:
         text = "the compatibility package is mixed with Celery, or its files were changed; make the environment anew"
         yield Finding("error", "install", f"{text}, and {_GUIDE}")
         return
+
     try:
         advice: Callable[[str], str | None] = importlib.import_module("celery._refused").advice
     except ImportError:
@@ -215,6 +222,7 @@ def _check_names(source: Source, loaded: Loaded) -> Iterator[Finding]:
             text = "the names imported from celery were not checked; put the compatibility package on PYTHONPATH"
             yield Finding("note", "name", text)
         return
+
     seen: defaultdict[str, list[str]] = defaultdict(list)  # one line for each name in a file
     for name, place, is_own in source.names:
         instead = advice(name)
@@ -232,7 +240,8 @@ def _check_names(source: Source, loaded: Loaded) -> Iterator[Finding]:
 
 def _is_damaged(package: metadata.Distribution, others: Sequence[metadata.Distribution]) -> bool:
     """Return whether a package shares its directory with one of the others, or a module differs from its record."""
-    # From Python 3.12 on, `package.files` omits the files that are missing.
+    # From Python 3.12 on, `package.files` omits the files that are missing. A row of the record is
+    # "celery/__init__.py,sha256=DIGEST,SIZE", with the digest in URL-safe base64 without padding.
     for name, recorded, _ in filter(None, csv.reader((package.read_text("RECORD") or "").splitlines())):
         if name.endswith(".py") and recorded.startswith("sha256="):
             path = Path(str(package.locate_file(name)))

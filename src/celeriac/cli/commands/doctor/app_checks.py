@@ -63,6 +63,7 @@ class Loaded:
         self.settings: dict[str, Any] | None = None
         self.tasks: Mapping[str, Any] = {}
         self.failure: Finding | None = None
+
         if invocation.app_path or invocation.app is not None:
             try:
                 with cwd_in_path():
@@ -78,9 +79,11 @@ class Loaded:
         try:
             self.app = load_app(invocation)
         except CommandError as exc:
+            # If an app of the real Celery was found instead, the cause carries it.
             theirs = getattr(exc.__cause__, "celery_app", None)
             if theirs is None:
                 raise
+
             self.is_celery = True
             theirs.loader.import_default_modules()
             given = set(map(setting_name, theirs.conf.table(censored=False)))
@@ -97,6 +100,7 @@ def _import_failure(error: BaseException) -> Finding:
     """Describe the error at the last line that belongs neither to Celery, Celeriac nor the standard library."""
     while isinstance(error, (CommandError, CeleriacError)) and error.__cause__ is not None:
         error = error.__cause__
+
     library = sysconfig.get_path("stdlib")
     places = [
         Place(frame.f_code.co_filename, line)
@@ -104,6 +108,7 @@ def _import_failure(error: BaseException) -> Finding:
         if frame.f_globals.get("__name__", "").partition(".")[0] not in {"celery", "celeriac"}
         and (not frame.f_code.co_filename.startswith(("<", library)) or "-packages" in frame.f_code.co_filename)
     ]
+
     text = f"the app cannot be loaded: {type(error).__name__}: {' '.join(str(error).split())}"
     if isinstance(error, ImportError) and (error.name or "").partition(".")[0] == "celeriac":
         text += ". If Celery has this name, import it from celery, and install the compatibility package"
@@ -115,18 +120,22 @@ def check_settings(loaded: Loaded, source: Source) -> Iterator[Finding]:
     written = [one for one in source.assignments if one.is_setting]
     for one in written:
         yield from _misspelled(one.name, one.place)
+
     if loaded.settings is None:
         for _, in_file in groupby(written, key=lambda one: one.place.file):
             literal = {one.name: one for one in in_file if one.value is not NOT_LITERAL and not _names_class(one)}
             places = {name: one.place for name, one in literal.items()}
             yield from _review({name: one.value for name, one in literal.items()}, places.get)
         return
+
     used_parts = {name for name in URL_PARTS if loaded.app is not None and is_used_part(loaded.app.conf, name)}
     reviewed = {name: value for name, value in loaded.settings.items() if name not in used_parts}
     yield from _review(reviewed, source.place_of)
+
     reported = {one.name for one in written if nearest(one.name, SETTINGS)}
     for name, advice in find_near_misses(sorted(loaded.settings.keys() - reported), loaded.settings):
         yield Finding("warning", "setting", f"{name} is {advice}", source.place_of(name))
+
     if loaded.app is not None and _comes_from_celery(loaded, source):
         yield from _differing_defaults(loaded.app.conf, loaded.settings)
 
@@ -160,12 +169,14 @@ def _differing_defaults(conf: Mapping[str, Any], given: Mapping[str, Any]) -> It
     differences = [one for one in DIFFERENCES if one.name not in given and conf[one.name] == SETTINGS[one.name].default]
     if not conf["broker_in_file"]:
         differences = [one for one in differences if one.name != "broker_url"]
+
     for one in differences:
         if one.name in _SPELLED_OUT:
             text = (
                 f"{one.name} is not set. In Celery: {one.celery}. Here: {one.here}. To match, set it to {one.as_celery}"
             )
             yield Finding("note", "setting", text)
+
     others = {one.name for one in differences} - {
         *_SPELLED_OUT,
         *([] if conf["result_in_broker"] else ["result_backend"]),
@@ -180,6 +191,7 @@ def check_servers(app: Celeriac, tasks: Mapping[str, Any], source: Source, timeo
     if file := app._celeriac.operations.servers.missing_database():
         yield Finding("note", "server", f"servers and queues were not checked: the database {file} does not exist yet")
         return
+
     for url, findings in (
         (broker_url(app.conf), _check_broker(app, tasks, source, timeout_s)),
         (backend_url(app.conf), _check_backend(app)),
@@ -213,10 +225,12 @@ def _check_backend(app: Celeriac) -> Iterator[Finding]:
 def _check_broker(app: Celeriac, tasks: Mapping[str, Any], source: Source, timeout_s: float) -> Iterator[Finding]:
     queues: dict[str, Place | None] = {}
     yield from _find_queues(app, tasks, source, queues)
+
     with closing(app._celeriac.operations) as operations:
         if not operations.servers.broker_facts().shared:
             return
         yield from _warnings(operations.servers.check_broker(), broker_url(app.conf))
+
         if not operations.servers.has_transactions():
             text = "this broker refuses transaction=; use PostgreSQL or MySQL, or send the task after the commit"
             yield from (Finding("warning", "server", text, place) for place in source.transactions)
@@ -226,6 +240,7 @@ def _check_broker(app: Celeriac, tasks: Mapping[str, Any], source: Source, timeo
                 "unique_for, and to cancel it later, store its id"
             )
             yield from (Finding("warning", "server", text, place) for place in source.delayed_listings)
+
         for queue, place in list(queues.items()):
             try:
                 operations.queues.check_name(queue)
@@ -236,8 +251,10 @@ def _check_broker(app: Celeriac, tasks: Mapping[str, Any], source: Source, timeo
                 del queues[queue]
         if operations.servers.can_administer() and queues:
             operations.queues.list(list(queues))  # needs the rights to read them
+
         yield from _check_foreign_state(app)
         idle = operations.workers.unconsumed(queues, timeout_s=timeout_s)
+
     if idle is None:
         yield Finding("note", "queue", "queues were not checked: remote control is off, or a worker did not answer")
     elif len(idle) == len(queues) > 1:
@@ -279,6 +296,7 @@ def _find_queues(
     for entry in (app.conf["beat_schedule"] or {}).values():
         if isinstance(entry, Mapping) and (entry.get("options") or {}).get("queue"):
             uses.append(("", entry["options"], source.place_of("beat_schedule")))
+
     for name, own, place in uses:
         try:
             # A router that is a function needs the arguments of a call.

@@ -62,6 +62,7 @@ def check_sender(app: Celeriac, source: Source) -> Iterator[Finding]:
     """Compare the broker of a Django site's web process with that of the app, which the worker uses."""
     if not os.environ.get("DJANGO_SETTINGS_MODULE"):
         return
+
     expected = ""
     try:
         expected = mask_url(broker_url(app.conf, for_writing=True))
@@ -71,6 +72,7 @@ def check_sender(app: Celeriac, source: Source) -> Iterator[Finding]:
         found = done.stdout.partition(_MARK)[2].partition("\n")[0]
     except (CeleriacError, subprocess.TimeoutExpired):
         found = ""
+
     if not found:
         yield Finding("note", "app", "the broker of the site's web process was not checked: the site did not start")
     elif found != expected:

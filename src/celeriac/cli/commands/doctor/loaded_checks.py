@@ -90,6 +90,7 @@ def _check_kombu_registry(has_shim: bool) -> Iterator[Finding]:
     registry = getattr(sys.modules.get("kombu.serialization"), "registry", None)
     if registry is None:
         return
+
     built_in_types = {one.content_type for one in SERIALIZERS.values() if is_built_in(one)} | {"application/json"}
     for name, content_type in registry.name_to_type.items():
         decoder: Callable[..., Any] | None = registry._decoders.get(content_type)  # noqa: SLF001 - nothing public tells it
@@ -97,6 +98,7 @@ def _check_kombu_registry(has_shim: bool) -> Iterator[Finding]:
         is_last = registry.type_to_name.get(content_type) == name
         if name in _KOMBU_NAMES and (is_kombus or not is_last):
             continue
+
         place = None if is_kombus else _place_of_code(getattr(decoder, "__code__", None))
         reader = BY_CONTENT_TYPE.get(content_type)
         is_applied = reader is not None and not is_built_in(reader)

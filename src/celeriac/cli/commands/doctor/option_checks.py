@@ -89,9 +89,11 @@ def _attribute_advice(name: str, tasks: Sequence[Any]) -> str:
     if name not in TASK_OPTIONS:
         meant = nearest_option(name, TASK_OPTIONS)
         return "" if is_passed else advice_on_name(name, TASK_OPTIONS) or (f"did you mean {meant!r}?" if meant else "")
+
     option = OPTIONS[name]
     if option.is_keyword and not is_passed and first._celeriac.preload_function is None:
         return "pass it to the decorator or to register_task()"
+
     is_reported_by_workers = name == "retry_backoff" and name in vars(first.__class__)
     if not option.needs or option.is_added or is_reported_by_workers:
         return ""

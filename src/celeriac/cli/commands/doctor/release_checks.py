@@ -41,6 +41,7 @@ def _check_calls(app: Celeriac, source: Source, sample: int, peek: bool) -> Iter
         if not calls.doubt:
             yield Finding("note", "release", one_line(text, _LINE_CHARS_MAX))
     yield from _check_queues(app, source, report.unnamed_queues)
+
     if report.total:
         read = f"read {min(report.read, report.total):,} of {counted(report.total, 'stored call')}"
         yield Finding("note", "release", f"{read}: a sample of up to {sample:,} for each queue and state (--sample)")
@@ -74,12 +75,14 @@ def _check_journals(app: Celeriac, sample: int) -> Iterator[Finding]:
         if time.monotonic() > deadline:
             yield Finding("warning", "release", f"the replay was stopped after {_REPLAY_S_MAX:g} s")
             break
+
         replayed += stored.journal.wait is not None
         awaited = () if stored.journal.wait is None else stored.journal.wait.events
         early_events += sum(event.name not in awaited for event in stored.journal.events)
         if problem := find_replay_problem(stored):
             counts[stored.journal.task] += 1
             examples.setdefault(stored.journal.task, f"(for example {stored.task_id}): {problem}")
+
     for task, count in counts.items():
         text = f"this code cannot continue {counted(count, 'journal')} of {task} {examples[task]}"
         yield Finding("error", "release", one_line(text, _LINE_CHARS_MAX))

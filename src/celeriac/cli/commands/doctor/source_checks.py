@@ -202,13 +202,17 @@ class _Reader(ast.NodeVisitor):
         for call in node.decorator_list:
             if isinstance(call, ast.Call) and self._is_task_decorator(call):
                 self._check_options(call, TASK_OPTIONS)
+
+        # The function is a scope: its parameters hide imported names, and what it binds is forgotten after it.
         outer = self._function
         imported = dict(self._imported)
         groups = set(self._groups)
         for argument in (*node.args.posonlyargs, *node.args.args, *node.args.kwonlyargs):
             self._imported.pop(argument.arg, None)
+
         self._function = node
         self.generic_visit(node)
+
         self._function = outer
         self._imported = imported
         self._groups = groups
@@ -254,13 +258,16 @@ class _Reader(ast.NodeVisitor):
                 self._use(f"{self._dotted(node.func)}({keyword.arg})", keyword.value)
         if name == "patch" and node.args:
             self._note_patch(_literal(node.args[0]), node)
+
         if name == "scheduled" and owner is not None and self._mentions_inspect:
             self._source.delayed_listings.append(Place(self._file, node.lineno))
         if name == "update" and _last_name(owner) == "conf":
             for keyword in node.keywords:
                 self._note_setting(keyword.arg or "", keyword.value, keyword)
+
         if name in _SENDS or (name == "set" and isinstance(owner, ast.Call) and _last_name(owner.func) in {"s", "si"}):
             self._check_options(node, CALL_OPTIONS)
+
         for message in self._patterns(node, name, owner):
             self._report_pattern(node, message)
         self.generic_visit(node)
@@ -280,6 +287,7 @@ class _Reader(ast.NodeVisitor):
             value = given[keyword.arg]
             if known is CALL_OPTIONS and name in _OPTIONS_OF_PROCESS_POOLS:
                 continue
+
             if name not in known and (meant := nearest(name, known)):
                 self._report_pattern(keyword, f"{name} is not an option; did you mean {meant}?")
             elif known is CALL_OPTIONS and value is not None and (advice := advice_on_call_option(name)):
@@ -303,6 +311,7 @@ class _Reader(ast.NodeVisitor):
         """Describe a call that has another effect than in Celery."""
         is_native = any(imported.partition(".")[0] == "celeriac" for imported in self._imported.values())
         function = self._function.name if self._function else ""
+
         if is_native and function in _HOOKS and name == "update_state" and _last_name(owner) == "self":
             yield (
                 f"a state set in {function} is overwritten, because the result is stored afterwards; "

@@ -99,6 +99,7 @@ def check_topology(app: Celeriac, source: Source) -> Iterator[Finding]:
         is_revoked_late = bool(backend_url(conf)) and make_state(conf) is None
     except Exception:  # noqa: BLE001 - a result backend's class may be anyone's; the other checks report the cause
         return
+
     yield Finding("note", "queue", _POLICIES)
     place = source.place_of("task_queues")
     for name in entities.names():
@@ -107,11 +108,13 @@ def check_topology(app: Celeriac, source: Source) -> Iterator[Finding]:
             if difference.applies_to(arguments):
                 text = f"the queue {name} has {difference.argument}: {difference.text}"
                 yield Finding(difference.level, "queue", text, place)
+
     for name in _copying_exchanges(entities):
         text = (
             f"the exchange {name} may copy a task to several queues: a retry goes only to the queue that it came from"
         )
         yield Finding("note", "queue", text, place)
+
     if is_revoked_late:
         yield Finding("note", "queue", _REVOKED_LATE, source.place_of("result_backend"))
 

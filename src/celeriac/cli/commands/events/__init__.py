@@ -87,6 +87,7 @@ def _watch(invocation: Invocation, app: Celeriac, options: _EventsOptions) -> in
     app.events.bus()  # report a misconfigured broker now instead of retrying
     if options.pidfile or options.detach:
         set_handler(Signals.SIGTERM, signal.default_int_handler)  # exit normally, which removes the pid file
+
     try:
         if options.camera:
             _run_camera(app, options.camera, options)

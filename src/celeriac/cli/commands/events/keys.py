@@ -78,6 +78,7 @@ class KeyCommands:
         if question == "l" and key.isprintable():
             self._typed += key
             return
+
         self._question = ""
         try:
             if question == "c" and key == "y":
@@ -126,6 +127,7 @@ def reading_keys(on_key: Callable[[str], object]) -> Generator[None]:
     if not sys.stdin.isatty():
         yield
         return
+
     stopping = threading.Event()
     with keyboard() as read_typed:
 

@@ -36,6 +36,7 @@ def live(invocation: Invocation, state: State, freq_s: float, keys: KeyCommands)
             lines = Text(_printable(details)).wrap(console, console.width)
             # Keep the title and the end, where a traceback says the most.
             return Group(*lines[:2], *lines[2:][-max(1, console.height - 4) :], Text(), footer)
+
         tasks = _tasks(state, rows_max, keys.selected)
         return Group(_workers(state), Text(), tasks, Text(_sum(state), style="dim"), footer)
 
@@ -61,6 +62,7 @@ def _workers(state: State) -> Table:
     rows = table(
         ("node", False), ("state", False), ("running", True), ("done", True), ("load", False), ("last seen", True)
     )
+
     now = time.time()
     for worker in sorted(state.freeze_while(lambda: list(state.workers.values())), key=lambda one: one.hostname):
         style = "green" if worker.alive else "red"
@@ -79,7 +81,9 @@ def _workers(state: State) -> Table:
 
 def _tasks(state: State, rows_max: int, selected: Task | None) -> Table:
     rows = table(("task", False), ("id", False), ("state", False), ("node", False), ("result", False))
+
     tasks = [task for _, task in state.tasks_by_time()]
+    # Scroll down just far enough to show the selected task.
     end = max(rows_max, next((index + 1 for index, task in enumerate(tasks) if task is selected), 0))
     for task in tasks[end - rows_max : end]:
         rows.add_row(

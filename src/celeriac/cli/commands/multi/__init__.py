@@ -75,9 +75,11 @@ def multi(ctx: click.Context, /, words: tuple[str, ...]) -> int:
     if action.startswith("-"):
         raise CommandError(f"{action} must come after the action.", "Write `multi start w1 -c 2`.", EXIT_USAGE)
     check_command(action, _ACTIONS)
+
     if action == "help":
         click.echo(ctx.get_help())
         return 0
+
     cluster = _Cluster(ctx, words)
     if action in _PRINTING:
         return _describe(cluster, action, rest)
@@ -85,6 +87,7 @@ def multi(ctx: click.Context, /, words: tuple[str, ...]) -> int:
         nodes = _nodes_of(rest)
         cluster.say("> Starting nodes...")
         return cluster.start(nodes)
+
     signum = Signals.SIGKILL if action == "kill" else _pop_signal(rest)
     nodes = _nodes_of(rest)
     if action == "restart":
@@ -181,6 +184,8 @@ class _Cluster:
             except PermissionError as exc:
                 hint = "Run this as the user of the worker."
                 raise CommandError(f"{name} (process {pid}): {exc.strerror}.", hint, EXIT_NO_PERMISSION) from exc
+
+        # All nodes have their signal before the first wait, so that they shut down at the same time.
         for name, pid in pids.items():
             if waits and pid:
                 while is_running(pid):

@@ -59,10 +59,12 @@ def parse_nodes(words: Sequence[str], host: str, flags: Collection[str]) -> list
     end = words.index("--") if "--" in words else len(words)
     names, options = _split(words[:end], flags)
     shared = {option.name: option.value for option in options if not option.targets}
+
     if len(names) == 1 and names[0].isdecimal() and int(names[0]) <= _NODES_MAX:
         names = [f"{shared.get('--range-prefix') or 'celery'}{number + 1}" for number in range(int(names[0]))]
     if not names:
         raise CommandError("No nodes are named.", "Give names or a number: `multi start w1 w2`.", EXIT_USAGE)
+
     own_host = shared.get("--hostname") or f"{host}{shared.get('--suffix') or ''}"
     nodes: list[MultiNode] = []
     for name in names:
@@ -83,12 +85,15 @@ def _split(words: Sequence[str], flags: Collection[str]) -> tuple[list[str], lis
         if not word.startswith("-"):
             names.append(word)
             continue
+
+        # An option is written as "-c 4", "-Ofair" or "--queues=mail". With nodes, it is "-c:1-3 4" or "--queues:w1=mail".
         value: str | None = None
         if not word.startswith("--") and word[2:3] not in ("", ":"):  # as in -Ofair
             value = word[2:]
             word = word[:2]
         elif "=" in word:
             word, _, value = word.partition("=")
+
         name, _, targets = word.partition(":")
         if value is None and name not in flags and left and not left[0].startswith("-"):
             value = left.pop(0)
@@ -97,7 +102,7 @@ def _split(words: Sequence[str], flags: Collection[str]) -> tuple[list[str], lis
 
 
 def _select(option: _Option, names: Sequence[str]) -> list[str]:
-    """Return the names that an option's list of names, positions and ranges of positions selects."""
+    """Return the names that an option's list of names, positions and ranges of positions selects, as in ``w1,3,5-7``."""
     selected: list[str] = []
     for target in option.targets.split(","):
         found = [name for name in names if target in (name, name.partition("@")[0])]
@@ -106,6 +111,7 @@ def _select(option: _Option, names: Sequence[str]) -> list[str]:
             first = int(positions["first"])
             last = int(positions["last"] or first)
             found = list(names[first - 1 : last]) if last <= len(names) else []
+
         if not found:
             hint = f"Use positions from 1 to {len(names)}, or these names: {', '.join(names)}."
             raise CommandError(f"{option.name}:{option.targets}: there is no node {target!r}.", hint, EXIT_USAGE)
@@ -120,6 +126,7 @@ def _node(name: str, options: Sequence[_Option], settings: Sequence[str]) -> Mul
         str((workdir / Path(values.get(option) or default).expanduser()).absolute())
         for option, default in (("--pidfile", _PIDFILE), ("--logfile", _LOGFILE))
     )
+
     before: list[str] = []
     after: list[str] = []
     for option in options:
@@ -129,6 +136,7 @@ def _node(name: str, options: Sequence[_Option], settings: Sequence[str]) -> Mul
             before += option.words()
         elif option.name not in (*_NAMING, "--pidfile", "--logfile"):
             after += [re.sub("%[nhdp]", lambda code: file_name_of(code[0], name, 0), word) for word in option.words()]
+
     own = ["worker", "--detach", "-n", name, f"--pidfile={pidfile}", f"--logfile={logfile}"]
     return MultiNode(
         name=name,

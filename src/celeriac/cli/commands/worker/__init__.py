@@ -207,8 +207,10 @@ def worker(invocation: Invocation, /, options: WorkerOptions) -> DeferredRun:
     # This handler applies until the worker installs its own.
     set_handler(Signals.SIGTERM, _exit_during_startup)
     block(Signals.SIGHUP)  # until the worker can restart
+
     extra = read_settings(options.settings)
     maybe_patch_concurrency(["--pool", options.pool or ""])  # the pool may come from the environment
+
     loaded_at = time.time()
     if options.autoreload:
         importlib.import_module("celeriac.worker.autoreload").require_watchfiles()
@@ -217,6 +219,7 @@ def worker(invocation: Invocation, /, options: WorkerOptions) -> DeferredRun:
         if options.single_process or spawns_all(options.pool_start_method or extra.get("worker_start")):
             pool = None  # no launcher is needed
         app, options = daemonize("worker", invocation, options, load=partial(_load_app, pool), keeps_terminal=True)
+
     app.conf.update(extra)
     if options.include:
         app.conf["include"] = (*app.conf["include"], *options.include)
@@ -268,9 +271,11 @@ def _run(
             instance = _make_worker(invocation, app, options, app_options)
         config = structs.replace(instance.config, autoreload=options.autoreload, loaded_at=loaded_at)
         instance.config = config
+
         _check_root(config)
         for option, why in ineffective_options(config, options.concurrency or None, options.async_slots or None):
             notice(invocation, f"{option} has no effect: {why}.")
+
         # --purge applies only to the first start, not when the worker restarts itself.
         remember_launch(config.workdir)
         purge = config.queues if options.purge and not was_restarted() else None
@@ -285,6 +290,7 @@ def _run(
                 if invocation.quiet and purge is None
                 else _banner(invocation, app, config, purge, has_beat=instance.beat is not None)
             )
+
         release_terminal()
         instance.start(banner)
         return instance.exitcode or 0
@@ -322,6 +328,7 @@ def _banner(
     database = database_file(address, app.conf.resolve_path())
     # Check before the probe, which creates the file.
     is_new = database is not None and not Path(database).exists()
+
     probe = Probe(app, purge, may_fork=not config.spawns_all)
     try:
         # Do the slow imports while the probe runs.
@@ -331,12 +338,14 @@ def _banner(
         answer = probe.answer()
     finally:
         probe.end()
+
     if not answer.shared and config.can_embed:
         notice(
             invocation, "The broker works only inside one process, so no other program can send tasks to this worker."
         )
     elif not answer.shared:
         raise CommandError(UNREACHABLE, UNREACHABLE_HINT, EXIT_CONFIG)
+
     facts = BannerFacts(
         version=__version__,
         app=_describe_app(invocation, app),
@@ -434,12 +443,14 @@ def surviving_bad_code(invocation: Invocation, loaded_at: float, *, autoreload: 
     except Exception as exc:
         if not autoreload or not was_restarted():
             raise
+
         from celeriac.worker.autoreload import wait_for_change
 
         if isinstance(exc, CommandError):
             exc.show()
         else:
             traceback.print_exc()
+
         click.echo("The worker takes no tasks until a source file changes again.", err=True)
         wait_for_change(invocation.workdir, loaded_at, files=_files_of(exc))
         restart_process(runs_exit_handlers=True)

@@ -97,6 +97,7 @@ class Probe:
         if reply is None and self._signal:
             self._begin()
             reply = self._reply()
+
         if reply is None and self._signal:
             hint = "Check whether the machine is out of memory. `celeriac report` checks the broker again."
             raise CommandError(
@@ -144,6 +145,7 @@ def _probe_in_process(app: Celeriac, purge: Sequence[str] | None) -> ProbeResult
     facts = broker.facts
     purged = None
     lacks_scheduler = False
+
     try:
         broker.open()
         if purge is not None:
@@ -198,6 +200,7 @@ def _reply_and_exit(app: Celeriac, purge: Sequence[str] | None, writer: int) -> 
             message = f"The broker or the result backend could not be opened: {type(exc).__name__}: {exc}"
             hint = "Check the version of the driver, and the options that it gets."
             reply = _Reply(error=_ProbeError(message, hint, EXIT_SOFTWARE, traceback.format_exc()))
+
         with open(writer, "wb") as pipe:
             pipe.write(msgspec.json.encode(reply))
     finally:
