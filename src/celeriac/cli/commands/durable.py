@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from contextlib import closing
-from typing import Any
 
 import click
 import msgspec
@@ -56,27 +55,38 @@ running    is run by a worker
 @click.option("--cursor", metavar="CURSOR", help="Continue after an earlier page.")
 @click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
 @click.pass_obj
-def durable(invocation: Invocation, /, limit: int, wants_json: bool, search: str | None, **params: Any) -> int:
+def durable(
+    invocation: Invocation,
+    /,
+    task: str | None,
+    awaits: str | None,
+    search: str | None,
+    limit: int,
+    cursor: str | None,
+    wants_json: bool,
+) -> int:
     """List the unfinished durable tasks and what they wait for, the oldest first."""
     with closing(load_app(invocation)) as app, cwd_in_path():
         operations = app._celeriac.operations.durable
         try:
             if search is None:
-                page = operations.list(limit=limit or None, **params)
+                page = operations.list(task=task, awaits=awaits, limit=limit or None, cursor=cursor)
             else:
-                page = operations.suspended(search=search, limit=limit or None, **params)
+                page = operations.suspended(search=search, task=task, awaits=awaits, limit=limit or None, cursor=cursor)
         except NotImplementedError as exc:
             raise CommandError(str(exc), exit_code=EXIT_CONFIG) from exc
     warn_of_unreadable(page.unreadable)
+
     if wants_json:
         click.echo(as_data.dump(msgspec.to_builtins(page)))
         return 0
+
     if page.tasks:
         _show_tasks(invocation, page.tasks)
     elif page.cursor is None:
-        click.echo(
-            "No unfinished durable task matches." if search or any(params.values()) else "No unfinished durable tasks."
-        )
+        is_filtered = any((task, awaits, search, cursor))
+        click.echo("No unfinished durable task matches." if is_filtered else "No unfinished durable tasks.")
+
     if page.cursor is not None:
         click.echo(f"For the next page, add: --cursor {page.cursor}", err=True)
     return 0
@@ -102,4 +112,5 @@ def _show_tasks(invocation: Invocation, tasks: Sequence[DurableTask]) -> None:
             "-" if wait is None else f"{format_duration(max(0, now - wait.since_at))} ago",
             "-" if wait is None or wait.until_at is None else f"in {format_duration(max(0, wait.until_at - now))}",
         )
+
     make_display(invocation, now).console.print(rows)

@@ -12,7 +12,7 @@ import click
 from celeriac._core.model.advice.shell import quote
 from celeriac.cli import params as cli_params
 from celeriac.cli.admin import open_operations
-from celeriac.cli.bulk import BulkWords, bulk_options, read_selection, run_bulk, warn_of_unreadable
+from celeriac.cli.bulk import BulkOptions, BulkWords, bulk_options, read_selection, run_bulk, warn_of_unreadable
 from celeriac.cli.command import CliCommand, CliGroup
 from celeriac.cli.failure import EXIT_UNAVAILABLE, CommandError
 from celeriac.cli.filters import match_option, names_option
@@ -20,6 +20,7 @@ from celeriac.cli.hand_back import run_hand_back
 from celeriac.cli.invocation import Invocation, load_app, load_tasks, suggest_command
 from celeriac.cli.output import as_data
 from celeriac.cli.output.text import counted, without_controls
+from celeriac.cli.typed_options import pass_group
 from celeriac.operations import DeadLetterFilter, NotFound, Operations, QueueCounts, WaitingFilter
 
 if TYPE_CHECKING:
@@ -86,20 +87,25 @@ def queues(ctx: click.Context, /, names: Sequence[str] | None, interval_s: float
     if ctx.invoked_subcommand is not None:
         if names is not None:  # a filter must never be ignored
             raise click.UsageError(f"-Q does not apply to `{ctx.invoked_subcommand}`; name the queue after it", ctx)
+        # A --json before the name of the subcommand also applies to it.
         ctx.default_map = {ctx.invoked_subcommand: {"wants_json": wants_json}}
         return None
+
     invocation: Invocation = ctx.obj
     app = load_app(invocation)
     if _report_missing_database(app, wants_json):
         return 0
+
     stats = open_operations(app).queues.stats(names or (), interval_s=interval_s)
     _show_paused_tasks(app._celeriac.operations)
+
     if wants_json:
         click.echo(as_data.dump([as_data.queue_to_dict(each) for each in stats]))
         return 0
     if not stats:
         click.echo("There are no queues yet: nothing was sent, or it was sent to another broker.")
         return 0
+
     from celeriac.cli.output.tables import make_display, show_depths
 
     show_depths(make_display(invocation, time.time()), [each.depth for each in stats], stats)
@@ -156,6 +162,7 @@ def peek(invocation: Invocation, /, queue: str, limit: int, force: bool, wants_j
     app = load_app(invocation)
     if _report_missing_database(app, wants_json):
         return 0
+
     operations = open_operations(app)
     _warn_if_unknown(operations, queue)
     try:
@@ -164,12 +171,14 @@ def peek(invocation: Invocation, /, queue: str, limit: int, force: bool, wants_j
         raise CommandError(
             f"Nothing was listed: {exc}.", "On the command line, that is --force.", EXIT_UNAVAILABLE
         ) from exc
+
     if wants_json:
         click.echo(as_data.dump([as_data.message_to_dict(one) for one in waiting]))
         return 0
     if not waiting:
         click.echo(f"The queue {queue} is empty.")
         return 0
+
     from celeriac.cli.output.tables import make_display, show_waiting
 
     show_waiting(make_display(invocation, time.time()), waiting)
@@ -189,6 +198,7 @@ def keys(invocation: Invocation, /, queue: str, limit: int, key: str | None, wan
     operations = open_operations(load_app(invocation))
     _warn_if_unknown(operations, queue)
     found = operations.queues.keys(queue, limit=limit, key=key)
+
     if wants_json:
         click.echo(as_data.dump([as_data.key_to_dict(each) for each in found]))
     elif found:
@@ -207,7 +217,8 @@ def _show_paused_keys(operations: Operations, queue: str) -> None:
 
 
 def _waiting_options(command: Any) -> Any:
-    """Add the argument QUEUE and the options of a `WaitingFilter`."""
+    """Add the argument QUEUE and the options of a `WaitingFilter`, which is passed as `wanted`."""
+    command = pass_group("wanted", WaitingFilter)(command)
     for option in (
         click.option("--state", type=_STATE_CHOICE, help="Only tasks in this state."),
         _MATCH,
@@ -216,10 +227,6 @@ def _waiting_options(command: Any) -> Any:
     ):
         command = option(command)
     return command
-
-
-def _waiting_filter(params: dict[str, Any]) -> WaitingFilter:
-    return WaitingFilter(state=params["state"], task=params["task"], search=params["search"])
 
 
 def _open_queue(invocation: Invocation, queue: str) -> Operations:
@@ -245,13 +252,21 @@ _WHOLE = click.option("--whole", is_flag=True, help="Read the whole queue, even 
 @_WHOLE
 @_AS_JSON
 @click.pass_obj
-def search(invocation: Invocation, /, queue: str, limit: int, **params: Any) -> int:
+def search(
+    invocation: Invocation,
+    /,
+    queue: str,
+    wanted: WaitingFilter,
+    limit: int,
+    cursor: str | None,
+    whole: bool,
+    wants_json: bool,
+) -> int:
     """List the waiting and delayed tasks in QUEUE that match, page by page."""
-    page = _open_queue(invocation, queue).queues.search(
-        queue, _waiting_filter(params), limit=limit or None, cursor=params["cursor"], whole=params["whole"]
-    )
+    page = _open_queue(invocation, queue).queues.search(queue, wanted, limit=limit or None, cursor=cursor, whole=whole)
     warn_of_unreadable(page.unreadable)
-    if params["wants_json"]:
+
+    if wants_json:
         tasks = [as_data.message_to_dict(one) for one in page.tasks]
         click.echo(
             as_data.dump(
@@ -259,12 +274,14 @@ def search(invocation: Invocation, /, queue: str, limit: int, **params: Any) -> 
             )
         )
         return 0
+
     from celeriac.cli.output.tables import make_display, show_waiting
 
     if page.tasks:
         show_waiting(make_display(invocation, time.time()), page.tasks)
     elif page.cursor is None:
         click.echo("No matching tasks.")
+
     if page.cursor is not None:
         why = "" if len(page.tasks) == limit else f"Only {page.examined:,} tasks were searched; --whole searches all. "
         click.echo(f"{why}For the next page, add: --cursor {quote(page.cursor)}", err=True)
@@ -278,24 +295,36 @@ def search(invocation: Invocation, /, queue: str, limit: int, **params: Any) -> 
 @_WHOLE
 @_AS_JSON
 @click.pass_obj
-def count(invocation: Invocation, /, queue: str, by: str | None, limit: int, **params: Any) -> int:
+def count(
+    invocation: Invocation,
+    /,
+    queue: str,
+    wanted: WaitingFilter,
+    by: str | None,
+    limit: int,
+    whole: bool,
+    wants_json: bool,
+) -> int:
     """Count the waiting and delayed tasks in QUEUE by task, or by an argument."""
-    found = _open_queue(invocation, queue).queues.count(queue, _waiting_filter(params), by=by, whole=params["whole"])
+    found = _open_queue(invocation, queue).queues.count(queue, wanted, by=by, whole=whole)
     warn_of_unreadable(found.unreadable)
     shown = [*found.counts.items()][: limit or None]
     total = sum(found.counts.values())
-    if params["wants_json"]:
+
+    if wants_json:
         rows = [{"value": value, "count": number} for value, number in shown]
         click.echo(
             as_data.dump({"counts": rows, "total": total, "examined": found.examined, "is_sample": found.is_sample})
         )
         return 0
+
     from celeriac.cli.output.tables import make_display, show_counts
 
     if shown:
         show_counts(make_display(invocation, time.time()), by or "task", shown, total, found.is_sample)
     else:
         click.echo("No matching tasks.")
+
     if found.arguments and by not in found.arguments:
         click.echo(f"Arguments for --by: {', '.join(found.arguments)}", err=True)
     if len(found.counts) > len(shown):
@@ -313,40 +342,61 @@ def _waiting_action(command: Any) -> Any:
     return _waiting_options(click.argument("ids", nargs=-1, metavar="[ID]... | -")(command))
 
 
-def _waiting_selection(params: dict[str, Any]) -> list[str] | WaitingFilter:
-    return read_selection(params, _waiting_filter(params), "--task, --match, --state")
+def _waiting_selection(ids: Sequence[str], wanted: WaitingFilter, *, everything: bool) -> list[str] | WaitingFilter:
+    return read_selection(ids, wanted, "--task, --match, --state", everything=everything)
 
 
 @queues.command(cls=CliCommand)
 @click.option("--to", required=True, metavar="QUEUE", help="The queue to move them to.")
 @_waiting_action
 @click.pass_obj
-def move(invocation: Invocation, /, queue: str, to: str, **params: Any) -> int:
+def move(
+    invocation: Invocation,
+    /,
+    queue: str,
+    to: str,
+    ids: Sequence[str],
+    wanted: WaitingFilter,
+    everything: bool,
+    bulk: BulkOptions,
+) -> int:
     """Move waiting and delayed tasks from QUEUE to another queue."""
-    action = _open_queue(invocation, queue).queues.moving(queue, _waiting_selection(params), to=to)
-    return run_bulk(action, BulkWords("Move", "Moved", "task"), params, must_confirm=not params["ids"])
+    action = _open_queue(invocation, queue).queues.moving(
+        queue, _waiting_selection(ids, wanted, everything=everything), to=to
+    )
+    return run_bulk(action, BulkWords("Move", "Moved", "task"), bulk, must_confirm=not ids)
 
 
 @queues.command(cls=CliCommand)
 @_waiting_action
 @click.pass_obj
-def delete(invocation: Invocation, /, queue: str, **params: Any) -> int:
+def delete(
+    invocation: Invocation,
+    /,
+    queue: str,
+    ids: Sequence[str],
+    wanted: WaitingFilter,
+    everything: bool,
+    bulk: BulkOptions,
+) -> int:
     """Delete waiting and delayed tasks of QUEUE. They and the rest of their workflows end as cancelled."""
-    action = _open_queue(invocation, queue).queues.deleting(queue, _waiting_selection(params))
-    return run_bulk(action, BulkWords("Delete", "Deleted", "task"), params, must_confirm=not params["ids"])
+    action = _open_queue(invocation, queue).queues.deleting(
+        queue, _waiting_selection(ids, wanted, everything=everything)
+    )
+    return run_bulk(action, BulkWords("Delete", "Deleted", "task"), bulk, must_confirm=not ids)
 
 
 @queues.command(cls=CliCommand)
 @click.argument("queue")
 @bulk_options
 @click.pass_obj
-def flatten(invocation: Invocation, /, queue: str, **params: Any) -> int:
+def flatten(invocation: Invocation, /, queue: str, bulk: BulkOptions) -> int:
     """On Redis, move the tasks of QUEUE that wait by key to its list, so that Celery's workers see them."""
     try:
         action = _open_queue(invocation, queue).queues.flattening(queue)
     except NotImplementedError as exc:
         raise CommandError(f"Nothing was changed: {exc}.", "Let the queue drain instead.", EXIT_UNAVAILABLE) from exc
-    return run_bulk(action, BulkWords("Flatten", "Flattened", "task"), params)
+    return run_bulk(action, BulkWords("Flatten", "Flattened", "task"), bulk)
 
 
 @queues.command("hand-back", cls=CliCommand)
@@ -355,21 +405,32 @@ def flatten(invocation: Invocation, /, queue: str, **params: Any) -> int:
 @click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
 @click.option("--force", is_flag=True, help="Also hand back the tasks that Celery cannot run as they were meant.")
 @_AS_JSON
+@pass_group("bulk", BulkOptions)
 @click.pass_obj
-def hand_back(invocation: Invocation, /, **params: Any) -> int:
+def hand_back(invocation: Invocation, /, names: Sequence[str] | None, force: bool, bulk: BulkOptions) -> int:
     """On Redis, return delayed, claimed and limited tasks to Celery's queues."""
     app = load_app(invocation)
     load_tasks(app)
-    return run_hand_back(open_operations(app), params)
+    return run_hand_back(open_operations(app), names or (), bulk, force=force)
 
 
 @queues.command("run-now", cls=CliCommand)
 @_waiting_action
 @click.pass_obj
-def run_now(invocation: Invocation, /, queue: str, **params: Any) -> int:
+def run_now(
+    invocation: Invocation,
+    /,
+    queue: str,
+    ids: Sequence[str],
+    wanted: WaitingFilter,
+    everything: bool,
+    bulk: BulkOptions,
+) -> int:
     """Run delayed tasks of QUEUE now, or as soon as a worker is free."""
-    action = _open_queue(invocation, queue).queues.running_now(queue, _waiting_selection(params))
-    return run_bulk(action, BulkWords("Run", "Made ready", "delayed task"), params, must_confirm=not params["ids"])
+    action = _open_queue(invocation, queue).queues.running_now(
+        queue, _waiting_selection(ids, wanted, everything=everything)
+    )
+    return run_bulk(action, BulkWords("Run", "Made ready", "delayed task"), bulk, must_confirm=not ids)
 
 
 @queues.command(cls=CliCommand)
@@ -379,42 +440,45 @@ def run_now(invocation: Invocation, /, queue: str, **params: Any) -> int:
 @_LIMIT
 @click.option("--ids", "wants_ids", is_flag=True, help="Print only the ids, for `revive -` and `drop -`.")
 @_AS_JSON
+@pass_group("wanted", DeadLetterFilter)
 @click.pass_obj
-def dead(invocation: Invocation, /, **params: Any) -> int:
+def dead(invocation: Invocation, /, wanted: DeadLetterFilter, limit: int, wants_ids: bool, wants_json: bool) -> int:
     """List dead letters and parked messages with their reasons, newest first."""
-    limit = params["limit"] or None
-    selection = _filter(params)
     app = load_app(invocation)
-    if _report_missing_database(app, params["wants_json"]):
+    if _report_missing_database(app, wants_json):
         return 0
+
     operations = open_operations(app)
     # Fetch one extra to find out whether there are more.
-    found = operations.dead_letters.search(selection, limit=limit and limit + 1)
+    found = operations.dead_letters.search(wanted, limit=limit + 1 if limit else None)
     warn_of_unreadable(found.unreadable)
     dead_letters = found.tasks
-    shown = dead_letters[:limit]
-    if params["wants_json"]:
+    shown = dead_letters[: limit or None]
+
+    if wants_json:
         click.echo(as_data.dump([as_data.dead_letter_to_dict(dead_letter) for dead_letter in shown]))
         return 0
-    if params["wants_ids"]:
+    if wants_ids:
         for dead_letter in shown:
             click.echo(without_controls(dead_letter.message.id))
         return 0
     if not shown:
-        click.echo("No dead letters." if selection == DeadLetterFilter() else "No matching dead letters.")
+        click.echo("No dead letters." if wanted == DeadLetterFilter() else "No matching dead letters.")
         return 0
+
     from celeriac.cli.output.tables import make_display, show_dead_letters
 
     show_dead_letters(make_display(invocation, time.time()), shown)
     if len(dead_letters) > len(shown):
         total = sum(depth.dead + depth.parked for depth in operations.queues.list())
-        count = f"of {total:,} " if selection == DeadLetterFilter() else ""
+        count = f"of {total:,} " if wanted == DeadLetterFilter() else ""
         click.echo(f"Showing the newest {limit} {count}(-n 0 shows all).", err=True)
     return 0
 
 
 def _selection_options(command: Any) -> Any:
-    """Add the options that select dead letters."""
+    """Add the parameters that select dead letters: `ids`, `everything`, and a `DeadLetterFilter` as `wanted`."""
+    command = pass_group("wanted", DeadLetterFilter)(command)
     for option in (
         _MATCH,
         click.option("--task", metavar="NAME", help="Select by task name."),
@@ -430,27 +494,27 @@ def _selection_options(command: Any) -> Any:
 @_selection_options
 @bulk_options
 @click.pass_obj
-def revive(invocation: Invocation, /, **params: Any) -> int:
+def revive(
+    invocation: Invocation, /, ids: Sequence[str], wanted: DeadLetterFilter, everything: bool, bulk: BulkOptions
+) -> int:
     """Retry dead letters and parked messages. Use - to read ids from standard input."""
-    selection = read_selection(params, _filter(params), "--queue, --task, --match")
+    selection = read_selection(ids, wanted, "--queue, --task, --match", everything=everything)
     action = open_operations(load_app(invocation)).dead_letters.retrying(selection)
-    must_confirm = not params["ids"] and sys.stdin.isatty()  # scripts have always called it without a flag
-    return run_bulk(action, BulkWords("Retry", "Retried", "dead letter"), params, must_confirm=must_confirm)
+    must_confirm = not ids and sys.stdin.isatty()  # scripts have always called it without a flag
+    return run_bulk(action, BulkWords("Retry", "Retried", "dead letter"), bulk, must_confirm=must_confirm)
 
 
 @queues.command(cls=CliCommand)
 @_selection_options
 @bulk_options
 @click.pass_obj
-def drop(invocation: Invocation, /, **params: Any) -> int:
+def drop(
+    invocation: Invocation, /, ids: Sequence[str], wanted: DeadLetterFilter, everything: bool, bulk: BulkOptions
+) -> int:
     """Delete dead letters and parked messages permanently. Use - to read ids from standard input."""
-    selection = read_selection(params, _filter(params), "--queue, --task, --match")
+    selection = read_selection(ids, wanted, "--queue, --task, --match", everything=everything)
     action = open_operations(load_app(invocation)).dead_letters.deleting(selection)
-    return run_bulk(action, BulkWords("Delete", "Deleted", "dead letter"), params, must_confirm=not params["ids"])
-
-
-def _filter(params: dict[str, Any]) -> DeadLetterFilter:
-    return DeadLetterFilter(queue=params["queue"], task=params["task"], search=params["search"])
+    return run_bulk(action, BulkWords("Delete", "Deleted", "dead letter"), bulk, must_confirm=not ids)
 
 
 @queues.command(cls=CliCommand)
@@ -465,11 +529,14 @@ def pause(
     """Stop all workers consuming from QUEUE, or from one of its keys, until it is resumed. Running tasks continue."""
     if tasks or not names:
         return _set_tasks_paused(invocation, tasks, names, key, is_paused=True, wants_json=wants_json)
+
     app = load_app(invocation)
     operations = open_operations(app)
+    # Check every name before the first pause, so that a mistake changes nothing.
     for name in names:
         if _warn_if_unknown(operations, name) and name in load_tasks(app):
             raise click.UsageError(f"{name} is a task, not a queue; use `queues pause --task {name}`")
+
     for name in names:
         pauses = _pauses_of(operations, name)
         for task in operations.queues.pause(name, key=key):
@@ -482,6 +549,7 @@ def pause(
             click.echo(f"No task of the queue {name} waits under that key now.", err=True)
         has_changed = _pauses_of(operations, name) != pauses
         _report_pause(_subject(name, key), is_paused=True, has_changed=has_changed, wants_json=wants_json)
+
     if wants_json:
         _dump_pauses(names, key, is_paused=True)
     return 0
@@ -499,6 +567,7 @@ def resume(
     """Let workers consume from QUEUE, or from one of its keys, again."""
     if tasks or not names:
         return _set_tasks_paused(invocation, tasks, names, key, is_paused=False, wants_json=wants_json)
+
     operations = open_operations(load_app(invocation))
     for name in names:
         _warn_if_unknown(operations, name)
@@ -507,6 +576,7 @@ def resume(
         has_changed = _pauses_of(operations, name) != pauses
         _report_pause(_subject(name, key), is_paused=False, has_changed=has_changed, wants_json=wants_json)
         _show_paused_keys(operations, name)
+
     _show_paused_tasks(operations)
     if wants_json:
         _dump_pauses(names, key, is_paused=False)
@@ -530,6 +600,7 @@ def _set_tasks_paused(
 ) -> int:
     if not tasks or key is not None:
         raise click.UsageError("give QUEUE, with or without --key, or else --task NAME")
+
     operations = open_operations(load_app(invocation))
     change = operations.queues.pause_task if is_paused else operations.queues.resume_task
     scope = f"all queues, not only in {', '.join(names)}" if names else "all queues"
@@ -539,6 +610,7 @@ def _set_tasks_paused(
         done = f"{'Paused' if is_paused else 'Resumed'} the task {task} in {scope}."
         unchanged = f"The task {task} was {'already' if is_paused else 'not'} paused."
         click.echo(unchanged if is_paused == was_paused else done, err=wants_json)
+
     if wants_json:
         click.echo(as_data.dump([{"task": task, "paused": is_paused} for task in tasks]))
     return 0
