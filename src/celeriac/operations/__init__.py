@@ -165,6 +165,7 @@ class Operations:
     def __init__(self, app: AppLike, make_broker: Callable[[], Broker], *, allow_pickle: bool = True) -> None:
         connections = Connections(app, make_broker, allow_pickle=allow_pickle)
         self._connections = connections
+
         self.results = ResultOperations(connections)
         """The stored states of tasks and groups."""
         self.workers = WorkerOperations(connections)
@@ -175,6 +176,7 @@ class Operations:
         """Single tasks, wherever they are."""
         self.queues = QueueOperations(connections, self.tasks)
         """Queues and the tasks that wait in them."""
+
         self.durable = DurableOperations(connections, self.tasks, self.workers)
         """The durable tasks that have not finished, and the retry of a failed one from a step."""
         self.failures = FailureOperations(connections, self.tasks)
@@ -185,6 +187,7 @@ class Operations:
         """The tasks that workers have given up or do not know."""
         self.task_list = TaskList(connections, self.queues, self.workers, self.durable, self.failures)
         """The tasks in every state under one search, as the console lists them."""
+
         self.limits = LimitOperations(connections)
         """The limits that hold for all workers together."""
         self.activity = ActivityOperations(connections)
@@ -193,6 +196,7 @@ class Operations:
         """The wait, run time, CPU time and memory of each task over the last week."""
         self.health = HealthOperations(connections, self.queues, self.workers)
         """What is wrong now."""
+
         self.release = ReleaseOperations(connections)
         """Whether this code can run the calls that are stored."""
         self.servers = ServerOperations(connections)

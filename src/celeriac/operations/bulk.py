@@ -81,7 +81,7 @@ class BulkAction(ABC):
 
 
 def encode_cursor(position: object) -> str:
-    """Return a cursor that holds JSON data, such as a tuple or a struct."""
+    """Return a cursor that holds JSON data, such as ``[1767225600.0,"a"]`` for a tuple. A struct is possible too."""
     return msgspec.json.encode(position).decode()
 
 
@@ -94,7 +94,7 @@ def decode_cursor(cursor: str, kind: type[T]) -> T:
 
 
 def digest_of(name: str) -> str:
-    """Return a short stand-in for an id, of which a cursor can hold thousands."""
+    """Return a short stand-in for an id, such as ``8c4030baf474``, of which a cursor can hold thousands."""
     return blake2b(name.encode(errors="replace"), digest_size=6).hexdigest()
 
 

@@ -79,6 +79,7 @@ def describe_message(app: AppLike, message: Message) -> TaskMessage:
     head = head_of(message)
     if hidden := hidden_of(app, head.task):  # its sender may not have hidden them
         head = hidden.in_fields(head)
+
     return TaskMessage(
         id=message.id,
         task=message.task,

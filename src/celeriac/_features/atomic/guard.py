@@ -54,6 +54,7 @@ class AtomicRun:
         attributes = vars(self._context)
         children = [*map(tuple_if_handle, self._context.children)]
         head = RecordHead(self.call.task_id, children=children, serializer=env.serializer)
+
         value = tuple_if_handle(value) if self._needs_value else None
         try:
             if dump is not None and self._needs_value:
@@ -64,6 +65,7 @@ class AtomicRun:
             raise
         except Exception as error:  # serializers call user code
             raise EncodeError(format_exception(error)) from error
+
         require_fit(len(record.payload), env.results.body_bytes_max, "the result")
         return replace(record, payload=seal(self._sealing, self._place, record.payload))
 
@@ -91,12 +93,15 @@ class AtomicGuard(RunGuard):
         job = self._delivery.slot.job
         if job is None or (final_state is not None and final_state.error not in _YIELDING_ERRORS):
             return final_state
+
         needs_value = fields.is_linked or not builder.ignored
         receipt = Receipt(job.key, job.attempt)
         atomic_run = AtomicRun(builder.env, builder.run, receipt, needs_value, sealing_of(self._task.app.conf))
         builder.run.atomic = atomic_run
+
         if final_state is None:
             return None
+
         try:
             atomic_run.completion = find_completion(self._task.app, atomic_run.call)
         except (OperationalError, ImproperlyConfigured) as error:

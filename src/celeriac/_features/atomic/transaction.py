@@ -56,17 +56,21 @@ def perform_atomic(task: TaskLike, body: Callable[[], Any]) -> Any:
     run = get_current_run()
     app = task.app
     assert run is not None, "a body is only called in a run"
+
     control = run.atomic
     if control is None:
         _refuse_in_task_body(run)
         return _perform_unrecorded(app, run, body)
     if _is_simulated(app):
         return _perform_simulated(app, run, control, body)
+
     completion = control.completion
     try:
         transaction = _store_of(app).task_transaction()
     except _STORE_ERRORS as error:
         raise _requeued(run, control, error, _UNAVAILABLE_DELAY_S) from error
+
+    # The phase tells the handler what has failed. Only the error of a commit leaves it open whether the work is stored.
     phase = "begin"
     try:
         if completion is None and (completion := transaction.begin(control.call)) is None:
@@ -77,6 +81,7 @@ def perform_atomic(task: TaskLike, body: Callable[[], Any]) -> Any:
                     value = body()
                 _end_interrupts(run)
                 transaction.record(control.encode(value, run.dump_result))
+
             phase = "commit"
             transaction.commit()
             sends.awaits_commit = False
@@ -89,6 +94,7 @@ def perform_atomic(task: TaskLike, body: Callable[[], Any]) -> Any:
         if phase == "body" or (completion := _committed_despite(app, run, control, error)) is None:
             _requeue_if_passing(run, control, transaction, error)
             raise
+
     return restore_result(run, control.replay(completion))
 
 
@@ -246,6 +252,7 @@ def _is_simulated(app: AppLike) -> bool:
 
 
 def _key_of(call: AtomicCall) -> str:
+    """Return the key of a simulated completion record, such as ``atomic:shop.pay:order-7``."""
     return f"atomic:{call.task}:{call.task_id}"
 
 
@@ -267,6 +274,7 @@ def _perform_unrecorded(app: AppLike, run: Run, body: Callable[[], Any]) -> Any:
                 sends = AtomicBatch(app._celeriac.producer, transaction.connection)
                 with nullcontext() if is_simulated else sends.collecting(), _inside(run, transaction):
                     value = body()
+
                 transaction.commit()
                 sends.awaits_commit = False
             except BaseException:

@@ -135,14 +135,17 @@ class BatchBuffer:
         loop = asyncio.get_running_loop()
         if run.context.attempt > 1 and run.context.attempt >= self._task.app.conf["task_crash_limit"]:
             wait_s = 0.0  # a last attempt has a process of its own, where no other message arrives
+
         done = loop.create_future()
         due_at = loop.time() + wait_s
         self._waiting[done] = _Member(run, item, due_at)
+
         if due_at < self._due_at or len(self._waiting) == self._size:
             self._due_at = min(self._due_at, due_at)
             self._changed.set()
         if self._flusher is None or self._flusher.done():
             self._flusher = contextvars.Context().run(loop.create_task, self._flush())  # not as part of this run
+
         try:
             outcome = await done
         except INTERRUPT_ERRORS as error:
@@ -168,9 +171,11 @@ class BatchBuffer:
                 await self._changed.wait()
                 timer.cancel()
                 continue
+
             members = {done: self._waiting.pop(done) for done in [*islice(self._waiting, self._size)]}
             self._due_at = min((member.due_at for member in self._waiting.values()), default=inf)
             members = {done: member for done, member in members.items() if not done.cancelled()}
+
             if members:
                 self._running = dict(members)
                 returned = await self._run([*members.values()])
@@ -196,6 +201,7 @@ class BatchBuffer:
             )
             on_thread.submitted.add_done_callback(on_thread.settle)
             interrupt = on_thread.interrupt
+
         self._call = call, interrupt
         began_at = loop.time()
         hard_limit = None
@@ -205,6 +211,7 @@ class BatchBuffer:
                 interrupt(error)
                 hard_limit = error if isinstance(error, TimeLimitExit) else None
         await asyncio.wait([call], timeout=None if hard_limit is None else _UNWIND_S)
+
         if not call.done():
             assert hard_limit is not None
             call.cancel()
@@ -214,6 +221,7 @@ class BatchBuffer:
                     member.run.thread_calls = {call}
                     member.run.interrupted_by = hard_limit
             return Raised(reported_error(hard_limit), None)
+
         # An interrupt can also arrive just before or after the body.
         failure = asyncio.CancelledError() if call.cancelled() else call.exception()
         returned = call.result() if failure is None else Raised(failure, None)

@@ -37,15 +37,18 @@ def batch_decorator(task: Callable[..., Any], size: object, wait: Any, options: 
     """Return the decorator of a batch task, which registers it with the decorator `task`."""
     if type(size) is not int or not 1 <= size <= _SIZE_MAX:
         raise ValueError(f"size: {size!r} is not a whole number from 1 to {_SIZE_MAX}")
+
     try:
         wait_s = seconds_of(wait)
     except ValueError as exc:
         raise ValueError(f"wait: {exc}") from None
     if wait_s > _WAIT_MAX_S:
         raise ValueError(f"wait: {wait_s:g} s is more than {_WAIT_MAX_S:g} s; for longer, use a periodic task")
+
     for name, value in options.items():
         if value and name in _REFUSED:
             raise ValueError(f"{name}: not an option of a batch task; {_REFUSED[name]}")
+
     batching = Batching(size, wait_s)
     register = task(batching=batching, **options)
     return lambda function: register(_of_one_item(function, batching))
@@ -99,15 +102,18 @@ class _ItemCalls:
         item = self._item_of(args, kwargs)
         if type(item) is batches.BatchItems:
             return partial(self._function, list(item)), False
+
         run = get_current_run()
         task: Any = None if run is None or run.context.called_directly else run.task
         if run is None or task is None or task._celeriac.batching is not self._batching:
             return partial(self._function, [item]), True
         if not is_batch_item(run):
             return partial(task, batches.BatchItems([item])), True
+
         collect = batches.collector.get()
         if collect is not None:
             return partial(collect, run, item), False
+
         buffer = task._celeriac.batch_buffer
         if buffer is None:
             buffer = batches.BatchBuffer(task, task, self._batching.size)

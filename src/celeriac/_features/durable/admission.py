@@ -117,12 +117,15 @@ class _Claim(Struct):
         """Set `admission`, and return the journal to write, if any: claimed, renewed, or with the final state."""
         claimant = self.claimant
         final_state = self.job.final_state
+
+        # These are accumulated, because a claim that is applied again may find the journal that it has written itself.
         self.follows_retry |= journal.wait is not None and journal.wait.kind == "retry"
         self.follows_failure |= journal.end == states.FAILURE
         if journal.end:
             self.renews_output |= journal.has_stream and not journal.is_over
         elif journal.owner is not None:
             self.renews_output |= is_renewal_due(journal.started_at, journal.claimed_at, self.now)
+
         if self.job.is_cancelled:
             journal = rules.revoked(journal, "cancel") or journal
         self.admission = rules.admit(journal, claimant, self.now)
@@ -132,12 +135,15 @@ class _Claim(Struct):
             and self.admission is not Admission.DUPLICATE
         ):
             self.admission = Admission.DISCARD  # another message, the timer or a wakeup, has recorded this state
+
         if self.admission in (Admission.DISCARD, Admission.DUPLICATE, Admission.LOST):
             return None
+
         if final_state is not None:
             if journal.owner is None or journal.end:
                 journal = rules.claimed(journal, claimant, self.token, self.now)
             return rules.ended(replace(journal, token=self.token), final_state, claimant.copy, time.time())
+
         if self.admission is not Admission.RUN:
             return replace(journal, end="")  # the write renews its lifetime
         return None if self.ends_unrun(journal) else rules.claimed(journal, claimant, self.token, self.now)
@@ -158,15 +164,18 @@ def begin_run(task: TaskLike, fields: RequestFields, job: DurableJob) -> Durable
     """
     run = get_current_run()
     assert run is not None
+
     now = task.app._celeriac.times.wall()
     is_expired = fields.expires is not None and aware(fields.expires).timestamp() <= now
     token = new_id()[-12:]  # short, because each step writes it again
     claim = _Claim(_claimant_of(fields, job), job, is_expired, now, token)
     stored = StoredJournal(task.app, fields.id, is_encrypted=hides_all(fields))
+
     try:
         stored = _make_claim(stored, claim)
     except (JournalLost, BackendRejected) as error:
         return _failing_run(task, run, stored, job, error)
+
     if claim.admission is Admission.DISCARD:
         return _DROP
     if claim.admission is Admission.DUPLICATE:
@@ -177,24 +186,29 @@ def begin_run(task: TaskLike, fields: RequestFields, job: DurableJob) -> Durable
     if claim.admission is Admission.LOST:
         loss = JournalLost(f"the journal of task {fields.task}[{fields.id}] is missing from the state store")
         return _REVOKE if job.is_cancelled and job.final_state is None else _failing_run(task, run, stored, job, loss)
+
     if job.final_state is not None:
         _clean_up(stored, fields)
         expire_with_result(task, stored)
         return None
+
     if claim.renews_output:
         renew_output(task, stored)
     if claim.admission is not Admission.RUN:
         return _keep_waiting(stored, claim)
+
     if stored.journal.owner is None:  # it has never begun
         has_expired = is_expired and not job.is_cancelled
         return replace(_REVOKE, summary=OutcomeSummary(discard_reason="expired" if has_expired else "revoked"))
     if stored.journal.token != claim.token:
         return _REVOKE
+
     durable_run = DurableRun(task, run, stored, job.on_record)
     durable_run.follows_retry = claim.follows_retry or claim.follows_failure
     if claim.follows_failure:
         durable_run.repeat_check = RepeatCheck(stored.steps, stored.journal.open_steps)
     durable_run.stays.is_allowed = job.may_stay
+
     if not task._celeriac.is_durable and stored.journal.result is None:  # its body would repeat the recorded work
         text = f"task {task.name} began as a durable task; restore durable=True and its steps, and retry the task"
         durable_run.writer.ending = JournalMismatch(text)
@@ -204,9 +218,12 @@ def begin_run(task: TaskLike, fields: RequestFields, job: DurableJob) -> Durable
 def _claimant_of(fields: RequestFields, job: DurableJob) -> Claimant:
     copy = str(fields.properties.get(COPY_PROPERTY, ""))
     send_stamp = str(fields.properties.get(SENT_PROPERTY, ""))
+
+    # A stamp is the time of sending and a random id: ``1767225600.25:019b76da-a8fa-7c3e-9f21-5d0c8e4b7a16``.
     sent_at = None
     with suppress(ValueError):  # its sender does not know the task
         sent_at = float(send_stamp.partition(":")[0])
+
     return Claimant(
         task=fields.task,
         queue=fields.queue,
@@ -238,13 +255,17 @@ def _make_claim(stored: StoredJournal, claim: _Claim) -> StoredJournal:
     if claim.claimant.copy:  # otherwise there is usually no journal yet
         stored.read()
     stored.change(claim.apply_to_first)
+
     if claim.is_of_other_task:
         stored = stored.of_further_task(claim.claimant.task)
         stored.change(claim.apply)
+
     wait = stored.journal.wait
     if claim.job.final_state is None and claim.admission is Admission.WAIT and wait and wait.kind == "call":
         recover_call(stored, wait.key)
         stored.change(claim.apply)
+
+    # Only a run that owns the journal and has yet to run the body needs the recorded steps.
     if claim.job.final_state is None and stored.journal.token == claim.token and stored.journal.result is None:
         stored.read_pages()
     return stored
@@ -285,9 +306,11 @@ def _settle_duplicate(stored: StoredJournal, claim: _Claim, fields: RequestField
     facts = stored.app._celeriac.result_consumer.facts()
     needs_reply = facts is not None and facts.addressed and claim.job.final_state is None
     needs_outcome = needs_reply or not is_same_workflow
+
     if not journal.end and (needs_outcome or rules.may_be_owner(journal, claimant)):
         age_s = claim.now - journal.started_at
         return JobResult(states.SKIPPED, Release(min(max(_DUPLICATE_S_MIN, age_s / 10), _DUPLICATE_S_MAX)))
+
     log_tasks.durable_duplicate(fields)
     value = None
     error = _error_of_ended(journal, fields)
@@ -295,6 +318,7 @@ def _settle_duplicate(stored: StoredJournal, claim: _Claim, fields: RequestField
         value = stored.decode(journal.result)
     except DecodeError as refusal:
         error = refusal
+
     if is_same_workflow:
         # The stored result may have expired. That of a failure is left alone, because it has the task's own error.
         return Duplicate(value, error, "same") if needs_reply or error is None or journal.is_over else _DROP_DUPLICATE
@@ -323,6 +347,7 @@ def begin_eager_run(task: TaskLike, run: Run, earlier_run: Run | None) -> Durabl
             refuse(RuntimeError(text))
         related_run = related_run or caller.durable
         caller = caller.parent
+
     task_id = run.context.id or new_id()
     nesting = run.context.replaced_task_nesting
     stored = related_run.writer.stored if isinstance(related_run, DurableRun) else None

@@ -140,10 +140,12 @@ class Branches:
         caller = current_caller()
         if self.body.caller is None or self.body.caller is caller:
             return self.body
+
         context_branch = _branch.get()
         parent = context_branch if context_branch is not None and context_branch.run_id is self._id else self.body
         if parent.caller is caller:
             return parent
+
         branch = Branch(self._id, caller, parent, start_moment=next(self._moments))
         if not isinstance(caller, threading.Thread):
             caller.add_done_callback(lambda _: setattr(branch, "end_moment", next(self._moments)))
@@ -166,6 +168,7 @@ class Branches:
                 raise ValueError(
                     "two concurrent branches use this name; add what tells them apart, such as an item's id"
                 )
+
             occurrence = self.occurrences(name) + 1
             use = Use(name, occurrence, key_of(name, occurrence), branch)
             if branch is self.body:

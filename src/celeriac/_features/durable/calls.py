@@ -105,12 +105,14 @@ class DurableCall(ABC):
         branch = await self._enter()
         self._is_in_handler = self.has_effect and run.branches.is_handling_failure()
         self._is_cleanup = self._is_in_handler or run.branches.is_shielded()
+
         if branch is run.branches.body:
             run.leave_output_place()
         try:
             self._use = run.branches.begin_use(branch, self.name)
         except ValueError as error:
             refuse(ValueError(self.describe(error)))
+
         try:
             self._check_entry()
             await self._check_path()
@@ -124,6 +126,7 @@ class DurableCall(ABC):
                 await run.order.wait_for_turn(self._driver, step.after)
         finally:
             self._leave()
+
         if step.outcome == "value":
             return self._value_of(step)
         raise self._error_of(step)
@@ -150,18 +153,22 @@ class DurableCall(ABC):
             raise RuntimeError(self.describe("hooks and signal receivers cannot make durable calls"))
         if current_step(run) is not None:
             refuse(RuntimeError(self.describe("a step cannot make durable calls; make them in the task's body")))
+
         await self._check_earlier_calls_awaited()
         branch = run.branches.current()
         if branch is not run.branches.body and (run.uncaught_calls or run.cancelled_calls):
             await self._driver.settle()  # an earlier call's error may be about to end the body
         run.check_error_classes(branch)
+
         if run.is_ending:
             await run.stop(self._driver)
+
         if self.is_wait and (run.running_keys or branch is not run.branches.body):
             text = "only the body's own thread or asyncio task can wait, and only while no step is running"
             if self.kind == "call":
                 text += "; to run several tasks at once, give one call a group(...) of their signatures"
             refuse(RuntimeError(self.describe(f"{text}; for a deadline, give the wait timeout=")))
+
         if (transaction := transactions.opened_since() or run.sessions.around_caller(is_wait=self.is_wait)) is not None:
             text = (
                 f"it is called inside {transaction}, which a wait or a retry would roll back while the steps stay "
@@ -200,6 +207,7 @@ class DurableCall(ABC):
             # An earlier run cancelled this call. Wait for the body to do so again, unless its code has changed.
             await self._driver.sleep(step.ended_at - step.started_at + GRACE_S)
             abandoned_step = step
+
         try:
             while step is None or step is abandoned_step:
                 if self.run.is_dry:
@@ -246,6 +254,7 @@ class DurableCall(ABC):
         if is_in_body:
             problem = replay.problem_of_record(self.key, is_in_handler=self._is_in_handler)
             replay.note_call(self.key, is_wait=self.is_wait)
+
         is_work = self._outcome() is None
         if is_work:
             problem = await self._problem_of_work("body" if is_in_body else "branch")
@@ -253,12 +262,14 @@ class DurableCall(ABC):
             problem = await self._problem_of_repeat(is_work=is_work)
         if is_work and not is_in_body and problem is None:
             problem = await self._problem_among_branches()
+
         if problem is not None and self.run.branches.is_handling_failure():  # that error is the likely cause
             error = sys.exc_info()[1]
             text = f"the body has raised {type(error).__name__}, and this call is in its handler; {problem}"
             self._writer.fail(JournalMismatch, self.key, text, cause=error)
         if problem is not None:
             self._writer.fail(JournalMismatch, self.key, problem)
+
         if is_work and is_in_body:
             replay.end()
 
@@ -298,6 +309,7 @@ class DurableCall(ABC):
                 run.warn(
                     f"runs the new step {self.key!r} although recorded steps lie ahead; if it was renamed, it is repeated"
                 )
+
         replay.last_branch_key = None
         return None
 
@@ -364,10 +376,12 @@ class DurableCall(ABC):
             await self._driver.do_io(writer.refresh)
         journal = writer.journal
         run.signals = journal.signals
+
         if journal.revocation == "terminate" and writer.may_write:
             writer.ending = Revoked()
         if run.is_ending:
             await run.stop(self._driver)
+
         if journal.revocation and self._is_cleanup and not (run.cancelled_calls or run.has_deferred_cancellation):
             run.has_deferred_cancellation = True
             run.warn(
@@ -391,6 +405,7 @@ class DurableCall(ABC):
         previous_key = self._latest_key() if run.branches.has_others else ""
         run.order.last_key = self.key
         run.note_step_end(self.key)
+
         return RecordedStep(
             self.kind,
             self._started_at,

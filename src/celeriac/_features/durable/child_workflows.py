@@ -91,11 +91,14 @@ def add_member(
     node = _with_notification(with_durable_ids(app, dump_workflow(app, node), caller), task, fields, caller)
     if has_encrypted_task(app, (node,)):
         node = as_encrypted(node)
+
     ids = _ids_of_call(caller, f"CALL {caller.member} {caller.attempt}")
     frozen = freeze(node, ids, None, fields.reply_to)
+
     sends, headers = split_start_actions(app, starts(frozen))
     if headers:
         app._celeriac.result_consumer.require_chords()
+
     for send in sends:
         children.messages.extend(
             task._celeriac.follow_ups(send.leaf.task, send.leaf.args, send.leaf.kwargs, options_of(send, cancel_scope))

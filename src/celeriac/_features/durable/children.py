@@ -100,6 +100,7 @@ class WorkflowCall(WaitCall):
         if sent_call is None:
             await (self._record("cancelled") if is_cancelled else self._send_all())
             return
+
         outcomes = await self._read_outcomes(sent_call, progress.until_at)
         errors = {
             member: self._error_in(outcome) for member, outcome in enumerate(outcomes) if outcome and outcome.is_error
@@ -221,8 +222,10 @@ class WorkflowCall(WaitCall):
         if sent_count != len(self._members):
             text = f"it had {sent_count} members and now has {len(self._members)}; retry the task --from this call"
             self._writer.fail(DecodeError, self.key, text)
+
         if not self.run.is_eager:  # the messages name the state store by this, which a process reads only once
             await self._driver.do_io(partial(self._writer.use_store, self._app._celeriac.state_store.id_seed))
+
         children = workflows.Children()
         task_ids = [*sent_call.task_ids]
         attempts = dict(sent_call.attempts)
@@ -230,14 +233,18 @@ class WorkflowCall(WaitCall):
             if first_progress is None:
                 attempts[member] = attempts.get(member, 0) + 1
             task_ids[member] = await self._start(children, self._caller(sent_call, member, attempts.get(member, 0)))
+
         sent_call = SentCall(sent_call.id, tuple(task_ids), attempts, self._is_group, children.first_chord)
         progress = self._progress_with(until_at=progress.until_at, sent=sent_call, retry_at=None, is_reopened=False)
+
         if stay_s := self._stay_s(progress):
+            # A relay that takes over the sending leaves no message to send with a suspension.
             if await self._relay(self._offer_of(progress, children), stay_s):
                 children = workflows.Children()
             elif await self._is_cancelled():
                 await self._record("cancelled")
                 return
+
         self._writer.keep_open(self.key, progress)
         if children.messages:
             await self.run.suspend(self._driver, Suspension("call", self.key, progress.until_at, children=children))
@@ -323,6 +330,7 @@ class WorkflowCall(WaitCall):
         writer = self._writer
         node = workflows.with_durable_ids(self._app, node, caller)
         self.run.eager_caller = caller
+
         try:
             result: Any = apply_node(node, self._app, (), {}, {"throw": False})
             with allow_join_result():
@@ -331,6 +339,7 @@ class WorkflowCall(WaitCall):
             return MemberOutcome(self.run.now(), caller.attempt, writer.encode_error(self.key, error), is_error=True)
         finally:
             self.run.eager_caller = None
+
         payload = writer.encode(self.key, tuple_if_handle(value), partial(workflows.dump_result, self._app, node))
         return MemberOutcome(self.run.now(), caller.attempt, payload, is_error=False)
 

@@ -37,15 +37,18 @@ def find_replay_problem(stored: StoredJournal, *, timeout_s: float = _TIMEOUT_S)
     journal = stored.journal
     if journal.wait is None or journal.end:
         return None
+
     message = journal.wait.messages[0]
     task = stored.app._celeriac.load_tasks().get(message.task)
     if task is None or not task._celeriac.is_durable:
         return f"no durable task is registered as {message.task!r}"
+
     try:
         stored.read_pages()
         fields = decode_request(message, accepted_content(stored.app.conf))
     except (DecodeError, JournalLost) as error:
         return str(error)
+
     problem = Future[str | None]()
     threading.Thread(target=lambda: problem.set_result(_replay(task, fields, stored)), daemon=True).start()
     return problem.result() if wait([problem], timeout_s).done else f"its replay has not ended in {timeout_s:g} s"
@@ -57,6 +60,7 @@ def _replay(task: TaskLike, fields: RequestFields, stored: StoredJournal) -> str
     durable_run = DurableRun(task, run, JournalCopy(stored))
     run.durable = durable_run
     enter_run(run)  # until the thread ends
+
     try:
         if task._celeriac.preload_function is not None:
             task._celeriac.ensure_preloaded()

@@ -57,14 +57,17 @@ class RecordedErrors:
     def _check(self, key: str, error: BaseException, is_remote: bool) -> None:
         for member in members_of(error):
             self._check(key, member, is_remote)
+
         origin = origin_of(error)
         identity = identity_of(type(error)) if origin is None else origin.record
         classes = classes_of(identity)
         watched = _Watched(key, error, identity, _REPLAYS_MAX_IF_LOADED if classes else _REPLAYS_MAX_IF_UNLOADED)
+
         if classes and not isinstance(error, tuple(classes)):
             self._fail(watched, _FINAL)
         if not classes and not _can_substitute(identity, is_remote):
             self._fail(watched, _GONE)
+
         # Concurrent runs of one function make its local classes all the time, and before they use them.
         is_made_on_demand = "exc_variant" in identity and "<locals>" not in identity["exc_type"]
         if is_made_on_demand or not classes:
@@ -120,6 +123,7 @@ def _has_namesake(record: Mapping[str, Any]) -> bool:
 
 
 def _without_function(qualified_name: str) -> str:
+    """Return ``Declined`` for ``pay.<locals>.Declined``."""
     return qualified_name.rpartition("<locals>.")[2]
 
 

@@ -48,6 +48,7 @@ class DurableGuard(RunGuard):
             on_record=builder.env.on_record,
             may_stay=delivery.slot.may_stay,
         )
+
         token = enter_run(builder.run)
         try:
             opened = begin_run(self._task, fields, job)
@@ -58,6 +59,7 @@ class DurableGuard(RunGuard):
             return JobResult(states.SKIPPED, Release(UNAVAILABLE_DELAY_S))
         finally:
             leave_run(token)
+
         if isinstance(opened, JobResult):
             return opened
         builder.run.durable = opened
@@ -72,6 +74,7 @@ def _answer_duplicate(delivery: DeliveredCall, duplicate: Duplicate) -> JobResul
     builder = delivery.builder
     value = restore_result(builder.run, duplicate.value)
     outcome = Outcome(states.SUCCESS, value) if duplicate.error is None else raised_outcome(duplicate.error)
+
     if duplicate.workflow == "same" and isinstance(duplicate.error, TaskRevokedError):
         builder.store_error(outcome, states.REVOKED)
     elif duplicate.workflow == "same":

@@ -104,6 +104,7 @@ class RevocationWatcher:
         finally:
             block.close()
             self._blocks.discard(block)
+
         if block.is_cancelled:
             raise Interrupted
 

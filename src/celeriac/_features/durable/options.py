@@ -91,6 +91,7 @@ class Step:
             "limits": limits,
             "interruptible": _OF_TASK if interruptible is False else interruptible,
         }
+
         try:
             if unknown:
                 raise TypeError(f"it has no option {next(iter(unknown))}; its options are {', '.join(options)}")
@@ -99,6 +100,7 @@ class Step:
             }
         except (TypeError, ValueError) as error:
             raise type(error)(f"step {name!r:.220}: {error}") from None
+
         self.options: Mapping[str, Any] = MappingProxyType(valid_options)
 
     def __repr__(self) -> str:
@@ -112,8 +114,10 @@ def _checked(option: str, value: Any) -> Any:
         if not all(isinstance(cls, type) and issubclass(cls, BaseException) for cls in classes):
             raise TypeError(f"{option}={value!r} is not an exception class or a tuple of them")
         return classes
+
     if option == "limits":
         return _checked_limits(value)
+
     if option in _DURATION_OPTIONS:
         _check_duration(option, value)
     elif option == "max_retries" and value is not None and (type(value) is not int or value < 0):
@@ -175,6 +179,7 @@ def retries_of(task: Any, options: Mapping[str, Any]) -> StepRetries:
 
     arguments = dict(option("retry_kwargs") or {})
     retry_backoff = option("retry_backoff")
+
     # A step's option also overrides any task option that would normally take precedence over it.
     if "retry_kwargs" not in options and "max_retries" in options:
         arguments.pop("max_retries", None)
@@ -182,6 +187,7 @@ def retries_of(task: Any, options: Mapping[str, Any]) -> StepRetries:
         arguments.pop("countdown", None)
     if "retry_backoff" not in options and "default_retry_delay" in options:
         retry_backoff = False
+
     backoff = backoff_policy_of(
         retry_backoff=retry_backoff,
         delay_max_s=option("retry_backoff_max"),
@@ -189,6 +195,7 @@ def retries_of(task: Any, options: Mapping[str, Any]) -> StepRetries:
         countdown_s=arguments.get("countdown"),
         default_delay_s=option("default_retry_delay"),
     )
+
     max_retries = arguments.get("max_retries")
     return StepRetries(
         autoretry_for=_checked("autoretry_for", option("autoretry_for")),

@@ -38,11 +38,13 @@ class Replay:
         self._withdrawals = withdrawals
         self._writer = writer
         self._branches = branches
+
         records = writer.stored.steps
         open_steps = writer.journal.open_steps
         self._positions = {key: position for position, key in enumerate(records)}
         self._wait_position = -1
         """The position of the last wait that the body has passed."""
+
         calls = {key: step for key, step in records.items() if step.kind != "done" and step.outcome != "abandoned"}
         self._last_keys: dict[Place, str] = {}
         """The key of the record that has to be reached before a new call, by the place of that call."""
@@ -51,11 +53,13 @@ class Replay:
                 self._last_keys["body"] = key
             if step.place == "body":  # another branch may reach its records at any time
                 self._last_keys["branch"] = key
+
         self._open_keys = [key for key, step in open_steps.items() if step.place == "body" and not _is_void(step)]
         self.last_branch_key = self._last_keys.get("body")
         """The record that branches wait for, until one of them does work."""
         self.waiting_callers: set[object] = set()
         """The threads and asyncio tasks that have begun to wait for it."""
+
         entries: dict[str, RecordedStep | OpenStep] = {**calls, **open_steps}
         self._cleanups = {key: step for key, step in entries.items() if step.is_cleanup and step.place != "overlap"}
         self._last_uses = {rules.name_of(key): key for key, step in calls.items() if step.place == "body"}
@@ -119,9 +123,11 @@ class Replay:
             if not self._branches.has_used(key):
                 self._withdrawals.drop_call(key)
                 writer.add(partial(rules.without_open_step, key=key, begun=step))
+
         for key, guard in self._last_guards.items():
             if not self._branches.has_used(key):
                 writer.record(key, replace(guard, payload=writer.encode(key, False)))
+
         self._last_keys = {}
         self.last_branch_key = None
         self._void_steps = {}

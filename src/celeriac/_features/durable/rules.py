@@ -308,14 +308,19 @@ def admit(journal: Journal, message: Claimant, now: float) -> Admission:
     """Decide what becomes of a message."""
     if journal.owner is None:
         return Admission.LOST if message.copy else Admission.RUN
+
+    # A replacement has the id of the task that it replaces, and a higher nesting.
     if message.nesting > journal.nesting:
         return Admission.RUN
     if message.nesting < journal.nesting:
         return Admission.DISCARD
+
     if _is_owner(journal, message, now):
         return Admission.RUN if journal.wait is None or journal.is_over else Admission.RESEND
     if not message.copy:
         return Admission.RUN if _resumes(journal, message) else Admission.DUPLICATE
+
+    # What is left is a continuation that is not the owner, such as a timer or a wakeup.
     if journal.wait is not None and message.ticket == journal.wait.ticket and not journal.is_over:
         return Admission.WAIT if delay_s(journal, journal.wait, now) else Admission.RUN
     is_retried = journal.end not in ("", SUCCESS) and message.copy == journal.ended_by
@@ -374,10 +379,12 @@ def claimed(journal: Journal, message: Claimant, token: str, now: float) -> Jour
         )
     elif message.copy == journal.displaced or (journal.end and not message.copy and journal.ended_by):
         journal = replace(journal, displaced=None if message.copy else journal.ended_by)
+
     if not is_new and journal.is_running and not journal.revocation:
         journal = replace(journal, may_be_in_step=True)
     if journal.end:
         journal = _with_new_deadlines(journal, now)
+
     is_call = is_new or not message.copy
     return replace(
         journal,
@@ -431,12 +438,12 @@ def with_slow_call(journal: Journal, entry_count: int) -> Journal:
 
 
 def key_of(name: str, occurrence: int) -> str:
-    """Return the key of the entry for the use of a name with this number, from 1."""
+    """Return the key of the entry for the use of a name with this number, from 1: ``charge``, then ``charge#2``."""
     return name if occurrence == 1 else f"{name}#{occurrence}"
 
 
 def name_of(key: str) -> str:
-    """Return the name in the key of an entry."""
+    """Return the name in the key of an entry, such as ``charge`` for ``charge#2``."""
     return _OCCURRENCE.sub("", key)
 
 
@@ -615,6 +622,7 @@ def ended(journal: Journal, state: str, copy: str, now: float, result: Payload |
     """
     if journal.result is not None:  # a failure after the body, such as a next step that cannot be sent
         return journal
+
     if result is None:
         return replace(journal, end=state, ended_at=now, ended_by=copy)
     return replace(
@@ -652,7 +660,7 @@ def needs_page(journal: Journal, result_expires_s: float | None) -> bool:
 
 
 def next_page(journal: Journal) -> str:
-    """Return a short name for the next page."""
+    """Return a short name for the next page: ``1f`` after 31 pages, or ``2.1f`` in a replacement with the nesting 2."""
     number = f"{len(journal.pages):x}"
     return f"{journal.nesting:x}.{number}" if journal.nesting else number
 

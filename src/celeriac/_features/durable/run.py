@@ -131,6 +131,7 @@ class DurableRun:
         self.has_lost_state = False
         self.eager_caller: Caller | None = None
         self.is_dry = isinstance(stored, JournalCopy)
+
         self.writer = JournalWriter(stored, task.name, self._fresh_s(), run)
         self.errors = RecordedErrors(self.writer)
         self.branches = Branches()
@@ -140,10 +141,12 @@ class DurableRun:
         """Set if this run resumes a task that has failed."""
         self.keys = IdempotencyKeys(task.name, stored)
         self.stays = Stays(run, self.writer)
+
         self.limits_lock = threading.Lock()
         """Lets one branch at a time ask for a turn. A conflict between the writes of two buckets can lose one."""
         self.order = EndOrder()
         self.unawaited = UnawaitedCalls()
+
         self.new_steps: list[tuple[str, float]] = []
         self.running_keys: set[str] = set()
         """The keys of the steps whose functions are running."""
@@ -152,6 +155,7 @@ class DurableRun:
         self.revocation_watcher = RevocationWatcher(
             run, stored, is_in_sandbox=not self.is_eager and self._is_in_sandbox()
         )
+
         self.uncaught_calls: dict[str, Use] = {}
         """The calls whose errors are not yet known to have been caught, by key."""
         self.cancelled_calls: list[Use] = []
@@ -161,11 +165,13 @@ class DurableRun:
         """The value of `Journal.signals` at the last check for a revocation."""
         self.repeats_lost_steps = stored.journal.may_be_in_step and not self._was_only_unfit()
         """Whether an earlier run was lost, and this one has yet to finish the steps that may have been interrupted."""
+
         self.may_repeat_output = False
         """Whether an earlier run, which has failed or was lost, may have emitted values beyond its last record."""
         self.transactions: TransactionCheck | None = None
         """None outside the body."""
         self.sessions = SessionCheck(counts_earlier=not self.is_eager and not self._is_in_sandbox())
+
         self._on_record = on_record
         self._raised_errors: dict[int, tuple[BaseException, BaseException]] = {}
         """Maps the `id` of each error that a call raised to that error and the original that it was rebuilt from."""
@@ -238,6 +244,7 @@ class DurableRun:
             progress = self.writer.open_step(step.key)
             item = 0 if progress is None else progress.item_count
             return OutputPlace(step.key, step.attempt_count, item, is_abandoned=step.requested_retry is not None)
+
         if not self.is_in_body:
             return None
         return OutputPlace(
@@ -270,6 +277,7 @@ class DurableRun:
         """Call the body, or return a coroutine that awaits it, and record how it has ended."""
         writer = self.writer
         self._begin_body()
+
         value = None
         try:
             if writer.journal.result is not None:
@@ -287,6 +295,7 @@ class DurableRun:
             if type(value) is CoroutineType or is_awaited:
                 return self._enclose_async(value)
             ending = self._finish(value, None)
+
         if ending is not None:
             raise ending
         return value
@@ -300,6 +309,7 @@ class DurableRun:
             raise
         except BaseException as error:  # noqa: BLE001 - raised again
             body_error = error
+
         self.run.in_body = False
         ending = await run_in_thread(partial(self._finish, value), body_error)
         if ending is not None:
@@ -452,6 +462,7 @@ class DurableRun:
             or self.run.ended_by is not None
         ):
             return
+
         with suppress(Suspended):  # the task has failed, and `writer.ending` says so
             if self.errors.needs_replay():
                 self.writer.add(partial(rules.with_class_replays, count=self.writer.journal.class_replays + 1))
@@ -484,11 +495,13 @@ class DurableRun:
         self._has_returned = True
         self.check_error_classes()
         self.leave_output_place()
+
         if writer.ending is not None or not isinstance(self._predicate, Retry):
             run.retry_calls.clear()
         if isinstance(writer.ending, Exception) and isinstance(body_error, Suspended):
             writer.ending.__traceback__ = body_error.__traceback__  # shows the line of the refused call
         ending = writer.ending or self._predicate or as_unfit(run, body_error) or self._ending_of_body(body_error)
+
         try:
             if run.ended_by is not None and ending is not None:  # the node decides how the task ends
                 ending = ending if isinstance(ending, type(run.ended_by)) else run.ended_by
@@ -513,16 +526,20 @@ class DurableRun:
         if isinstance(error, Replacing):
             # A replacement would be cancelled too, and would clean up and replace itself again.
             error = Cancelled() if self.cancelled_calls else error.__cause__
+
         if error is None and (unawaited_calls := self.unawaited.waiting()):
             call = unawaited_calls[0]
             call.coroutine.close()  # avoids Python's "never awaited" warning
             return RuntimeError(describe(self.task.name, call.name, call.problem))
+
         if (mismatch := self._mismatch_at_end(error)) is not None:
             return JournalMismatch(f"task {self.task.name}, {mismatch}")
+
         if error is None:
             return Revoked() if self.cancelled_calls else None
         if _is_cancellation(error):
             return Revoked()
+
         _, original_error = self._raised_errors.get(id(error), (None, error))
         return BaseException.with_traceback(original_error, error.__traceback__)  # includes the body's frames
 
@@ -543,8 +560,10 @@ class DurableRun:
             except (CeleriacError, Reject, TypeError, ValueError) as error:  # its messages cannot be sent
                 self.run.retry_calls.clear()
                 ending = error
+
         if self.keys.pending and (ending is None or isinstance(ending, Replaced)):
             self.warn(f"has asked for the keys of {[*self.keys.pending]!r:.1000}, but ran no such step; {ADVICE}")
+
         self.writer.add(rules.without_errors)
         if self.is_eager or (isinstance(ending, Reject) and ending.requeue):
             self.writer.save()
@@ -582,12 +601,15 @@ class DurableRun:
             retry = Retry(exc=error, when=round(self._write_retry(suspension), 3))
             retry.__cause__ = error
             return retry
+
         self.restore_states()
         children = suspension.children or Children()
         self.writer.use_store(partial(children.register_chords, task.app))
+
         call = as_continuation(next_run_of(task, amend_fields(self.fields, self.run.context)), new_id())
         if suspension.kind == "pause":
             call = as_pause(task, call)
+
         delay_s = self._write_wait(suspension, call, children)
         timer = encode_continuation(task, delayed(call, self.now(), delay_s))
         ending.messages = (timer, *children.messages)
@@ -618,6 +640,7 @@ class DurableRun:
             events=suspension.events,
             messages=(encode_continuation(self.task, continuation), *children.messages),
         )
+
         writer.use_store(partial(add_to_index, writer.stored))
         writer.add(partial(rules.suspended, wait=wait))
         writer.save()

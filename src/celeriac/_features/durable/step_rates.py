@@ -48,17 +48,20 @@ def limited_call_of(
         return limited_call_of(run, declared, function.func, (*function.args, *args), {**function.keywords, **kwargs})
     if args and function is getattr(sys.modules.get("asyncio"), "to_thread", None):  # without the cost of importing it
         return limited_call_of(run, declared, args[0], args[1:], kwargs)
+
     task = run.task
     if (called_task := task._celeriac.bound_task_of(function)) is not None:
         _refuse_bypass(called_task, task, declared)
         function = called_task.run
     if not declared:
         return None
+
     task_limits = _limit_names(task)
     if repeated := [limit.name for limit in declared if limit.name in task_limits]:
         raise ValueError(
             f"the task has the limit {repeated[0]!r} too, so each run would take the step's turn; leave it out there"
         )
+
     limits = make_step_limits(task.name, declared, function, task._celeriac.option("serializer"), task.app.conf)
     if args and (limits.key_groups or limits.cost_arguments):
         _require_known_positions(limits, function, args, kwargs)
@@ -131,6 +134,7 @@ def _request(run: DurableRun, call: LimitedCall, since_at: float) -> float | Non
     line = _short_digest(as_served(run.task._celeriac.policy, run.fields).fair_lane)
     wanted = [(limit, call.key(name).digest) for name, limit in call.limits.items()]
     costs = {name: [cost] for name, cost in call.costs.items()}
+
     for _ in range(_SWAPS_MAX):
         buckets = table.read_buckets(wanted)
         now = run.now()
@@ -138,15 +142,18 @@ def _request(run: DurableRun, call: LimitedCall, since_at: float) -> float | Non
         asker = Asker(
             node=waiter, line=line, now=now, ahead_s=_AHEAD_S, catch_up_s=min(_CATCH_UP_S, waited_s), costs=costs
         )
+
         # An operator may have added a concurrency. A step has no lease with which it could hold a place.
         limits = [replace(bucket.limit, concurrency_max=0) for bucket in buckets]
         before = [bucket.record for bucket in buckets]
         turn = decide_step(limits, before, asker, waited_s)
+
         for bucket, record in zip(buckets, turn.records, strict=True):
             if record.minute != bucket.record.minute:
                 _show_to_operators(run, call, bucket.limit.name)
         if table.write_buckets(buckets, before, turn.records):
             return turn.retry_at
+
     return run.now() + POLL_MIN_S
 
 

@@ -58,15 +58,18 @@ def decide_step(
     ]
     if all(_is_due(limit, record, asker) for limit, record in buckets):
         return StepTurn([rules.granted(limit, record, asker, 1) for limit, record in buckets])
+
     buckets = [(limit, _with_position(record, asker)) for limit, record in buckets]
     waits_s = [_wait_s(limit, record, asker, rules.waiters_before(record, asker)) for limit, record in buckets]
     index = waits_s.index(max(waits_s))
     wait_s = min(waits_s[index], _WAIT_MAX_S)
+
     changed = [rules.without_waiter(record, asker) for record in records]
     limit, record = buckets[index]
     if len(rules.waiters_before(record, asker)) >= _WAITERS_MAX:
         scatter = crc32(asker.node.encode()) / 2**32
         return StepTurn(changed, asker.now + wait_s * _RECHECK_SHARE + (wait_s + waited_s * _PATIENCE) * scatter)
+
     recheck_s = _RECHECK_MIN_S if limit.cost is None else _RECHECK_WITH_COST_MIN_S
     retry_at = asker.now + min(wait_s, max(recheck_s, wait_s * _RECHECK_SHARE))
     until = retry_at + min(_ABSENT_MAX_S, _ABSENT_S + waited_s * _PATIENCE)

@@ -26,14 +26,17 @@ def codecs_of(function: Any) -> StepCodecs:
     """Return the codecs of any callable. A class returns its own instances."""
     while isinstance(function, partial):
         function = function.func
+
     if isinstance(function, FunctionType):
         return _codecs_of_function(function, is_method=False)
     if isinstance(function, type):
         return StepCodecs(value=codec_of(function))
+
     if hasattr(type(function), "apply_async"):  # a task
         function = function.run
     if callable(function) and not inspect.isroutine(function):
         function = function.__call__
+
     plain = getattr(function, "__func__", function)
     if not isinstance(plain, FunctionType):
         return StepCodecs()

@@ -64,15 +64,18 @@ class _Work(DurableCall):
         self._args = args
         self._kwargs = kwargs
         self._arguments = (args, kwargs)
+
         _require_function(name, function)
         self._is_interruptible = bool(options.get("interruptible"))
         if self._is_interruptible:
             self._require_coroutine()
+
         self._codecs = codecs_of(function)
         self.attempt_count = 0
         self._limited_call: LimitedCall | None = None
         self.requested_retry: tuple[float, StepRetry] | None = None
         """The time and the details of the retry that the current attempt has asked for."""
+
         if options:
             warn_of_unused_retries(run.task, name, options, may_call_retry=inspect.ismethod(run.task.run))
 
@@ -120,11 +123,13 @@ class _Work(DurableCall):
                 await self._record_cancellation()
                 return
             run.signals -= 1  # treat the revocation as unseen, so that it ends any wait for a retry
+
         retry_at = self._progress().retry_at
         if retry_at is not None and not rules.is_due(retry_at, run.now()):
             await self._wait_for_retry(retry_at)
         if run.should_pause:
             await run.suspend(self._driver, Suspension())
+
         is_watched = self._is_interruptible and not run.is_eager and self._is_cancellable()
         try:
             if is_watched:
@@ -133,6 +138,7 @@ class _Work(DurableCall):
             failure = await self._try_attempt()
         finally:
             run.interruptible_keys.discard(self.key)
+
         if failure is not None:
             await self._end_attempt(failure)
 
@@ -141,10 +147,12 @@ class _Work(DurableCall):
         run = self.run
         run.running_keys.add(self.key)
         self.attempt_count += 1
+
         run.restore_states()
         if run.may_repeat_output or self._writer.open_step(self.key) is not None:
             run.withdrawals.drop_call(self.key, self._progress().item_count)
         self.requested_retry = None
+
         try:
             await self._attempt()
         except run.run.propagates as error:
@@ -208,13 +216,16 @@ class _Work(DurableCall):
         except (TypeError, ValueError) as error:
             self._writer.fail(type(error), self.key, error)
         self._limited_call = call
+
         if call is None or run.is_eager:
             return
+
         run.running_keys.add(self.key)  # another branch must not end the run between the charge and the attempt
         try:
             retry_at = await take_turn(run, self._driver, call, self._started_at)
         finally:
             run.running_keys.discard(self.key)
+
         if retry_at is not None:
             self._keep_open(retry_at=None)
             await run.suspend(self._driver, Suspension("limit", self.key, retry_at))
@@ -235,6 +246,7 @@ class _Work(DurableCall):
         subtask_count = 0 if run.subtasks is None else run.subtasks.count
         is_watched = self.key in self.run.interruptible_keys
         earlier_thread_calls = self._abandoned_thread_calls()
+
         token = running_step.set(self)
         try:
             with (
@@ -253,6 +265,7 @@ class _Work(DurableCall):
             raise
         finally:
             running_step.reset(token)
+
         if (transaction := self.run.sessions.uncommitted_by(self)) is not None:
             text = (
                 f"it has left changes in {transaction}, which a wait or a retry would roll back while the step stays "
@@ -307,6 +320,7 @@ class LoopCall(_Work):
         clock = run.task.app._celeriac.times
         saved_at = clock.monotonic()
         self._iterator = None
+
         try:
             while (cursor := await self._perform(self._next_item)) is not END:
                 self._is_in_item = False
@@ -318,6 +332,7 @@ class LoopCall(_Work):
                     return
         finally:
             await self._driver.close(self._iterator)
+
         await self._record_value(None)
 
     def _check_unread_values(self) -> None:

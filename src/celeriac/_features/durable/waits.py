@@ -111,14 +111,17 @@ class EventCall(WaitCall):
         if run.is_eager:
             text = "no event can reach a task in eager mode or a plain call; use celeriac.testing.Sandbox"
             self._writer.fail(RuntimeError, self.key, text)
+
         if await self._is_cancelled():
             await self._cancel()
             return
+
         until_at = self._progress().until_at
         is_due = rules.is_due(until_at, run.now())
         # Before the deadline every event counts, even if its sender's clock is ahead.
         events = rules.events_for(self._writer.journal, self._converters, until_at if is_due else None)
         event = next(filter(self._accepts, events), None)
+
         if event is None and is_due:
             passed_over = {each.id for each in events}
             events = await self._driver.do_io(partial(self._committed_events, until_at))

@@ -65,12 +65,14 @@ class JournalWriter:
         """The exception that ends this run, whatever the body does next."""
         self.may_write = True
         self.release_after_s = 0.0
+
         self._task = task
         self._fresh_s = fresh_s
         self._token = stored.journal.token
         self._began_at = stored.app._celeriac.times.monotonic()
         self._synced_at = time.monotonic()
         self._seen_at = self._synced_at
+
         self._lock = threading.Lock()
         self._open_steps: dict[str, OpenStep] = {}
         self._steps: dict[str, RecordedStep] = {}
@@ -194,6 +196,7 @@ class JournalWriter:
     def _sync(self, call: Callable[[], None], keys: str = "") -> None:
         if not self.may_write:
             raise Suspended
+
         try:
             self.use_store(call)
         except _TakenOver:
@@ -204,6 +207,7 @@ class JournalWriter:
         except BackendRejected as error:
             self.may_write = False
             self.fail(EncodeError, keys, f"the state store has refused the journal: {error}")
+
         self._synced_at = time.monotonic()
         self._seen_at = self._synced_at
 

@@ -22,10 +22,12 @@ def join_burst(
     history, burst = rules.with_debounced(before, call, debounce)
     if history == before:
         return before, before_data, burst
+
     data = msgspec.msgpack.encode(history)
     keep_s = debounce.max_s + rules.BACKLOG_S
     if not store.compare_and_set(rules.HISTORY_KEY + key, before_data, data, keep_s):
         return None
+
     # In a long backlog, the history has forgotten this burst by the time that the displaced call is delivered.
     displaced = rules.displaced_call(before, burst)
     if displaced is not None and not burst.last.has_dependents and rules.may_be_revoked(history, displaced):

@@ -226,6 +226,7 @@ class CallGate:
         self._worker_run = run
         rule = task._celeriac.policy.unique or task._celeriac.policy.debounce
         assert rule is not None
+
         self._task = task
         self._policy = task._celeriac.policy
         self._app = task.app
@@ -233,10 +234,12 @@ class CallGate:
         self._rule = rule
         self._option = "unique_for" if isinstance(rule, Uniqueness) else "debounce"
         self._keep_s = rules.kept_s(rule)
+
         self._now = self._app._celeriac.times.wall()
         self._sent_stamp = read_stamp(fields.properties)
         self._call = _compared_call(fields, self._sent_stamp, self._now)
         self._is_continued = bool(fields.retries) or COPY_PROPERTY in fields.properties
+
         self._run_key = RUN_KEY + fields.id
         self._mark_key = (SKIPPED_KEY if isinstance(rule, Uniqueness) else SUCCESSOR_KEY) + fields.id
         self._started_at = self._now
@@ -403,14 +406,17 @@ class CallGate:
         run = decode(data, _Run)
         if run is None:
             return None
+
         if run.key != self._key and run.nesting <= owner.nesting:  # another call has used the id since
             return None
+
         if run.phase == "queued":
             purge, *survivors = last_purge(self._store, run.queue)
             if purge != run.purge and owner.id not in survivors:
                 return None
             if self._is_revoked(owner.id):  # a node that discards a revoked retry does not update the record
                 return None
+
         return self._with_replacement(owner, run) if run.phase == "replaced" else run
 
     def _with_replacement(self, owner: ComparedCall, run: _Run) -> _Run | None:
@@ -434,11 +440,14 @@ class CallGate:
         """Return the outcome of an owner, or wait for it."""
         if owner.id != self._call.id:
             self._mark_skipped(self._waiting_mark(owner))
+
         if run.phase == "ended":
             return self._outcome_of(run, owner)._replace(cleared_links=run.cleared_links)
+
         waited_s = self._now - max(owner.started_at, self._call.stamp.sent_at)
         if self._fields.parent_id == owner.id and waited_s > _CHILD_WAIT_MAX_S:
             return self._failure(owner, TaskError, "has sent it and may be waiting for it; use retry() to run again")
+
         may_block_owner = run.phase == "replaced" and self._fields.lane.startswith(ORDER)
         if may_block_owner and self._ignores_result():
             return self._outcome_of(run, owner)
@@ -446,6 +455,7 @@ class CallGate:
             return self._failure(
                 owner, TaskError, "was replaced by tasks that may be behind it in the order of its key"
             )
+
         if waited_s > _WAIT_MAX_S:
             return self._failure(owner, TaskError, "has not ended within a week")
         return self._postponed(rules.poll_delay_s(waited_s))
@@ -578,11 +588,13 @@ class CallGate:
             cleared_links=cleared_links,
             ended=ended,
         )
+
         with self._logging_errors():
             if self._own_run is None:
                 if not has_succeeded:
                     self._mark_skipped()
                 return
+
             try:
                 end(outcome=outcome)
             except BackendRejected:
@@ -650,6 +662,7 @@ def _compared_call(fields: RequestFields, stamp: SendStamp | None, now: float) -
     stamp = stamp or SendStamp(fields.id, now, is_step=bool(fields.parent_id))
     if stamp.arrived_at is None:
         stamp = replace(stamp, sent_at=min(stamp.sent_at, now), arrived_at=now)
+
     is_tick = mark_of(fields) is not None
     names_replaced_tasks = fields.replaced_task_nesting > 0 and not follows_celery()
     return ComparedCall(
@@ -700,10 +713,12 @@ def _end_of(app: AppLike, store: AtomicKvStore, owner: ComparedCall) -> Moment |
     """Return when an owner has got its final state, or None if it has none or is lost."""
     if owner.ended is not None:
         return owner.ended
+
     (data,) = store.get_many([RUN_KEY + owner.id])
     run = decode(data, _Run)
     if run is None:
         return None
+
     if run.phase == "ended":
         return run.ended
     if run.phase == "replaced":

@@ -42,11 +42,13 @@ class EqualCallGuard(RunGuard):
         """Let the call run, delay it, revoke it in favor of a later one, or end it with the outcome of its owner."""
         if final_state is not None:
             return final_state
+
         delivery = self._delivery
         message = delivery.message
         builder = self._builder
         if builder.policy.is_durable and (delivery.slot.is_cancelled or _has_expired(message, builder)):
             return None  # its journal ends it
+
         try:
             decision = self._gate.decide(is_redelivered=delivery.history > 0)
             if isinstance(decision, SharedOutcome):
@@ -54,9 +56,11 @@ class EqualCallGuard(RunGuard):
         except BackendUnavailable as error:
             log_tasks.message_postponed(message.id, message.task, error)
             decision = Postponed(UNAVAILABLE_DELAY_S)
+
         if isinstance(decision, Superseded):
             self._gate.record_superseded(decision.successor_id)
             return SUPERSEDED_FINAL
+
         if decision is not None:
             skips_limits = builder.policy.limits is not None and not message.ordered
             return _requeue(message, builder, decision, is_waiting=skips_limits or builder.policy.debounce is not None)
@@ -74,6 +78,7 @@ class EqualCallGuard(RunGuard):
         gate = self._gate
         builder = self._builder
         run = builder.run
+
         if (
             isinstance(result.verdict, Bury) and result.verdict.parked
         ):  # its arguments do not fit, so it has not started
@@ -119,10 +124,12 @@ def _requeue(message: Message, builder: OutcomeBuilder, postponed: Postponed, *,
         properties[WAITING_PROPERTY] = True
     if postponed.new_stamp is not None:
         properties[STAMP_PROPERTY] = postponed.new_stamp.encode()
+
     if properties != builder.fields.properties:
         message = replace(message, properties=encode_mapping("properties", properties))
     elif builder.policy.acks_late is not False:
         return JobResult(states.SKIPPED, Release(postponed.delay_s))
+
     # Without the exchange, which could route it to other queues again.
     copy = replace(message, eta_at=builder.env.clock.wall() + postponed.delay_s, exchange="", routing_key="")
     return JobResult(states.SKIPPED, ACK, follow_ups=(copy,))
@@ -133,10 +140,12 @@ def _answer_equal_call(delivery: DeliveredCall, shared: SharedOutcome) -> JobRes
     builder = delivery.builder
     log_tasks.run_shared(builder.fields, shared.owner_id)
     text = f"shares the run of {shared.owner_id}"
+
     if shared.error is None:
         outcome = Outcome(states.SUCCESS, restore_result(builder.run, shared.value))
     else:
         outcome = replace(raised_outcome(shared.error), state=states.FAILURE)
+
     builder.run.context.update(dict.fromkeys(shared.cleared_links))
     token = enter_run(builder.run)
     try:
@@ -144,6 +153,7 @@ def _answer_equal_call(delivery: DeliveredCall, shared: SharedOutcome) -> JobRes
         outcome = builder.end_workflow(builder.finalize(outcome))
     finally:
         leave_run(token)
+
     # Monitors need the state to see that the call has ended. A failure is expected, because the owner has reported it.
     return delivery.result_without_body(
         outcome.state, OutcomeSummary(text, is_expected=True, discard_reason="duplicate")
@@ -159,14 +169,17 @@ def _shared_record(builder: OutcomeBuilder, outcome: Outcome) -> Record | None:
         serializer=env.serializer,
         compression=results.compression,
     )
+
     if outcome.error is not None:
         return failure_record(head, outcome.error, None, env.clock.wall(), states.FAILURE, results.body_bytes_max)
+
     try:
         value = tuple_if_handle(outcome.value)
         if builder.run.dump_result is not None:
             value = builder.run.dump_result(value, env.serializer)
         record = encode_success(head, value, env.clock.wall())
         require_fit(len(record.payload), results.body_bytes_max, "the result")
+
         if results.blob_bytes_min is None:
             return record
         return builder.run.task._celeriac.large_bodies().offload_record(record)

@@ -105,6 +105,7 @@ class CallOrder:
             return
         if self.stamp.is_step or self._options.get("retries") or not task.app._celeriac.producer.publishes_at_once():
             return
+
         resolved = task._celeriac.resolved()
         if resolved.models is not None:  # workers look for the key of the arguments in the message
             serializer = self._options.get("serializer") or resolved.serializer.name
@@ -112,6 +113,7 @@ class CallOrder:
         key = call_key(self._option, rule.by, task, args, kwargs)
         if key is None:
             return
+
         with self._using_store():
             if isinstance(rule, Debounce):
                 (self._history_data,) = self._store().get_many([HISTORY_KEY + key])

@@ -85,6 +85,8 @@ def call_key(
 
     `option` is ``unique_for`` or ``debounce``, and `by` has the arguments to compare, or is None for all. Those are
     compared exactly, because a call with "7" may do something other than one with 7.
+
+    A key is the kind, the task and a digest of the arguments: ``unique:shop.pay:c95fd7f09ac6e1adb7d729d17e3b2ac7``.
     """
     kind = option.partition("_")[0]
     secret = key_secret(task.app.conf)
@@ -143,8 +145,9 @@ def send_once(
         BackendUnavailable: The state store cannot be reached. Nothing was sent.
     """
     message = encoded.message
-    if last_end is not None:
+    if last_end is not None:  # each end begins a new key, such as ``unique:shop.pay:DIGEST@1767225600.25/ID``
         key = f"{key}@{last_end[0]!r}/{last_end[1]}"
+
     claim = _CLAIMED + message.id.encode()
     backoff = Backoff(_POLL_FIRST_S, _POLL_MAX_S)
     deadline = time.monotonic() + _WAIT_MAX_S
@@ -158,6 +161,7 @@ def send_once(
             if store.add_if_absent(key, claim, _CLAIM_S):
                 _publish_claimed(store, key, rule.for_s, encoded, publish)
                 return message.id
+
             (value,) = store.get_many([key])
             if value is not None and value.startswith(_SENT):
                 if _still_counts(app, store, rule, first_id := value[len(_SENT) :].decode()):
@@ -165,6 +169,7 @@ def send_once(
                 store.compare_and_set(key, value, None, None)
         finally:
             shield.mine.leave()
+
         time.sleep(backoff.next_delay())
     raise BackendUnavailable(f"other senders of the same call ({key}) have not finished in {_WAIT_MAX_S:.0f} s")
 
@@ -174,6 +179,7 @@ def _publish_claimed(
 ) -> None:
     message = encoded.message
     task_id = message.id
+
     # If the store fails from here on, the claim expires, and an equal call is sent once more.
     try:
         purge = last_purge(store, message.queue)
@@ -182,6 +188,7 @@ def _publish_claimed(
         with suppress(BackendError), best_effort_writes():
             store.compare_and_set(key, _CLAIMED + task_id.encode(), None, None)
         raise
+
     with suppress(BackendError), best_effort_writes():
         call = json.dumps([message.queue, purge[0]]).encode()
         marks = [(CALL_KEY + task_id, call)]
@@ -202,16 +209,21 @@ def _still_counts(app: AppLike, store: AtomicKvStore, rule: Uniqueness, task_id:
     call, skipped, expires_at = store.get_many([CALL_KEY + task_id, SKIPPED_KEY + task_id, _EXPIRY_KEY + task_id])
     if call is None or skipped is not None:
         return False
+
     if expires_at is not None and float(expires_at) <= app._celeriac.times.wall():
         (run,) = store.get_many([RUN_KEY + task_id])
         if run is None:
             return False
     if rule.until_finished and final_record(app, task_id) is not None:  # it may have failed without starting
         return False
+
+    # The call still counts unless its queue has been purged since it was sent.
     queue, purge_before = json.loads(call)
     purge, *survivors = last_purge(store, queue)
     if purge in {"", purge_before} or task_id in survivors:
         return True
+
+    # After a purge, only a state that a worker has stored shows that the call was not deleted.
     if app._celeriac.result_consumer.facts() is None:
         return False
     (record,) = app._celeriac.result_consumer.backend().read([task_id])

@@ -111,6 +111,7 @@ def emit(value: Any, *, task_id: str | None = None) -> None:
         raise RuntimeError("emit() cannot tell the calls of a batch task apart; return the values, or use a plain task")
     if run is None or is_in_dry_run():
         return
+
     target = run.context.id if task_id is None else as_text(task_id)
     if not isinstance(target, str) or not target:
         raise ValueError(f"task_id: expected the id of a task, not {task_id!r}")

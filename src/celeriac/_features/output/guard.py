@@ -31,6 +31,7 @@ class OutputGuard(RunGuard):
         may_have_committed = builder.policy.is_atomic and cause is not Cause.NONE
         if may_have_committed or cause is Cause.SENT_TWICE:  # the other run may be the one that counts
             return
+
         output = output_of(builder.run)
         named_ids = builder.fields.properties.get(STREAMS_PROPERTY)
         task_ids = {*map(str, named_ids[:STREAMS_MAX])} if isinstance(named_ids, list) else set()
@@ -38,4 +39,5 @@ class OutputGuard(RunGuard):
             task_ids.add(builder.fields.id)
             if output.caller is not None:
                 task_ids.add(output.caller.task_id)
+
         output.begin_attempt(task_ids)

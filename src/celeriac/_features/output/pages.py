@@ -61,12 +61,14 @@ class Pages:
         """Add a page unless the stream is full. After an error, a call with the same page does not add it twice."""
         page = replace(page, is_encrypted=page.is_encrypted or self._is_encrypted)
         page_bytes = len(msgspec.msgpack.encode(page)) + _PAGE_OVERHEAD_BYTES
+
         while self._last is None or self._last.gap != "limit":
             stream_bytes = page_bytes + (0 if self._last is None else self._last.stream_bytes)
             placed_page = replace(
                 page, stream_bytes=stream_bytes, gap="limit" if stream_bytes > bytes_max else page.gap
             )
             data = msgspec.msgpack.encode(placed_page)
+
             if self._add(data, ttl_s, is_encrypted=page.is_encrypted) or self._get([self._count])[0] == data:
                 self._count += 1
                 self._last = placed_page

@@ -129,12 +129,14 @@ class EventBuilder:
                 events += self._discard(section.origin, _Scope.withdraw)
             for data in section.values:
                 events += self._events_of_value(section.origin, data, page)
+
         if not page.is_open:
             self._open_writers.pop(page.writer, None)
         elif events:
             self._open_writers[page.writer] = self._offset
         if page.gap == "limit":  # no writer can add its last page
             self._open_writers.clear()
+
         if page.gap:
             events.append(StreamEvent(self._next_offset(), "gap", page.gap))
         return events
@@ -152,9 +154,11 @@ class EventBuilder:
         except (DecodeError, SecurityError):
             is_readable = False
             value = "unreadable"
+
         scopes = [(self._scopes[attempt.scope], attempt) for attempt in origin.attempts]
         if any(scope.ignores(attempt, data) for scope, attempt in scopes):
             return
+
         yield from self._discard(origin, partial(_Scope.enter, fingerprint=data))
         offset = self._next_offset()
         for scope, attempt in scopes:

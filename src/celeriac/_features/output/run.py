@@ -74,6 +74,7 @@ class RunOutput:
         is_from_worker = run.context.fields is not None and not run.context.is_eager
         self.may_buffer = is_from_worker and environment_of(run.context).virtual_clock is None
         """False in tests, which must not depend on the timing of a thread."""
+
         self._run = run
         self._app = cast("TaskLike", run.task).app
         self._token = os.urandom(TOKEN_BYTES)
@@ -132,11 +133,13 @@ class RunOutput:
         if origin is not None and task_id != run.context.id and self.caller is not None:
             call_attempt = ScopeAttempt(digest(self.caller.task_id, self.caller.key), _CALL_TOKEN)
             return ValueOrigin(origin.source, (*origin.attempts, call_attempt))
+
         parent = run.parent if run.context.is_eager and self.caller is None else None
         while parent is not None and parent.context.called_directly:
             parent = parent.parent
         if origin is None or parent is None or parent.is_copy or task_id == run.context.id:
             return origin
+
         # A task that is run with apply() is repeated, under a new id, with the code around it.
         outer_output = output_of(parent)
         with suppress(CeleriacError):
@@ -149,12 +152,15 @@ class RunOutput:
         label = self._source(task_id)
         if run.durable is None:
             return ValueOrigin(label, self._plain_attempts)
+
         place = run.durable.output_place()
         if place is None:
             return ValueOrigin(label, ())
+
         if place.attempt:
             attempt = ScopeAttempt(self._scope("step", place.key), digest(self._token, place.attempt), place.item)
             return ValueOrigin(self._source(task_id, place.key), (attempt,))
+
         position = self._next_position(place.key)
         is_unwinding = place.is_abandoned and sys.exc_info()[1] is not None  # ``finally`` runs at each suspension
         if place.is_stored or is_unwinding:
@@ -162,7 +168,10 @@ class RunOutput:
         return ValueOrigin(label, (ScopeAttempt(self._scope("after", place.key), b"", position),))
 
     def _source(self, task_id: str, key: str = "") -> str:
-        """Return `StreamEvent.source` for the stream of a task. `key` names a step, and is empty for the body."""
+        """Return `StreamEvent.source` for the stream of a task. `key` names a step, and is empty for the body.
+
+        In the stream of a caller, ``render[2]/upload`` is the step ``upload`` of member 2 of its call ``render``.
+        """
         if task_id == self._run.context.id:
             return key
         return f"{self._label}/{key}" if key else self._label

@@ -85,6 +85,7 @@ def _write_in_run(task: TaskLike, run: Run, state: CustomState, own_request: Con
     results = app._celeriac.result_consumer
     if not results.keeps_results():
         return
+
     output = output_of(run)
     is_own = state.task_id == run.context.id
     # The task has to learn if a final state is lost, and a backend class may depend on the thread that calls it.
@@ -94,6 +95,7 @@ def _write_in_run(task: TaskLike, run: Run, state: CustomState, own_request: Con
     else:
         record = encode_custom_state(app, state.task_id, state.name, state.meta, own_request, state.traceback)
         write = partial(_write_progress, app, run, record)
+
     place = None if run.durable is None else run.durable.output_place()
     if place is not None and place.is_abandoned and state.name in READY_STATES:
         return
@@ -102,10 +104,12 @@ def _write_in_run(task: TaskLike, run: Run, state: CustomState, own_request: Con
         output.skipped_state = write if is_replayed else None
     if is_replayed:
         return
+
     if output.may_buffer and not must_wait and running_loop() is not None:
         output.states.add(state.task_id, write)
         output.schedule(output.states)
         return
+
     output.states.finish()
     if must_wait:
         call_with_queries(write)

@@ -158,11 +158,13 @@ class StreamWriter(BufferedWriter):
         self._task_id = task_id
         self._pages = pages
         self._empty_page = Page(os.urandom(TOKEN_BYTES), content_type, sections=[])
+
         self._is_plain = run.durable is None
         """A durable run needs no last page, because what it has not stored is repeated."""
         self._is_own = task_id == run.context.id
         self._bytes_max: int = self._task.app.conf["result_stream_bytes_max"]
         self._emitted_bytes = 0
+
         self._unwritten: deque[Page] = deque()
         self._room_bytes = 0
         """What the last of the unwritten pages can still take."""
@@ -199,6 +201,7 @@ class StreamWriter(BufferedWriter):
         """Write the rest. `is_final` tells whether the run has ended its task."""
         if self._is_plain:
             self._add_last_page()
+
         try:
             self._flush_at_end()
         except CeleriacError as error:
@@ -208,6 +211,7 @@ class StreamWriter(BufferedWriter):
             self._gives_up_at = time.monotonic() + _LATE_GAP_S
             self.flush_soon()
             return
+
         if is_final and self._is_own and not self._has_journal:
             with self._write_lock, suppress(CeleriacError):  # it then expires later
                 self._pages.renew(final_lifetime_s(self._task))
@@ -227,6 +231,7 @@ class StreamWriter(BufferedWriter):
             page = self._unwritten[0]
             if len(self._unwritten) == 1:
                 self._room_bytes = 0  # a repeated write must have the same content
+
         try:
             self._keep_stream()
             self._append(page)
@@ -234,6 +239,7 @@ class StreamWriter(BufferedWriter):
             log_loss(self._run, "output", error)
             with suppress(BackendRejected):
                 self._append(replace(page, sections=[], gap="refused"))
+
         with self._buffer_lock:
             self._unwritten.popleft()
 
@@ -244,10 +250,12 @@ class StreamWriter(BufferedWriter):
         """Keep the earlier pages. A durable task does that itself, once its journal says that it has a stream."""
         if time.monotonic() < self._renews_at or not isinstance(self._pages, StoredPages):
             return
+
         app = self._task.app
         if not self._is_own and not self._is_plain and not self._run.context.is_eager:
             own_journal = find_stored(app, str(self._run.context.id), self._task.name)
             own_journal.change(partial(with_other_stream, task_id=self._task_id))
+
         stored = None if self._is_own and self._is_plain else unfinished_journal(app, self._task_id)
         self._has_journal = stored is not None
         if stored is not None and not stored.journal.has_stream:
@@ -255,4 +263,5 @@ class StreamWriter(BufferedWriter):
             stored.change(lambda journal: replace(journal, has_stream=True))
         elif stored is None and self._is_own:
             self._pages.renew(open_lifetime_s(app, is_durable=False))
+
         self._renews_at = time.monotonic() + RUN_S / 2

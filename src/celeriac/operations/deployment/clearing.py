@@ -46,11 +46,13 @@ class StoreClearing:
         assert isinstance(broker, Broker)
         if workers := answering_workers(self._app, broker):
             return workers
+
         # A copy has the records of the original's processes, so only one that is renewed counts.
         states = [store for store in self._stores.values() if isinstance(store, StateBackend)]
         before = _renewals(states)
         if before or any(map(has_scheduler, states)):
             time.sleep(max(RENEW_S, self._app.conf.seconds("beat_lease_s") or 0.0) + _LATE_S)
+
         users = {name for name, _ in _renewals(states) - before}
         if any(map(has_scheduler, states)):
             users.add("a scheduler")
@@ -64,7 +66,7 @@ class StoreClearing:
 
 def _left_by_all(store: str, inventories: dict[str, Inventory]) -> list[str]:
     """Return what a store leaves, less what another prefix or schema of the same database deletes."""
-    database = store.partition("#")[0]
+    database = store.partition("#")[0]  # a schema follows the sign: ``postgresql://app@db:5432/shop#tasks``
     own = {name for other, each in inventories.items() if other.partition("#")[0] == database for name in each.own}
     prefixes = tuple(name.removesuffix("*") for name in own if name.endswith("*"))
     return [name for name in inventories[store].uncertain if name not in own and not name.startswith(prefixes)]

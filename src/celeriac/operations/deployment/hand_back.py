@@ -114,6 +114,7 @@ class HandBack:
         rules = self._read_rules()
         options = self._connections.app.conf["broker_transport_options"]
         timeout_at = time.time() + float(options.get("visibility_timeout") or _VISIBILITY_TIMEOUT_S)
+
         preview = HandBackPreview()
         for view, fate in self._fates(rules):
             message = view.message
@@ -252,6 +253,7 @@ class _Rules:
         task = self._tasks.get(message.task)
         if task is None:
             return "unknown"
+
         policy = task._celeriac.policy
         applies: dict[Obstacle, bool] = {
             "durable": policy.is_durable or is_durable(message) or message.task == NOTIFY_TASK,

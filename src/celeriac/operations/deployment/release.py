@@ -108,10 +108,12 @@ class ReleaseOperations:
         broker = self._connections.broker()
         check = _Check(self._connections)
         report = ReleaseReport()
+
         if not broker.facts.admin_sees_all:
             if not broker.facts.peeks or (broker.facts.lease == "connection" and not may_redeliver):
                 report.unread.append("waiting")
             report.unread.append("delayed")
+
         depths = self._connections.admin().depth()
         for depth in depths:
             counts: dict[CallState, int] = {"waiting": depth.ready, "delayed": depth.delayed, "parked": depth.parked}
@@ -121,11 +123,13 @@ class ReleaseOperations:
                     messages, read = self._read(depth, state, sample)
                     report.read += read
                     check.add_messages(messages, state)
+
         with suppress(ImproperlyConfigured):  # there is no state store
             check.add_schedules()
         check.add_chords()
         report.stranded += check.stranded.values()
         report.failures += self._check_failures(sample)
+
         for depth in depths:
             may_have_own_calls = depth.queue in check.used_queues or (depth.ready and "waiting" in report.unread)
             if may_have_own_calls and depth.queue not in check.named_queues:
@@ -148,6 +152,7 @@ class ReleaseOperations:
             letters = admin.dead(depth.queue, sample + min(depth.dead, sample))
             parked = [letter.message for letter in letters if letter.parked][:sample]
             return parked, len(parked)
+
         stored_as: WaitingState = "ready" if state == "waiting" else "delayed"
         count = depth.ready if state == "waiting" else depth.delayed
         backlog = self._connections.broker().backlog
@@ -156,6 +161,7 @@ class ReleaseOperations:
             if backlog is None or count <= sample
             else backlog.sample(depth.queue, stored_as, sample, count)
         )
+
         messages = [view.message for view in without_spent_timers(self._connections.app, views)]
         records = self._connections.records([message.id for message in messages])
         revoked = {record.id for record in records if record is not None and record.state == REVOKED}
@@ -176,14 +182,17 @@ class _Check:
         self._app = connections.app
         self._accept = connections.message_formats()
         self._tasks = self._app._celeriac.load_tasks()
+
         own = [task for name, task in self._tasks.items() if not name.startswith(_BUILT_IN)]
         self._queues = {task._celeriac.usual_queue() for task in own}
         self._packages = {task.name.partition(".")[0] for task in own}
+
         self._steps: set[object] = set()
         """The ids of later steps that were counted. Every member of a chord carries its body."""
         self.stranded: dict[tuple[str, str], StrandedCalls] = {}
         self._chord_bodies: dict[str, tuple[Leaf, RequestFields]] = {}
         """By group id, each body whose header results can be checked, and a call that leads to it."""
+
         self.named_queues: set[str | None] = {*connections.configured_queues(), DELETING_QUEUE}
         self.used_queues: set[str] = set()
         """The queues in which calls of the app's tasks wait."""
@@ -308,6 +317,7 @@ def _problem_of_arguments(task: TaskLike, call: Leaf, *, builds_models: bool) ->
         may_run = task._celeriac.may_change_arguments or (task._celeriac.hides_signature and not call.args)
         doubt = "a decorator, a hook or __call__ may change the arguments" if may_run else ""
         return _Problem(str(error), doubt)
+
     models = task._celeriac.models()
     if models is not None and builds_models and all(argument is not _RESULT for argument in call.args):
         try:

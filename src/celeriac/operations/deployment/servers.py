@@ -106,10 +106,12 @@ class ServerOperations:
         """
         app = self._connections.app
         app._celeriac.load_tasks()
+
         addresses = list(self._addresses())
         routed = {address.queue for address in addresses if not address.exchange}
         topic = control_topic(app.conf["control_exchange"] or CONTROL_NAME)
         results = self.backend_facts()
+
         usage = BrokerUsage(
             queues=sorted(
                 self._connections.configured_queues().union(routed, map(self._connections.queue_name, queues))

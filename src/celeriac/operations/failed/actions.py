@@ -145,17 +145,20 @@ class LetterAction(BulkAction):
             unreadable = 0 if is_read_again else self._query.unreadable
         else:
             letters, following, skipped = self._next_named(at)
+
         chords = dict(at.chords or {})
         state = _StepState(at.until_at, chords)
         report = self._apply(letters, state, dry_run) if letters else BulkReport()
         if unreadable:
             report = replace(report, warnings={**report.warnings, UNREADABLE: unreadable})
+
         skipped = {} if self._query is not None else {**skipped, **report.skipped}
         is_followed = at.chords is not None and len(chords) <= _CHORDS_MAX
         if following is not None:
             done = self._done_from(following, at.done, state.retried_ids)
             after = encode_cursor(replace(following, chords=chords if is_followed else None, done=done))
             return replace(report, cursor=after, skipped=skipped)
+
         # The members of a chord may be in any step, so only the last one knows which were left out.
         count = sum(tasks for _, tasks in chords.values()) if is_followed else 0
         return replace(
@@ -175,6 +178,7 @@ class LetterAction(BulkAction):
         groups = [] if store is None or at.group == _UNGROUPED else query.groups(store)
         if store is None or not groups:
             return _next_ungrouped(query, at)
+
         # Not group by group, because the failures of an ordered lane have to return to it in their order.
         name = at.group or (groups[0].id if len(groups) == 1 else _ALL_GROUPS)
         page = store.page(
@@ -185,6 +189,7 @@ class LetterAction(BulkAction):
             cursor=at.offset,
             oldest_first=True,
         )
+
         following = _Position(at.until_at, _UNGROUPED if page.cursor is None else name, page.cursor)
         return [letter for letter in page.letters if query.matches(letter)], following
 
@@ -212,8 +217,10 @@ class DeleteLetters(LetterAction):
         refused = dict.fromkeys(_ids_of(unreadable), PICKLED)
         warnings = dict(Counter(refused.values() if self._query is not None else ()))
         letters = [letter for letter in letters if letter.message.id not in refused]
+
         if dry_run:
             return BulkReport(len(letters), None, warnings, refused)
+
         # Dropping comes last, so that the next attempt completes an interrupted one.
         for parked in batched([letter.message for letter in letters if letter.parked], STEP_SIZE):
             ender.end(parked, "dropped while it was parked")
@@ -387,11 +394,13 @@ def _microsecond(letter: DeadLetter) -> int:
 def _warnings(letters: Sequence[DeadLetter], resumptions: Sequence[Resumption], state: _StepState) -> Iterator[str]:
     """Yield each warning once for each task that it applies to, and count the tasks in `state.chords`."""
     chords = state.chords
+
     for letter, each in zip(letters, resumptions, strict=True):
         if each.has_run_errbacks or (letter.error is not None and letter.error.errbacks_ran):
             yield _ERRBACKS_RAN
         if each.obstacle is not None:
             yield each.obstacle
+
         if each.task_id in state.member_ids:
             continue
         for group_id, (own, total) in each.chords.items():
@@ -429,6 +438,7 @@ def _exclusively(connections: Connections) -> Iterator[Callable[[], None]]:
     if store is None:
         yield lambda: None
         return
+
     token = random_id().encode()
     backoff = Backoff(0.002, 0.05)
     deadline = time.monotonic() + _LOCK_WAIT_S
@@ -492,6 +502,7 @@ class RetryMarks:
 
 
 def _encode_marks(marks: Sequence[bytes]) -> bytes | None:
+    """Return a value such as ``8c4030baf474 5d0c8e4b7a16``, or None for no marks, which is an absent key."""
     return b" ".join(marks) or None
 
 

@@ -120,6 +120,7 @@ class CalledTasks:
         self._formats = connections.message_formats()
         self._until_at = until_at
         self._find_refused = find_refused
+
         self._callers: dict[LetterKey, Caller | None] = {}
         self._undecoded: set[LetterKey] = set()
         self._journals: dict[str, list[Journal]] = {}

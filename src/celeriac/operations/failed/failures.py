@@ -78,6 +78,7 @@ class FailureOperations:
         query = LetterQuery(self._connections, selection)
         store = self._store()
         await_commits(self._connections)
+
         found = [] if store.is_in_broker else group_by_task(query.ungrouped())
         partial: list[str] = []
         groups = query.groups(store)[::-1]  # the smallest first, so that a large one cannot hide a rare error
@@ -85,6 +86,8 @@ class FailureOperations:
             if query.covers(group):
                 found.append(group)
                 continue
+
+            # Each group gets an equal share of what is left, so what a small one does not use goes to the larger ones.
             share = None if scanned_max is None else max(1, scanned_max // (len(groups) - index))
             letters = query.read(store, group.id, PAGE_MAX if share is None else share + 1)
             counted = replace(group, count=0)
@@ -96,8 +99,11 @@ class FailureOperations:
                     example = {"example_id": letter.message.id, "error": letter.error or group.error}
                     counted = replace(counted, task=letter.message.task, last_at=letter.buried_at, **example)
                 counted = replace(counted, count=counted.count + 1, first_at=letter.buried_at)
+
+            # A letter beyond its share means that the group was not counted completely.
             partial += [group.id for _ in islice(letters, 1)]
             found += [counted] if counted.count else []
+
         return FailureSummary(
             sorted(found, key=attrgetter("count", "last_at"), reverse=True), partial, store.totals(), query.unreadable
         )
@@ -116,12 +122,14 @@ class FailureOperations:
         store = self._store()
         limit = listing_limit(limit)
         await_commits(self._connections)
+
         is_by_group = (selection.task, selection.error, selection.group) != (None, None, None)
         names = [group.id for group in query.groups(store)] if is_by_group else [None]
         page_size = PAGE_MAX if query.calls and len(names) == 1 else limit + 1
         streams = [query.read(store, name, page_size) for name in names]
         if not store.is_in_broker:
             streams.append(iter(query.ungrouped()))
+
         found: list[DeadTask] = []
         for index, letter in enumerate(heapq.merge(*streams, key=attrgetter("buried_at"), reverse=True)):
             if len(found) == limit or (scanned_max is not None and index - len(found) > scanned_max):

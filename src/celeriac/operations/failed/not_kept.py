@@ -44,13 +44,16 @@ def _reason(connections: Connections, task_id: str, record: Record | None, why: 
         return f"it depends on the step {why.failed_id} of its workflow, which has not succeeded; retry that step"
     if why.kind not in {"finished", "not_found"}:
         return f"it is not a failure: {why.text}"
+
     runs = [run for run in connections.related_runs({task_id}) if run.id == task_id]
     last_run = runs[-1] if runs else None
     state = recorded_state(record, last_run)
     if state in _ENDED:
         return _ENDED[state]
+
     if connections.broker().failures is None:
         return f"it is not a dead letter, and {why_no_failures(connections.broker())}"
+
     end = _read_end(connections, record, last_run)
     is_expired = _is_expired(connections, end.at or created_at(task_id))
     if state != FAILURE:

@@ -127,6 +127,7 @@ def _withdraw_output(connections: Connections, letters: Sequence[DeadLetter]) ->
             if decode_head(letter.message, accept).linked:
                 callers = successors_of(decode_request(letter.message, accept)).callers
                 scopes += [(caller.task_id, scope) for caller in callers]
+
     app = connections.app
     for batch in batched(scopes, _BATCH_SIZE):
         update_state(app, partial(discard_scopes, app, batch), "the streams keep the output of the failed attempts")
@@ -161,10 +162,12 @@ class _Batch:
         self._renew = renew
         self._renew_at = time.monotonic() + _RENEW_EACH_S
         self._letters = letters
+
         self._accept = connections.message_formats()
         self._results = connections.results()
         facts = self._results.facts()
         self._sends_replies = facts is not None and facts.addressed
+
         self._steps = {letter.message.id: self._read_message(letter) for letter in letters}
         self._chords: dict[str, _Chord] = {}
         level = list(self._steps.values())
@@ -198,6 +201,7 @@ class _Batch:
             return _Steps(obstacle=_NOT_DECODED)
         except (DecodeError, SecurityError, ImproperlyConfigured):
             return _Steps(obstacle=_ARGUMENTS_GONE if message.content_type == BLOB else _UNREADABLE)
+
         errbacks: Sequence[object] = fields.errbacks or ()
         steps.has_errbacks = any(not isinstance(each, Mapping) or each.get("task") != NOTIFY_TASK for each in errbacks)
         return steps
@@ -210,6 +214,7 @@ class _Batch:
             if (known := self._chords.get(group_id)) is not None:
                 known.failures = _merged(known.failures, failures)
                 continue
+
             following = positions[0].following
             body = _steps_of(following)
             if failures is not None and failures.has_failed:
@@ -217,6 +222,7 @@ class _Batch:
                     first = resolve_next_step(following)
                     errbacks = (each for leaf in first_tasks(first.node) for each in leaf.errlinks)
                     body.has_errbacks = any(getattr(each, "task", None) != NOTIFY_TASK for each in errbacks)
+
             self._chords[group_id] = _Chord(body, failures)
             bodies.append(body)
         return bodies
@@ -244,11 +250,14 @@ class _Batch:
         obstacle = own.obstacle
         if obstacle is None and own.ids and self._sends_replies:
             obstacle = _REPLIES
+
         has_errbacks = own.has_errbacks
         counts: dict[str, tuple[int, int]] = {}
         withdrawn: list[tuple[str, str, int]] = []
+
         waiting = [own]
         seen: set[str] = set()
+
         while waiting:
             steps = waiting.pop()
             for group_id, positions in _by_chord([steps]).items():
@@ -279,6 +288,7 @@ class _Batch:
         if self._sends_replies or not self._results.keeps_results():
             self._resume_calls(self._steps[letter.message.id] for letter in letters)
             return
+
         if self._results.backend().facts.store_id == self._connections.broker().facts.store_id:
             # The broker resets a task's own record when it requeues the task.
             letters = self._still_kept([letter for letter in letters if self._steps[letter.message.id] != _Steps()])
@@ -286,8 +296,10 @@ class _Batch:
         else:
             letters = self._still_kept(letters)
             ids = [letter.message.id for letter in letters]
+
         ids += self._withdraw_all(letters)
         failed = self._failed([*dict.fromkeys(ids)])
+
         # If the letters are still there after the read, none of these failures comes from a newer run.
         kept = self._still_kept(letters) if failed else letters
         if len(kept) < len(letters):
@@ -301,14 +313,17 @@ class _Batch:
         level = [self._steps[letter.message.id] for letter in letters]
         reopened: set[str] = set()
         ends_at = time.monotonic() + (_COMMIT_WAIT_S if self._may_have_records(letters) else 0.0)
+
         while level:
             self._resume_calls(level)
             ids += (task_id for steps in level for task_id in steps.ids)
+
             bodies: list[_Steps] = []
             for group_id, positions in _by_chord(level).items():
                 before = self._withdraw(positions, dry_run=False)
                 if before is None or before.final_ids or group_id in reopened:
                     continue
+
                 body = self._chords[group_id].body
                 if before.has_failed:
                     if before.total > len(before.failed_ids):
@@ -316,6 +331,7 @@ class _Batch:
                     self._await_failure(body.ids[:1], ends_at)
                 reopened.add(group_id)
                 bodies.append(body)
+
             level = bodies
         return ids
 

@@ -38,7 +38,7 @@ class RetryFromStep(RetryLetters):
     def __init__(self, connections: Connections, tasks: TaskOperations, task_id: str, step: str) -> None:
         super().__init__(connections, tasks, task_id)
         self._task_id = task_id
-        self._key = step.removesuffix("#1")
+        self._key = step.removesuffix("#1")  # the keys of a name are ``charge``, ``charge#2`` and so on
 
     def step(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
         """Carry out the only step. Raises InvalidArgument."""
@@ -58,6 +58,7 @@ class RetryFromStep(RetryLetters):
         letters = [letter for letter in letters if letter.message.id == self._task_id]
         if not letters:
             return
+
         plan = self._plan(letters)
         failed = plan.stored.journal
         steps = dict(plan.stored.steps)
@@ -82,10 +83,12 @@ class RetryFromStep(RetryLetters):
         if not journal.end or journal.is_over:
             state = _ENDED.get(journal.end, "it has not ended")
             raise InvalidArgument("task_id", f"task {self._task_id} has not failed: {state}")
+
         stored.read_pages()
         keys = [*stored.steps]
         if self._key in journal.open_steps:
             return _Plan(stored, {})
+
         names = [key for key in (*keys, *journal.open_steps) if not key.startswith(rules.CHECK_PREFIX)]
         if self._key not in names:
             known = f"its steps are {_listed(names)}" if names else "it has none, so retry it without naming one"
@@ -108,6 +111,7 @@ def _warnings(plan: _Plan) -> list[str]:
     names = [key for key, step in plan.forgotten.items() if step.kind != "done"]
     names += plan.stored.journal.open_steps
     warnings = [f"these steps are forgotten and run again: {_listed(names)}"]
+
     entries: dict[str, RecordedStep | OpenStep] = {**plan.forgotten, **plan.stored.journal.open_steps}
     cleanups = [key for key in names if entries[key].is_cleanup]
     if cleanups and cleanups[0] != names[0]:
@@ -115,6 +119,7 @@ def _warnings(plan: _Plan) -> list[str]:
             f"the steps keep their idempotency keys, so a provider will not repeat what {_listed(cleanups)} may have "
             "undone, such as a refunded charge; for that, send a task with a new id instead"
         )
+
     events = [step.event for step in plan.forgotten.values() if step.event]
     if events:
         warnings.append(f"these events have been read and must be sent again, with new keys: {_listed(events)}")

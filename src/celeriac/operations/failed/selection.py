@@ -86,9 +86,11 @@ class LetterQuery:
             value = getattr(selection, name)
             if isinstance(value, str) and not value.strip():  # an unset shell variable must not select everything
                 raise InvalidArgument(name, "it is empty; give a value or leave it out")
+
         self._connections = connections
         self._has_failures = isinstance(selection, FailureFilter)
         self._is_parked_only = isinstance(selection, ParkedFilter)
+
         wanted = (
             selection
             if isinstance(selection, FailureFilter)
@@ -97,9 +99,11 @@ class LetterQuery:
         if wanted.queue is not None:
             wanted = replace(wanted, queue=connections.queue_name(wanted.queue))
         self.wanted = wanted
+
         self.calls = CallMatcher(connections, wanted.search, wanted.task)
         self.unreadable = 0
         """How often `matches` has returned False only because the search cannot tell."""
+
         self.since_at = 0.0 if wanted.since is None else since_at(wanted.since, time.time())
         self.until_at = math.inf if wanted.until is None else since_at(wanted.until, time.time(), "until")
         if self.until_at < self.since_at:
@@ -110,6 +114,7 @@ class LetterQuery:
         message = letter.message
         wanted = self.wanted
         error = letter.error or ErrorSummary("", "")
+
         if wanted.queue not in {None, message.queue} or not self._has_kind(message.task, error):
             return False
         if self._is_parked_only and not letter.parked:
@@ -117,6 +122,7 @@ class LetterQuery:
         is_other_kind = letter.parked if self._has_failures else letter.failed
         if is_other_kind or not self.since_at <= letter.buried_at <= self.until_at:
             return False
+
         worker = self.calls.words.whole_word(error.worker)
         match = self.calls.compare(message, letter.reason, f"{error.exception}: {error.text}", error.line, worker)
         self.unreadable += match is Match.UNKNOWN
@@ -204,6 +210,7 @@ def group_by_task(letters: Sequence[DeadLetter]) -> list[FailureGroup]:
     members: defaultdict[str, list[DeadLetter]] = defaultdict(list)
     for letter in letters:
         members[_group_id(letter)].append(letter)
+
     return [
         FailureGroup(
             id=name,

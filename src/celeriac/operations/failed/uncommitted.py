@@ -57,9 +57,11 @@ def await_results(connections: Connections, letters: Sequence[DeadLetter]) -> No
     facts = connections.results().facts()
     if store is None or store.is_in_broker or facts is None or facts.addressed:
         return
+
     since_at = time.time() - COMMIT_WAIT_S
     recent = [each.message for each in letters if each.failed and each.buried_at > since_at]
     ids = [message.id for message in recent if not head_of(message).ignore_result]
+
     backoff = Backoff(0.002, 0.05)
     ends_at = time.monotonic() + COMMIT_WAIT_S
     while time.monotonic() < ends_at:
@@ -102,6 +104,7 @@ def _counted_as_failed(connections: Connections, messages: Sequence[Message]) ->
             members[position.group_id].append((position, message.id))
     if not members or not connections.results().has_chord_store():
         return set()
+
     store = connections.results().chord_store()
     failed_ids: set[str] = set()
     for group_id, of_chord in members.items():

@@ -31,7 +31,11 @@ def is_marked(task_id: str, task: str) -> bool:
 
 
 def _marked(task_id: str, task: str) -> str:
-    """Return an id with the checksum in place of six digits. Its time and its last 48 random bits stay."""
+    """Return an id with the checksum in place of six digits. Its time and its last 48 random bits stay.
+
+    For ``shop.pay``, ``019b76da-a800-7c3e-9f21-5d0c8e4b7a16`` becomes ``019b76da-a800-7276-8c6c-5d0c8e4b7a16``, with
+    the checksum ``276c6c``.
+    """
     when = task_id[:13]
     random = task_id[24:]
     digits = blake2s(f"{when}{random}{task}".encode("utf-8", "surrogatepass"), digest_size=3).hexdigest()

@@ -118,6 +118,7 @@ class KeyedCall:
         except BackendError as exc:
             text = "The idempotency key of task %s was not updated: %s"
             log.warning(text, self.task_id, exc, extra={"action": "key_not_updated"})
+
         with suppress(BackendError), best_effort_writes():  # the lock expires by itself
             self._store().compare_and_set(*self._lock, None, None)
 

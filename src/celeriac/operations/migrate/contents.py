@@ -174,15 +174,19 @@ def result_kinds(source: StateBackend, destination: StateBackend, conf: Settings
 def load_chord(store: ChordStore, chord: StoredChord, limits: FailureLimits) -> None:
     """Repeat the calls that have made a chord. Idempotent."""
     left_s = chord.header.expires_s
+
     store.register_chords([chord.header])
     for task_id in chord.added_ids:
         store.add_header_task(chord.header.group_id, task_id, left_s)
+
     parts = [replace(part, expires_s=left_s, limits=limits) for part in chord.results]
     if chord.completed_by is not None and left_s is not None:
         parts = [replace(part, keep_s=min(part.keep_s, left_s)) for part in parts]
+
     # The same task completes it again, because its message may still have to start the body.
     last = [part for part in parts if part.task_id == chord.completed_by]
     others = [part for part in parts if part.task_id != chord.completed_by]
+
     single = [part for part in others if part.is_failure]
     for some in batched([part for part in others if not part.is_failure], BATCH_ITEMS):
         refused = store.add_results(some)
@@ -222,9 +226,11 @@ def broker_kinds(source: Broker, destination: Broker, *, is_in_use: bool) -> lis
         _message_kind("failures and dead letters", origin, target, partial(_letters, source, are_archived=False)),
         _message_kind("waiting tasks", origin, target, origin.messages),
     ]
+
     revocations = Kind(
         "revocations", target, lambda: (Item(name, name, left_s) for name, left_s in origin.cancellations()), cancel
     )
+
     # A revocation lasts as long as its message only if that is there in time, but a worker must not be faster.
     return [pauses, completions, revocations, *messages] if is_in_use else [pauses, completions, *messages, revocations]
 
@@ -247,6 +253,7 @@ def _letters(broker: Broker, *, are_archived: bool) -> Iterator[StoredMessage]:
         for letter in page.letters:
             if (letter.message.content_type == ARCHIVED_TYPE) != are_archived:  # a database has both in one table
                 continue
+
             yield StoredMessage(
                 key=repr(letter.buried_at),
                 message=letter.message,

@@ -62,6 +62,7 @@ def differences(kind: Kind, move_id: str) -> Iterator[Difference]:
         batch = {receipt_key(item): item for item in items}
         receipts = dict(zip(batch, kind.receipts.read_keys(list(batch)), strict=True))
         missing = {key: item for key, item in batch.items() if receipts[key] != _digest(item.content)}
+
         conflicts = []
         if missing and kind.read is not None:
             found = kind.read([item.value for item in missing.values()])
@@ -70,6 +71,7 @@ def differences(kind: Kind, move_id: str) -> Iterator[Difference]:
                     missing[key] = missing[key]._replace(replaces=present)
                 else:
                     conflicts.append(missing.pop(key))
+
         yield Difference(missing, conflicts)
 
 
@@ -95,9 +97,11 @@ def _copy(kind: Kind, batch: Batch, rejections: dict[str, str]) -> int:
     assert kind.write is not None
     if not kind.is_verbatim:  # after a kill, nothing else would tell the copies from conflicts
         kind.receipts.write_keys([StoredKey(key, _BEGUN, RECEIPT_KEEP_S) for key in batch])
+
     try:
         kind.write(batch)
     except (BrokerRejected, BackendRejected) as exc:
+        # The batch is repeated item by item, to find out which items are rejected.
         if len(batch) > 1:
             return sum(_copy(kind, {key: item}, rejections) for key, item in batch.items())
         if len(rejections) == _REJECTIONS_MAX:
@@ -105,6 +109,7 @@ def _copy(kind: Kind, batch: Batch, rejections: dict[str, str]) -> int:
         (key,) = batch
         rejections[key] = str(exc)[:_REASON_CHARS_MAX]
         return 0
+
     if not kind.writes_receipts:
         kind.receipts.write_keys([StoredKey(key, _digest(item.content), RECEIPT_KEEP_S) for key, item in batch.items()])
     return len(batch)

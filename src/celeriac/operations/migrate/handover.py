@@ -38,10 +38,12 @@ def hand_over_state(
         store = make_store()
     except ImproperlyConfigured:  # the app has no state
         return None
+
     old = make_identity(store, partial(make_broker, conf, url=source))
     new = make_identity(store, partial(make_broker, conf, url=destination))
     if is_whole and old.is_own_store:  # the state has moved too
         return None
+
     with closing(store):
         store.open()
         identity = old.known_name()

@@ -62,11 +62,13 @@ class StoreMove:
             raise ValueError("source and destination are the same; give another store, or rename a queue with -Q")
         if self.source.broker is not None and self.destination.broker is None:
             raise MoveRefused(f"{self.destination.name} cannot be a broker; use SQLite, Redis, PostgreSQL or MySQL")
+
         found = read_mark(self.source.transfers[0])
         self._mark = found or MoveMark(new_id(), self.source.name, self.destination.name, time.time())
         self._record_key = f"{MOVE_PREFIX}from:{self._mark.source[-300:]}"
         record = read_mark(self.destination.transfers[0], self._record_key)
         self._check_marks(record)
+
         self._rejections: dict[str, str] = {}
         self._has_begun = record is not None
         self.is_complete = record is not None and record.is_complete
@@ -77,12 +79,14 @@ class StoreMove:
         name = self.destination.name
         if not mark.is_on_source or (record is None and mark.destination != name):
             raise MoveRefused(mark.refusal())
+
         for other in filter(None, (record, read_mark(self.destination.transfers[0]))):
             if other.id != mark.id or other.is_on_source:
                 raise MoveRefused(
                     f"{name} has the data of an earlier move, from {other.source} to {other.destination}, whose "
                     "tasks would run again; choose an empty destination"
                 )
+
         if time.time() - mark.started_at > _REPEAT_DAYS * 86400:
             raise MoveRefused(
                 f"this move began over {_REPEAT_DAYS} days ago, and {name} no longer knows what it has received; "
@@ -93,13 +97,16 @@ class StoreMove:
         """Yield the kinds in the order of copying, in which a message follows everything that it needs."""
         source = self.source
         destination = self.destination
+
         # If the app's options separate only the destination's stores, the keys go to its state store.
         pairs = ((source.backends[0], destination.backends[0]), (source.state, destination.state))
         for old, new in {name_of(old): (old, new) for old, new in pairs}.values():
             yield contents.key_kind(old, new, are_blobs=False, is_in_use=self.is_complete)
             yield contents.sorted_kind(old, new)
+
         yield contents.key_kind(source.backends[-1], destination.backends[-1], are_blobs=True, is_in_use=False)
         yield from contents.result_kinds(source.backends[0], destination.backends[0], self._app.conf)
+
         if source.archive is not None and destination.archive is not None:
             yield contents.archive_kind(source.archive, destination.archive)
         if source.broker is not None and destination.broker is not None:
@@ -121,11 +128,13 @@ class StoreMove:
             users.update(*map(_users_of, stores.backends))
             if stores.broker is not None and not users:
                 users.update(answering_workers(self._app, stores.broker))  # Celery's workers keep no record
+
         state = self.stores_elsewhere().get("state store")
         if isinstance(state, StateBackend) and not self.is_complete:
             with closing(state):
                 state.open()
                 users.update(_users_of(state))
+
         if users:
             raise MoveRefused(
                 f"the stores are in use by {', '.join(sorted(users))}; stop all workers and schedulers first. "
@@ -137,12 +146,14 @@ class StoreMove:
         broker = self.source.broker
         if broker is None or broker.admin is None:
             return
+
         deadline = time.monotonic() + _LEASES_AWAITED * worker_lease_s(self._app.conf)
         while True:
             requeued = broker.sweep()
             queues = [depth.queue for depth in broker.admin.depth() if depth.claimed]
             if not queues:
                 return
+
             if not requeued and time.monotonic() > deadline:
                 raise MoveRefused(
                     f"a worker still holds tasks of {', '.join(queues)}; stop it. Those of a Celery worker that was "
@@ -163,6 +174,7 @@ class StoreMove:
                         tallies[kind.noun].add(item.name)
                 for item in conflicts:
                     survey.conflicts[kind.noun].add(item.name)
+
         if not self._has_begun:
             present = set(islice(_calls_in(self.destination), _COMPARED_CALLS_MAX))
             for name in _calls_in(self.source) if present else ():
@@ -183,8 +195,10 @@ class StoreMove:
         for kind in self._kinds():
             for count in copy_missing(kind, self._mark.id, self._rejections):
                 on_copied(kind.noun, count)
+
         self.require_unused()  # one may have been starting when the marks were written
         left = self.survey()
+
         # Otherwise a late message may have been copied without its state.
         if self.is_complete or not (left.missing or left.conflicts):
             self._hand_over_state()

@@ -80,21 +80,25 @@ class Stores:
         file = database_file(url, conf.resolve_path())
         if must_exist and file is not None and not Path(file).exists():
             raise ImproperlyConfigured(f"there is no file {file}; check the URL")
+
         self.broker_url = _RESULTS_SCHEME.sub("", url)
         self.broker = make_broker(conf, url=self.broker_url) if broker_row(self.broker_url).name else None
         """None for a URL that can hold only results."""
+
         self.backends: list[StateBackend] = []
         """The result store, and then the other stores of keys. Their options may give them other prefixes or schemas."""
         for backend in make_stores_at(conf, url):
             if not (isinstance(backend, StateBackend) and backend.facts.is_movable):
                 raise ImproperlyConfigured(f"{mask_url(url)} cannot be moved as a whole; pass --messages-only")
             self.backends.append(backend)
+
         state_index = -1 if conf["state_backend"] else 0
         self.state = self.backends[state_index]
         self.make_state = lambda: cast("StateBackend", make_stores_at(conf, url)[state_index])
         """Returns another such store, unopened."""
         self.archive = None if self.state.make_broker is None else self.state.make_broker()
         """Where `state` keeps the failures of other brokers."""
+
         self.name = name_of(self.backends[0])
         self.names: set[str] = set()
         self.transfers: list[Transfer] = []

@@ -82,14 +82,17 @@ class ActivityOperations:
         if period not in _PERIODS:
             raise InvalidArgument("period", f"expected one of {', '.join(_PERIODS)}, not {period!r}")
         step_s, count = _PERIODS[period]
+
         with self._lock, suppress(CeleriacError):  # a store that takes no writes can still be read
             if self._writer is not None and self._has_unwritten:
                 self._writer.flush()
                 self._has_unwritten = False
+
         history = self._connections.history()
         now = time.time()
         first_at = int(now // step_s - count + 1) * step_s
         found = history.activity(step_s, first_at)
+
         total = Activity()
         points = []
         for at in range(first_at, first_at + count * step_s, step_s):
@@ -98,6 +101,7 @@ class ActivityOperations:
             runs: Counter[str] = sum(map(Counter, part.runs.values()), Counter())
             waiting = sum(count for name, count in part.waiting.items() if queue in {None, name})
             points.append(ActivityPoint(at, dict(runs), waiting if part.waiting else None))
+
         names = sorted(total.runs, key=lambda name: (-sum(total.runs[name].values()), name))
         tasks = [TaskTotals(name, total.runs[name], total.runtime_s.get(name, 0)) for name in names]
         return ActivityReport(now, step_s, points, tasks, bool(names) or history.has_runs())
@@ -114,10 +118,12 @@ class ActivityOperations:
             )
             self._writer = writer
             writer.add_activity(time.time(), Activity(waiting=waiting))
+
             self._has_unwritten = not any(waiting.values()) and time.monotonic() < self._flush_at
             if not self._has_unwritten:
                 self._flush_at = time.monotonic() + _IDLE_FLUSH_S
                 writer.flush()
+
             if time.monotonic() >= self._trim_at:
                 self._trim_at = time.monotonic() + _TRIM_S
                 writer.trim(time.time(), None, None)  # only old activity; the limits of runs are the workers'

@@ -108,9 +108,11 @@ class HealthOperations:
             "statistics": self._of_expiries,
             "state": self.of_state,
         }
+
         found, are_usable = self._of_stores()
         if not are_usable:  # each check would wait for the store, or take workers that cannot write for lost
             return [*found, HealthWarning("not_checked", "Nothing else is checked while a store fails.", list(checks))]
+
         for subject, check in checks.items():
             try:
                 with suppress(ImproperlyConfigured, NotImplementedError):
@@ -133,12 +135,14 @@ class HealthOperations:
                 texts["store_failing"][name] = f"The {name} cannot be reached or refuses writes: {exc}."
                 are_usable = are_usable and not is_needed
                 continue
+
             if shortage is not None:
                 texts["store_full"][name] = f"The {name} {shortage.text}."
                 if shortage.is_full:
                     texts["store_failing"][name] = f"The {name} is full and refuses writes."
             if took_s > _SLOW_STORE_S:
                 texts["slow_store"][name] = f"The {name} takes {_duration(took_s)} for a small request."
+
         return [HealthWarning(kind, " ".join(some.values()), list(some)) for kind, some in texts.items()], are_usable
 
     def of_state(self) -> Sequence[HealthWarning]:
@@ -167,11 +171,13 @@ class HealthOperations:
         has_scheduler = schedules.has_scheduler()
         if has_scheduler is None:
             return []
+
         own = [e for e in (schedules.list() if entries is None else entries) if not str(e.name).startswith("celery.")]
         active = needing_scheduler(own)
         overdue = {
             str(each.name): f"due at {_time(each.overdue_since.timestamp())}" for each in own if each.overdue_since
         }
+
         found = []
         if active and not has_scheduler:
             text = (
@@ -200,8 +206,10 @@ class HealthOperations:
         connections = self._connections
         self._succeeded = self._succeeded.intersection(tasks)
         ids = [task_id for task_id in tasks if task_id not in self._succeeded]
+
         are_kept = ids and connections.app.conf["task_keep_failures"] and connections.broker().failures is not None
         failed = set(connections.letters(ids) if are_kept else ())
+
         latest = cache(lambda: _runs_by_task(self._workers.records()))
         for record in filter(None, connections.records(ids)):
             has_failed = record.state == FAILURE and not are_kept
@@ -270,12 +278,14 @@ class HealthOperations:
     def _of_consumers(self, ready: Mapping[str, int], timeout_s: float | None) -> Sequence[HealthWarning]:
         if not ready:
             return []
+
         # A worker that has just shut down counts too, because in a deploy its successor is starting.
         now = time.time()
         records = self._workers.records()
         served = {queue for each in records if each.seen_at > now - LOST_S for queue in each.queues}
         app = self._connections.app
         listening = [each.name for each in records if not each.has_stopped and each.seen_at > now - _LISTENS_MAX_S]
+
         names = unconsumed(
             app,
             self._connections.broker(),
@@ -318,6 +328,7 @@ class HealthOperations:
         if store is not None and not store.is_in_broker and self._connections.has_history():
             store = None  # unlike the state store's index, the history includes the dead letters
         now = time.time()
+
         if store is not None and self._connections.app.conf["task_keep_failures"] is not False:
             recent, rate = _kept(store, now, _RECENT_S)
             part_s = _BASELINE_S / _BASELINE_PARTS
@@ -338,6 +349,7 @@ class HealthOperations:
             rate = recent.total() / _RECENT_S
             usual_rate = earlier / _BASELINE_S
             amount = f"{recent.total():,}"
+
         if recent.total() < _FAILURES_MIN or rate < _RISE_FACTOR * usual_rate:
             return []
         names = [name for name, _ in recent.most_common()]

@@ -65,6 +65,7 @@ class Lateness:
         waiting = [each for each in self._queues.list(periodic=True) if each.ready and not each.paused]
         occupied = {each.queue: _Occupied(self._occupied_since(each.queue, now), now) for each in waiting}
         self._occupied = occupied
+
         setting = self._connections.app.conf["warning_queue_age_s"]
         late = []
         for counts in waiting:
@@ -72,11 +73,13 @@ class Lateness:
             limit_s = _limit_s(setting, name, default_s=SETTINGS["warning_queue_age_s"].default)
             if limit_s is None:
                 continue
+
             age_s = self._queues.oldest_age_s(counts)
             if age_s is None:
                 age_s = _age_from_runs([task for task in running() if task.queue == name], occupied[name])
             if age_s > limit_s:
                 late.append(LateQueue(name, age_s, limit_s))
+
         return sorted(late, key=lambda each: -each.age_s)
 
     def _occupied_since(self, queue: str, now: float) -> float:
@@ -92,16 +95,19 @@ class Lateness:
         floor_s = conf.seconds("warning_run_min_s") or 0.0
         usual_run_s = cache(self._usual_run_s)
         now = time.time()
+
         runs = []
         for task in running:
             running_s = now - (task.started_at or now)
             limit_s = _limit_s(setting, task.name, default_s=floor_s)
             if limit_s is None or running_s <= limit_s:
                 continue
+
             usual_s = None
             if _entry_for(setting, task.name) is None:
                 usual_s = usual_run_s(task.name)
                 limit_s = _UNKNOWN_TASK_LIMIT_S if usual_s is None else usual_s * conf["warning_run_factor"]
+
             if running_s > limit_s:
                 runs.append(LongRun(task, running_s, limit_s, usual_s))
         return sorted(runs, key=lambda each: -each.running_s)

@@ -134,6 +134,7 @@ class StatsOperations:
         step_s, starts = _intervals(period)
         summaries = [table.rows.get(task) or Summary() for table in self._read(period, starts)]
         total = total_of(summaries)
+
         values = SummaryTable()
         tables = self._read(period, starts, task)
         for table in tables:
@@ -141,6 +142,7 @@ class StatsOperations:
         if value is not None:
             summaries = [table.rows.get(value) or Summary() for table in tables]
             total = total_of([*summaries, Summary(split_by=total.split_by)])
+
         return TaskStats(
             total=_stats_of(task, total),
             step_s=step_s,
@@ -221,11 +223,13 @@ def _slow_value(task: str, total: Summary, values: SummaryTable) -> Outlier | No
     }
     if not medians_s:
         return None
+
     slowest = max(medians_s, key=medians_s.__getitem__)
     others = total_of([values.rest, *(summary for value, summary in values.rows.items() if value != slowest)])
     usual_s = others.run_percentile_s(0.5)
     if usual_s is None or medians_s[slowest] < max(_SLOW_FACTOR * usual_s, usual_s + _SLOW_MIN_S):
         return None
+
     stats = _stats_of(slowest, values.rows[slowest])
     return Outlier(kind="slow_value", task=task, stats=stats, split_by=total.split_by, usual_p50_s=usual_s)
 

@@ -239,11 +239,13 @@ class WarningMonitor:
         self._interval_s = app.conf.seconds("warning_check_interval_s") or 0.0
         lease_s = _LEASE_INTERVALS * self._interval_s + _LEASE_EXTRA_S
         self._state = StateConnection(app._celeriac.make_state_store, app.conf)
+
         self._announcers = [
             _Announcer(channel, self._state, app.main or "app", lease_s) for channel in warning_channels(app.conf)
         ]
         if self._announcers:
             app._celeriac.make_state_store(_NEEDED_BY)  # raises if there is none
+
         self._operations = Operations(app, make_broker, allow_pickle=False)
         self._checks: deque[_Check] = deque(maxlen=max(_CHECKS_TO_BEGIN, _CHECKS_TO_END))
         self._log_error = LogOnce(_log_error)

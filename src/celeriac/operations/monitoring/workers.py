@@ -70,9 +70,11 @@ class WorkerStatus(Struct, frozen=True, kw_only=True):
         """Read a worker's answer to the remote command ``stats``. Return None if that is an error."""
         if not isinstance(stats, dict) or "pid" not in stats:
             return None
+
         pool = stats.get("pool") or {}
         # Ours is like ``celeriac:prefork``, and Celery's like ``celery.concurrency.prefork:TaskPool``.
         place, _, pool_name = str(pool.get("implementation", "")).rpartition(":")
+
         return cls(
             name=name,
             pid=stats["pid"],

@@ -223,6 +223,7 @@ class TaskOperations:
         broker = self._connections.broker()
         reason = Reason("not_found", "")
         state = self._final_state(task_id)
+
         if broker.admin is not None and state in {None, FAILURE}:  # a failed task may be a dead letter
             explainer = self._explainer(broker, task_id)
             reason = explainer.explain(None, None) if state is None else explainer.find_message() or reason
@@ -230,6 +231,7 @@ class TaskOperations:
                 reason = replace(reason, text=reason.text + self._about_called(broker, task_id))
         if reason.message is not None:
             return reason
+
         state = state or self._final_state(task_id)  # it may have finished during the search
         if state == REVOKED and (later := successor_of(self._connections.app, task_id, has_run=True)):
             return Reason("finished", f"it was superseded by the later call {later} (debounce)")
@@ -237,8 +239,10 @@ class TaskOperations:
             return Reason("finished", "it expired before it could start")
         if state is not None:
             return Reason("finished", END_TEXTS[state])
+
         if reason.text:
             return reason
+
         text = (
             "it has no result, and its message was not found: the id is wrong, or its result is ignored or has expired"
         )
@@ -267,16 +271,20 @@ class TaskOperations:
         """Return all that the broker, the workers, the result store and the task history know about a task."""
         explained = self._workflows.explain(task_id, self._search(task_id))
         reason = explained.reason
+
         (record,) = self._connections.records([task_id])
         runs = [run for run in self._connections.related_runs({task_id}) if run.id == task_id]
+
         active = find_active(self._connections, task_id) if reason.kind in {"running", "reserved"} else None
         if active is not None:
             reason = Reason("running", f"it is running on {active.worker}", reason.message)
+
         last_run = runs[-1] if runs else None
         own_run = next((run for run in reversed(runs) if run.name not in UNLISTED_TASKS), last_run)
         call = self._find_call(task_id, reason, record, known=own_run or active)
         if call is None:
             call = _Call(name=self._name_in_earlier_step(task_id, reason) or explained.name)
+
         return TaskDetails(
             id=task_id,
             name=call.name,
@@ -337,6 +345,7 @@ class TaskOperations:
         app = self._connections.app
         if key is not None and not key:
             raise InvalidArgument("key", "it is empty; leave it out to send the event in any case")
+
         if find_journal(app, task_id) is None:
             found = self.describe(task_id)
             if found.why.kind == "finished":
@@ -345,6 +354,7 @@ class TaskOperations:
                 raise NotFound("task_id", f"task {task_id} is not known: {found.why.text}")
             if (task := app.tasks.get(found.name or "")) is not None and not task._celeriac.policy.is_durable:
                 raise InvalidArgument("task_id", f"{found.name} is not a durable task, so it cannot receive events")
+
         try:
             return notify(app, Recipient(task_id), name, value, key=key)
         except ValueError as exc:
@@ -485,16 +495,20 @@ class TaskOperations:
             raise NotImplementedError(
                 f"the {broker.facts.name} broker supports neither cancellations nor broadcast; set state_backend"
             )
+
         if not broker.facts.cancels:
             warn_of_unstored_revocation()
+
         journals = RevokedJournals(set(), {})
         # First, so that a terminated task does not begin to clean up when its message arrives as cancelled.
         with _warning_of_untold_journals():
             journals = revoke_durable_tasks(app, ids, terminate=terminate)
+
         is_stored = broker.facts.cancels and not journals.sealed  # otherwise the workers write to the journals
         options: dict[str, object] = {"terminate": terminate, "stored": is_stored}
         if signal is not None:
             options["signal"] = str(signal)
+
         try:
             _cancel(broker.admin, ids)
         except BrokerUnavailable:
@@ -502,11 +516,13 @@ class TaskOperations:
                 self._broadcast_revocation(broker, ids, {**options, "stored": False}, send)
             raise
         self._broadcast_revocation(broker, ids, options, send)
+
         # Only now, so that a member of a chord wakes up knowing that its whole workflow is revoked.
         with _warning_of_untold_journals():
             revoke_owned_tasks(app, ids, terminate=terminate)
         if journals.sealed:
             _wake_without_key(app, broker, journals)
+
         waiting = [task_id for task_id in ids if task_id not in journals.begun]
         forget_revoked_calls(app, ids, cleaning_up=journals.begun)
         if can_revoke_waiting(broker):

@@ -151,11 +151,13 @@ class DurableOperations:
         after = _key_in(cursor)
         app = self._connections.app
         now = app._celeriac.times.wall()
+
         tasks = list[DurableTask]()
         unreadable = 0
         for examined, (key, stored) in enumerate(self._journals(after, task, with_running=with_running)):
             if limit is not None and examined >= max(wanted, _EXAMINED_MAX):
                 return DurablePage(tasks, after.hex(), unreadable)
+
             if stored is not None:
                 found = _describe(app, stored, now)
                 match = compare(found, stored.journal)
@@ -165,6 +167,7 @@ class DurableOperations:
                         return DurablePage(tasks, after.hex(), unreadable)
                     tasks.append(found)
             after = key
+
         return DurablePage(tasks, None, unreadable)
 
     def _journals(
@@ -174,6 +177,7 @@ class DurableOperations:
         app = self._connections.app
         entries = scan_index(app, after, STEP_SIZE)
         running = self._running(task) if with_running else {}
+
         while True:
             is_last = len(entries) < STEP_SIZE
             journals = read_journals(app, [entry for entry in entries if task in (None, entry.task)])
@@ -181,6 +185,7 @@ class DurableOperations:
             keys.update(key for key in running if key > after and (is_last or key < entries[-1].key))
             for key in sorted(keys):
                 yield key, journals.get(key) or running.get(key)
+
             if is_last:
                 return
             after = entries[-1].key
@@ -236,6 +241,7 @@ def _describe(app: AppLike, stored: StoredJournal, now: float) -> DurableTask:
     journal = stored.journal
     state: Literal["waiting", "ready", "running"]
     wait = None
+
     if journal.wait is None:
         state = "running"
     elif rules.delay_s(journal, journal.wait, now):
@@ -243,6 +249,7 @@ def _describe(app: AppLike, stored: StoredJournal, now: float) -> DurableTask:
         wait = _describe_wait(journal, journal.wait)
     else:
         state = "ready"
+
     return DurableTask(
         id=stored.task_id,
         task=journal.task,

@@ -177,6 +177,7 @@ class TaskList:
         """List up to `limit` matching tasks of a tab. `cursor` is that of the previous page."""
         selection = self._checked(tab, selection)
         limit = listing_limit(limit)
+
         match tab:
             case "waiting":
                 return self._queued("ready", selection, limit, cursor)
@@ -214,17 +215,20 @@ class TaskList:
         """
         page = self.page(tab, selection, limit=COUNTED_MAX)
         words = self._connections.search(selection.search)
+
         values: defaultdict[str, Counter[str]] = defaultdict(Counter)
         for task in page.tasks:
             for name, value in words.arguments(task.task, task.args, task.kwargs).items():
                 if name.isidentifier() and value != MASK:
                     values[name][value] += 1
         arguments = sorted(values)
+
         if by is None:
             tasks = self._connections.app._celeriac.load_tasks().values()
             keys = {name for task in tasks for name in key_names(task._celeriac.policy)} - dict(words.values).keys()
             shown = [name for name in arguments if name in keys]
             by = max(shown, key=lambda name: (values[name].total(), -len(values[name])), default=None)
+
         counts = {} if by is None else dict(values[by].most_common())
         return ValueCounts(by=by, counts=counts, arguments=arguments, counted=_count_of(page))
 
@@ -252,6 +256,7 @@ class TaskList:
         """Return the size of a tab from the counts of the queues, if they tell it."""
         if tab not in {"waiting", "delayed", "failed", "parked"}:
             return None
+
         queues = self._queue_counts(selection)
         if tab == "failed":
             return TaskCount(sum(each.failed + each.dead for each in queues), "exact")
@@ -260,6 +265,7 @@ class TaskList:
         if tab == "waiting":
             is_estimate = any(each.is_estimate for each in queues)
             return TaskCount(sum(each.ready + each.blocked for each in queues), "about" if is_estimate else "exact")
+
         tasks = self._connections.app._celeriac.load_tasks().values()
         may_have_timers = any(task._celeriac.policy.is_durable for task in tasks)
         delayed = sum(each.delayed for each in queues)
@@ -274,15 +280,18 @@ class TaskList:
                 f"the tasks in a queue of the {name} broker cannot be listed or searched; "
                 "that needs SQLite, Redis, PostgreSQL or MySQL"
             )
+
         kind = DelayedFilter if state == "delayed" else WaitingFilter
         wanted = kind(state=state, task=selection.task, search=selection.search)
         queues = self._queue_counts(selection)
         if not self._queues.can_search():
             return _part_of(self._peeked(queues, wanted), limit, cursor)
+
         positions = _positions(queues, cursor)
         tasks: list[ListedTask] = []
         examined = 0
         unreadable = 0
+
         while positions and len(tasks) < limit and examined < EXAMINED_MAX:
             at = positions.pop(0)
             page = self._queues.search(at.queue, wanted, limit=limit - len(tasks), cursor=at.cursor or None)
@@ -291,6 +300,7 @@ class TaskList:
             unreadable += page.unreadable
             if page.cursor is not None:
                 positions.insert(0, replace(at, cursor=page.cursor))
+
         following = encode_cursor(positions[0]) if positions else None
         return TaskPage(tasks=tasks, cursor=following, unreadable=unreadable, examined=examined)
 
@@ -313,14 +323,17 @@ class TaskList:
         can_ask = broker.bus is not None and self._connections.app.conf["worker_enable_remote_control"]
         if not can_ask and not self._can_list_queues():
             raise NotImplementedError(f"on the {broker.facts.name} broker, listing running tasks needs remote control")
+
         queues = self._queue_counts(selection) if self._can_list_queues() else []
         fronts = [self._connections.admin().peek(each.queue, EXAMINED_MAX, "claimed") for each in queues]
         claimed = {view.message.id: view.message for front in fronts for view in front}
+
         active = sorted(self._workers.running(progress=True), key=lambda task: task.started_at or 0)
         rows = {task.id: listed_running(task) for task in active}
         for message in claimed.values():
             row = rows.get(message.id) or _listed(describe_message(self._connections.app, message), "RESERVED")
             rows[message.id] = replace(row, task=message.task, queue=message.queue)
+
         calls = CallMatcher(self._connections, selection.search, selection.task)
         compared = [(row, _compare_running(row, claimed.get(row.id), selection, calls)) for row in rows.values()]
         return TaskPage(

@@ -81,6 +81,7 @@ class ResultOperations:
                     return self._of_group(task_id, saved)
         except BackendRejected:
             raise InvalidArgument("task_id", "the result store does not accept this id") from None
+
         status = TaskStatus(task_id, states.PENDING) if record is None else self._of_task(task_id, record)
         if status.ready or status.progress is not None:
             return status
@@ -131,11 +132,13 @@ class ResultOperations:
             members: Sequence[Any] = group.leaves()
         except (DecodeError, SecurityError) as exc:
             return TaskStatus(group_id, saved.state, unreadable=str(exc), content_type=saved.content_type)
+
         records = self._connections.records([member.id for member in members])
         found = [record.state for record in records if record is not None]
         total = len(members)
         completed = found.count(states.SUCCESS)
         finished = sum(state in states.READY_STATES for state in found)
+
         if finished == total:
             state = states.SUCCESS if completed == total else states.FAILURE
         else:

@@ -56,6 +56,7 @@ def current_run(connections: Connections, task: ActiveTask) -> CurrentRun:
     # Celery's workers know this command too, so a page that repeats it puts no errors into their logs.
     answer = _ask(connections, task.worker, "query_task", {"ids": [task.id]}, _LOG_TIMEOUT_S)
     state, info = (answer.get(task.id) if isinstance(answer, dict) else None) or (None, None)
+
     log: Sequence[LogLine] = ()
     if state != "active":
         note = "The worker did not send the log lines, or the task has just ended."
@@ -69,6 +70,7 @@ def current_run(connections: Connections, task: ActiveTask) -> CurrentRun:
             note = f"This worker logs from level {found.log_level} on; --loglevel changes that."
             if found.log_level is None:
                 note = "This worker keeps no log lines, because task_log_lines_max is 0."
+
     running_s = None if task.started_at is None else max(0.0, time.time() - task.started_at)
     return CurrentRun(task=task, running_s=running_s, log=log, log_note=note)
 
@@ -102,7 +104,10 @@ def terminate_and_keep(connections: Connections, task: ActiveTask, timeout_s: fl
 
 
 def not_terminated(ids: Iterable[str], answers: Iterable[object]) -> list[str]:
-    """Return the ids that no worker has named in its answer to a request to terminate them."""
+    """Return the ids that no worker has named in its answer to a request to terminate them.
+
+    An answer is like ``{"ok": "terminate: order-7, order-8"}``.
+    """
     texts = [str(answer.get("ok")).removeprefix("terminate: ") for answer in answers if isinstance(answer, dict)]
     named = {each for text in texts for each in text.split(", ")}
     return [each for each in ids if not named.issuperset(each.split(", "))]

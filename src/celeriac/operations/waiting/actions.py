@@ -154,20 +154,25 @@ class _WaitingAction(BulkAction):
         is_first_step = at.ids is None
         wanted = set(self._ids or ()) if at.ids is None else set(at.ids)
         scan = _Scan(at, dry_run=dry_run, wanted=wanted, made_ready=frozenset(at.made_ready))
+
         if is_first_step:
             resumed = self._resume(dry_run)
             scan.count_tasks(resumed)
             scan.warnings.update([_LEFT_OVER] * len(resumed))
+
         if is_first_step and self._ids is not None and len(scan.wanted) <= _SOUGHT_MAX:
             go_on: str | _Next = self._seek_wanted(scan)
         else:
             go_on = self._scan_on(scan)
+
         if at.passes > 1:
             for counted_before in (PICKLED, _ORDERED, UNREADABLE):
                 del scan.warnings[counted_before]
+
         following = self._next_position(scan, go_on)
         if following is not None:
             return BulkReport(scan.count, cursor=encode_cursor(following), warnings=dict(scan.warnings))
+
         if not dry_run:
             self._connections.depths.forget()
         reason = f"it is not {self._state or 'ready or delayed'} in queue {self._queue!r}"
@@ -197,6 +202,7 @@ class _WaitingAction(BulkAction):
             if step.messages:
                 self._finish([view.message for view in step.messages])
                 scan.changed += selected
+
         scan.count_tasks([view.message.id for view in selected])
         scan.warnings.update(text for view in selected for text in self._warnings_about(view.message))
         return step.cursor
@@ -237,12 +243,14 @@ class _WaitingAction(BulkAction):
         at = scan.at
         selected = [*scan.changed, *scan.postponed]
         may_have_missed = at.may_have_missed or any(view.attempt or view.state == "delayed" for view in selected)
+
         if go_on is _Next.END_OF_PASS:
             may_find_more = may_have_missed and (self._ids is None or bool(scan.wanted))
             # A task that was run now stays in its queue, and another pass could find it again.
             if not may_find_more or self.makes_ready or at.passes >= _PASSES_MAX:
                 return None
             return _Position(at.until_at, ids=[*scan.wanted], passes=at.passes + 1)
+
         made_ready = at.made_ready
         if self.makes_ready:
             made_ready = made_ready + [digest_of(view.message.id) for view in selected]

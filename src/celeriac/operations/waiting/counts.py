@@ -79,6 +79,7 @@ class RateMeter:
             now = time.monotonic()
             since = max(now - _GAP_MAX_S, self._depths.forgotten_at)
             samples = [each for each in self._samples.get(depth.queue, ()) if each.at >= since]
+
             if not samples or is_forced or now >= samples[-1].next_at:
                 measure = QueueMeasure(depth.ready + depth.delayed, None, None)
                 if backlog is not None and measure.waiting:
@@ -87,6 +88,7 @@ class RateMeter:
                     return _rates(samples)
                 samples = [each for each in samples[:-1] if now - each.at < _WINDOW_S] + samples[-1:]
                 samples.append(_Sample(now, max(now + _INTERVAL_MIN_S, reuse_until(now)), measure))
+
             self._samples[depth.queue] = samples
             return _rates(samples)
 
@@ -94,13 +96,16 @@ class RateMeter:
 def _rates(samples: Sequence[_Sample]) -> Rates:
     if len(samples) < 2:
         return Rates()
+
     arrivals = [*takewhile(lambda count: count is not None, (each.measure.arrived for each in samples[:0:-1]))]
     first = samples[-len(arrivals) - 1 if arrivals else 0]
     last = samples[-1]
+
     span_s = last.at - first.at
     grown = last.measure.waiting - first.measure.waiting
     arrived = sum(filter(None, arrivals))
     has_shrunk = last.measure.waiting < samples[-2].measure.waiting
+
     # Tasks that were moved here or returned by a worker make a queue grow without being new.
     if not arrivals or arrived < grown * (1 - _UNEXPLAINED_MAX):
         return Rates(grown / span_s, None, None, has_shrunk)

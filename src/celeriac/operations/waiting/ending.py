@@ -74,14 +74,17 @@ class CallEnder:
         """
         if not messages:
             return
+
         app = self._connections.app
         durable = DurableMessages(app, messages)
         live = [message for message in messages if not durable.is_spent(message)]
         originals = [message for message in live if not durable.is_duplicate(message)]
+
         journals = durable.carried()
         for stored in journals:
             log.warning(_NOT_CLEANED_UP, stored.journal.task, stored.task_id, extra={"action": "durable_deleted"})
             stop_task(stored)
+
         forget_calls(app, [message.id for message in originals])
         update_state(app, partial(_end_periodic_runs, originals), "periodic runs count as unfinished for a while")
         self._store_states(originals, live, TaskRevokedError(reason))
@@ -128,6 +131,7 @@ class CallEnder:
     def _read_successors(self, message: Message) -> Successors | None:
         if not head_of(message).linked and message.task != NOTIFY_TASK:
             return Successors([], [])
+
         conf = self._connections.app.conf
         formats = self._connections.message_formats()
         try:
@@ -146,8 +150,10 @@ class CallEnder:
         results = self._connections.results()
         if not results.keeps_results():
             return
+
         causes = {message.id: message for message in messages if not head_of(message).ignore_result}
         causes |= {step.id: message for message in followed for step in self.successors(message).steps}
+
         records = []
         now = time.time()
         for (task_id, message), old in zip(causes.items(), self._connections.records([*causes]), strict=True):
@@ -155,16 +161,19 @@ class CallEnder:
                 request = self._request_of(message) if task_id == message.id else None
                 record = encode_failure(make_record_head(app, task_id, request), error, None, now, REVOKED)
                 records.append(replace(record, reply_to=message.reply_to))
+
         results.backend().write(records)
 
     def _request_of(self, message: Message) -> Context | None:
         """Return what `result_extended` stores of a call, or None without that setting."""
         if not self._connections.app.conf["result_extended"]:
             return None
+
         try:
             call = decode_request(message, self._connections.message_formats())
         except (DecodeError, SecurityError):  # its arguments are in the blob store, or may not be read here
             return Context(task=message.task)
+
         return Context(
             task=call.task,
             args=call.args,

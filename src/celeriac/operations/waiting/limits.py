@@ -194,6 +194,7 @@ class LimitOperations:
         table = self._table()
         (bucket,) = table.observe_buckets([(limit, "")])
         use = self._use(bucket, "")
+
         keys = self._uses_of_keys(table, limit) if limit.by else []
         if keys:
             counts = [key.running for key in keys if key.running is not None]
@@ -202,6 +203,7 @@ class LimitOperations:
                 running=sum(counts) if counts else use.running,
                 starts_last_minute=sum(key.starts_last_minute for key in keys),
             )
+
         return LimitStatus(
             name=limit.name,
             tasks=declared.tasks,

@@ -250,10 +250,13 @@ class QueueOperations:
         if state is not None and state not in get_args(MessageState):
             raise InvalidArgument("state", f"expected one of {', '.join(get_args(MessageState))}, not {state!r}")
         wanted = listing_limit(limit)
+
         if not force and state in (None, "ready") and self._connections.admin().peek_reorders(queue):
             raise NotImplementedError(
                 f"listing the tasks of queue {queue!r} would move them to its end; allow that with force=True"
             )
+
+        # Timers that are obsolete are left out, so more messages are read until enough tasks remain.
         size = wanted
         size_max = wanted + _SPENT_PASSED_MAX
         while True:
@@ -278,12 +281,14 @@ class QueueOperations:
         queue = self._connections.queue_name(queue)
         if not 1 <= limit <= _LANES_MAX:
             raise InvalidArgument("limit", f"expected 1 to {_LANES_MAX:,}, not {limit!r}")
+
         lanes = self._lanes("listed")
         if key is None:
             found = lanes.largest_lanes(queue, limit)
         else:
             selected = (lanes.lane(queue, name) for name in select_lanes(self._connections, key).names_in(lanes, queue))
             found = sorted(filter(None, selected), key=lambda each: -each.waiting)[:limit]
+
         paused = lanes.paused_lanes(queue)
         return [
             QueueKey(
@@ -324,12 +329,14 @@ class QueueOperations:
         """
         if not 0 <= interval_s <= _INTERVAL_MAX_S:
             raise InvalidArgument("interval_s", f"expected 0 to {_INTERVAL_MAX_S} seconds, not {interval_s!r}")
+
         backlog = self._connections.broker().backlog
         found = [(depth, self._meter.sample(backlog, depth)) for depth in self._depths(names, configured=configured)]
         if interval_s and any(each.ready and rates.growth is None for each, rates in found):
             time.sleep(interval_s)
             depths = self._depths(names, configured=configured, exact=backlog is None)
             found = [(depth, self._meter.sample(backlog, depth, is_forced=True)) for depth in depths]
+
         runs_per_s = self._runs_per_s() if any(rates.leaving is None for _, rates in found) else {}
         counts = self._connections.counts([depth for depth, _ in found])
         return [
@@ -344,6 +351,7 @@ class QueueOperations:
         else:
             out_per_s = runs_per_s
             rates_from = "history" if runs_per_s else None
+
         return QueueStats(
             depth=depth,
             oldest_age_s=self.oldest_age_s(depth),
@@ -421,6 +429,7 @@ class QueueOperations:
                     tasks.append(_describe(self._connections, view))
                 examined = examined + 1
                 cursor = view.cursor
+
             if not whole and examined >= _EXAMINED_MAX:
                 if len(tasks) == wanted or sum(self._sizes(queue, None).values()) > READ_WHOLE_MAX:
                     return page(step.cursor)
@@ -444,20 +453,24 @@ class QueueOperations:
         queue = self._connections.queue_name(queue)
         if by is not None and not by.isidentifier():
             raise InvalidArgument("by", f"expected the name of an argument, such as tenant, not {by[:50]!r}")
+
         matches = Matcher(self._connections, selection)
         sizes = self._sizes(queue, None)
         is_sample = not whole and sum(sizes.values()) > READ_WHOLE_MAX
+
         parts: Iterator[tuple[Sequence[PeekedMessage], int]]
         """Messages, and the number of tasks that they stand for."""
         if is_sample:
             parts = self._sample_parts(queue, matches.state)
         else:
             parts = ((step.messages, len(step.messages)) for step in self._steps(queue, matches.state, None, STEP_SIZE))
+
         counts = dict[str | None, float]()
         examined = 0
         unreadable = 0.0
         calls = Counter[str]()
         names = set[str]()
+
         for views, size in parts:
             examined += len(views)
             live = without_spent_timers(self._connections.app, views) if is_sample else views
@@ -467,16 +480,19 @@ class QueueOperations:
                     unreadable += size / len(views)
                 if match is not Match.YES:
                     continue
+
                 call = describe_message(self._connections.app, view.message)
                 calls[call.task] += 1
                 is_parsed = by is not None or calls[call.task] <= _NAMING_CALLS
                 arguments = matches.words.arguments(call.task, call.args, call.kwargs) if is_parsed else {}
                 names.update(arguments)
+
                 key = arguments.get(by) if by else call.task
                 if by and key is None and matches.words.may_conceal(call.task, call.args, call.kwargs, by):
                     unreadable += size / len(views)
                 else:
                     counts[key] = counts.get(key, 0) + size / len(views)
+
         largest_first = sorted(counts, key=lambda key: (-counts[key], key or ""))
         return WaitingCounts(
             {key: round(counts[key]) for key in largest_first},
@@ -652,14 +668,17 @@ class QueueOperations:
         app = self._connections.app
         broker = self._connections.broker()
         table = LimitTable(app._celeriac.state_store.open("pausing a task"))
+
         known = {*app._celeriac.load_tasks(), *table.paused_tasks()}
         if task not in known:
             answers, _ = ask_workers(app, broker, "registered", {}, REPLY_TIMEOUT_S)
+            # An entry is a name that attributes may follow, such as ``shop.pay [rate_limit=10/s]``.
             known.update(str(entry).partition(" [")[0] for answer in answers.values() for entry in answer)
         if task not in known:
             close = difflib.get_close_matches(str(task), known, n=1)
             hint = f"did you mean {close[0]!r}?" if close else "give its full name, as `inspect registered` shows it"
             raise NotFound("task", f"there is no task named {task!r}; {hint}")
+
         table.set_paused(task, is_paused=is_paused)
         ask_workers(app, broker, "read_pauses", {}, REPLY_TIMEOUT_S)
 

@@ -67,11 +67,13 @@ class LaneSelection:
                 own_lanes = [fair for fair in fair_lanes if is_lane_of(policy.lane, fair)]
                 self._names.update(lane_within(pause_lane(policy.name), fair) for fair in own_lanes)
             return
+
         parameters = {one.name for group in policy.limits.key_groups for one in group}
         known = {**dict.fromkeys(parameters, ""), **key}
         own = limit_lane(policy.name, joint_digest(limit_keys(policy.limits, (), known)))
         if parameters and parameters == key.keys():
             self._names.add(own)
+
         for fair in fair_lanes:
             if policy.lane is not None and not is_lane_of(policy.lane, fair):
                 continue
@@ -97,7 +99,10 @@ class LaneSelection:
 
 
 def _kind_of(lane: str) -> str:
-    """Return the part of a lane's name that does not depend on the value of its key."""
+    """Return the part of a lane's name that does not depend on the value of its key.
+
+    That is ``fair:tenant`` for ``fair:tenant:ded3b73dbc432110499689a2ef7a0559``, a lane of ``tenant=acme``.
+    """
     return lane.rpartition(":")[0]
 
 

@@ -144,20 +144,25 @@ def build_graph(
     for step in uncommitted:
         if step.id in tasks and tasks[step.id].failure is None:
             tasks[step.id].failure = step
+
     members = [task for task in tasks.values() if task.group_id == task_id]
     is_group = not tasks[task_id].name and bool(members)
     if is_group:
         del tasks[task_id]
         task_id = min(task.id for task in members)
+
     total = len(tasks)
     failed = [task.failure for task in tasks.values() if task.failure is not None]
     nearest = sorted(tasks.values(), key=lambda task: (task.id != task_id, task.failure is None))
     tasks = {task.id: task for task in nearest[:_TASKS_MAX]}
+
     _resolve_edges(tasks)
     # A task that has replaced itself can get its result without a further run.
     _read_stored_states(connections, [task for task in tasks.values() if task.state in {"", IGNORED}])
+
     folded = _fold_siblings(tasks, task_id)
     nodes = _nearest_nodes(folded, _columns(tasks), task_id)
+
     return WorkflowGraph(
         total=total,
         states=dict(Counter(task.state for task in tasks.values())),
@@ -195,6 +200,7 @@ def _nearest_nodes(tasks: Sequence[_Task], columns: Mapping[str, int], task_id: 
     nearest = sorted(tasks, key=lambda task: (task.id != task_id, not task.failure, abs(columns[task.id] - center)))
     shown = sorted(nearest[:_SHOWN_MAX], key=lambda task: (columns[task.id], bool(task.folded), task.id))
     shown_ids = {task.id for task in shown}
+
     # Columns without a shown node are left out: the failed step of a long chain may be far from the task.
     used_columns = sorted({columns[task.id] for task in shown})
     return [
@@ -370,6 +376,7 @@ def _resolve_edges(tasks: dict[str, _Task]) -> None:
         members[task.group_id].add(task.id)
         for key in (*task.after, task.parent_id):
             followers[key].append(task.id)
+
     for group_id in members.keys() - {None}:
         # A task in the body of a chord has the group id of the header too, but is no member.
         later = set[str]()
@@ -379,6 +386,7 @@ def _resolve_edges(tasks: dict[str, _Task]) -> None:
                 later.add(task_id)
                 unvisited += followers[task_id]
         members[group_id] -= later
+
     for task in tasks.values():
         after = {each for key in task.after for each in ({key} if key in tasks else members[key])}
         task.after = (after or ({task.parent_id} if task.parent_id in tasks else set())) - {task.id}
@@ -390,9 +398,11 @@ def _columns(tasks: dict[str, _Task]) -> dict[str, int]:
     for task in tasks.values():
         for earlier in task.after:
             followers[earlier].append(task.id)
+
     columns = dict.fromkeys(tasks, 0)
     open_edges = {task.id: len(task.after) for task in tasks.values()}
     ready = [task_id for task_id, count in open_edges.items() if not count]
+
     while ready:
         task_id = ready.pop()
         for later in followers[task_id]:
@@ -409,9 +419,11 @@ def _fold_siblings(tasks: dict[str, _Task], kept_id: str) -> list[_Task]:
     for task in tasks.values():
         for earlier in task.after:
             followers[earlier].add(task.id)
+
     places: defaultdict[object, list[_Task]] = defaultdict(list)
     for task in tasks.values():
         places[task.name, frozenset(task.after), frozenset(followers[task.id])].append(task)
+
     nodes: list[_Task] = []
     for siblings in places.values():
         siblings.sort(
@@ -423,6 +435,7 @@ def _fold_siblings(tasks: dict[str, _Task], kept_id: str) -> list[_Task]:
                 task.id,
             )
         )
+
         if len(siblings) > _SIBLINGS_MAX:
             rest = siblings[_SIBLINGS_MAX - 1 :]
             rest[0].folded = dict(Counter(task.state for task in rest))

@@ -119,17 +119,22 @@ class WorkflowOperations:
             raise InvalidArgument("state", f"expected open, failed or None, not {state!r}")
         if not 1 <= limit <= _LISTED_MAX:
             raise InvalidArgument("limit", f"expected a number from 1 to {_LISTED_MAX}, not {limit!r}")
+
         history = self._connections.history()
         index = history.workflow_index()
         index.merge()
+
         wanted: Sequence[WorkflowState] = [state] if state else states
         found = [each for one in wanted for each in index.newest(one, before_at, limit + 1)]
         found.sort(key=lambda record: record.started_at, reverse=True)
         records = found[:limit]
+
         index.add(self._catch_up(records))
         listed = [record for record in records if record.state in wanted]
+
         failed_ids = [each.id for one in listed for each in one.failed[:_LISTED_STEPS_MAX]]
         kept = self._connections.letters(failed_ids, may_scan=True)
+
         next_before_at = records[-1].started_at if len(found) > limit else None
         return WorkflowPage(
             [_summary(record, set(kept)) for record in listed], next_before_at, bool(found) or history.has_runs()
@@ -157,9 +162,11 @@ class WorkflowOperations:
             seeds.append(record.last_id)
         uncommitted = [each.step for each in in_broker.values() if not each.step.can_retry]
         graph = build_graph(self._connections, self._workers, task_id, seeds=seeds, uncommitted=uncommitted)
+
         if record is None or record.end_id != task_id:
             return graph
         graph = replace(graph, name=_shown(record.end_name) or graph.name)
+
         if graph.is_group or task_id not in record.group_ids:
             return graph
         return replace(self.graph(record.last_id), name=graph.name, is_group=True)  # none of its members was sent
@@ -169,19 +176,23 @@ class WorkflowOperations:
         has_own_message = reason.message is not None and reason.message.id == task_id
         if has_own_message or reason.kind in {"running", "suspended"}:
             return Explanation(reason)
+
         record = self._record(task_id)
         is_known_group = record is not None and task_id in record.group_ids
         step, name = self._failed_before(task_id, record)
         if record is not None and record.end_id == task_id:
             name = _shown(record.end_name) or name
+
         if step is not None:
             return _explain_by_step(reason, step, name, is_group=is_known_group)
         if reason.kind == "finished" or not self._may_be_in_workflow(task_id, record):
             return Explanation(reason, name)
+
         if reason.message is None or is_known_group:
             graph = self.graph(task_id)
             if graph.is_group:
                 return _explain_group(graph, reason.paused_tasks)
+
         if reason.kind == "not_found" and (found := self._why_not_found(task_id, record)):
             reason = found.with_pause_hint(reason.paused_tasks, "it or an earlier step")
         return Explanation(reason, name)
@@ -198,6 +209,7 @@ class WorkflowOperations:
                 f"its workflow is open, but the message of its next step was not found; the latest was {record.last_id}"
             )
             return Reason("earlier_step", text)
+
         if not is_derived(task_id):
             return None
         text = (
@@ -237,9 +249,11 @@ class WorkflowOperations:
         """Yield each step with what depends on it, from its message or else from its latest run."""
         if not steps:
             return
+
         ids = [step.id for step in steps]
         letters = self._connections.letters(ids)
         runs = {run.id: run for run in self._connections.related_runs(set(ids))}
+
         for step in steps:
             found = letters.get(step.id) or in_broker.get(step.id)
             if found is not None:
@@ -288,6 +302,7 @@ class WorkflowOperations:
         """
         watched = [(record, task_id) for record in records for task_id in _awaited_ids(record)]
         stored = self._connections.records([task_id for _, task_id in watched])
+
         events: list[StepEvent] = []
         for (record, task_id), result in zip(watched, stored, strict=True):
             if result is None:

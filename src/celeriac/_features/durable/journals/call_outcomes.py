@@ -275,6 +275,7 @@ def recover_call(stored: StoredJournal, key: str) -> None:
         progress.stopping_since is not None
     ):  # the last step of a member shows as REVOKED while an earlier one still runs
         return
+
     sent_call = progress.sent
     assert sent_call is not None
     for member, outcome in enumerate(read_outcomes(app, sent_call)):
@@ -285,6 +286,7 @@ def recover_call(stored: StoredJournal, key: str) -> None:
             _put(app, _key(sent_call.id, member), outcome)
         if outcome is None:
             return
+
     stored.change(partial(rules.with_call_ended, key=key, call_id=sent_call.id))
 
 

@@ -93,21 +93,28 @@ def _send_as_message(stored: StoredJournal, recipient: Recipient, event: Event) 
     """
     if rules.with_event(stored.journal, event) is None:
         return False
+
     app = stored.app
     sealed = seal(sealing_of(app.conf, stored.encrypts), _PLACE, msgspec.msgpack.encode((recipient, event)))
     event_text = base64.b64encode(sealed).decode("ascii")
+
     options: dict[str, Any] = {"queue": stored.journal.queue or recipient.queue or _queue_of(app, recipient.task)}
     options["task_id"] = _message_id(recipient.task_id, secrets.randbelow(_SERIAL_END))
     options["headers"] = ServedTask(stored.journal.task or recipient.task or "").as_headers()
     if app._celeriac.producer.facts().lanes == "ordered":  # or two children could add a task's events in either order
         options["order_key"] = {"durable_task": recipient.task_id}
+
     call = make_call(app, resolve_options_by_name(app, NOTIFY_TASK), (), {"event": event_text}, options, None)
     app._celeriac.producer.send(call.message, call.retries, call.on_published)
     return True
 
 
 def _message_id(task_id: str, serial: int) -> str:
-    """Return an id for the message of an event, in the form of a UUID of version 4."""
+    """Return an id for the message of an event, in the form of a UUID of version 4.
+
+    The task ``order-7`` and the serial 42 give ``32881958-9dfd-4cac-88b4-000000000042``. Only the last part depends on
+    the serial, so the messages for one task are found as a range of ids.
+    """
     digest = hashlib.blake2b(task_id.encode(errors="replace"), digest_size=9).hexdigest()
     return f"{digest[:8]}-{digest[8:12]}-4{digest[12:15]}-8{digest[15:]}-{serial:012d}"
 

@@ -125,8 +125,10 @@ def owned_journals(app: AppLike, owners: Sequence[str]) -> Iterator[StoredJourna
         raise
     except ImproperlyConfigured:  # no task is durable
         return
+
     if index is None:
         return
+
     wanted = set(owners)
     for keys in _scan_prefixes(index, sorted(map(_owner_prefix, wanted))):
         names = (msgspec.msgpack.decode(value, type=tuple[str, str]) for value in index.read_sorted(keys) if value)
@@ -145,13 +147,16 @@ def _scan_prefixes(index: SortedStore, prefixes: Sequence[bytes]) -> Iterator[li
     """Yield batches of the keys with some sorted prefixes of equal length. One request can rule out many prefixes."""
     if not prefixes:
         return
+
     wanted = set(prefixes)
     size = len(prefixes[0])
     start = prefixes[0]
+
     while True:
         keys = index.scan_sorted((start, prefixes[-1] + _INDEX_END), _KEYS_PER_SCAN)
         if found := [key for key in keys if key[:size] in wanted]:
             yield found
+
         if len(keys) < _KEYS_PER_SCAN:
             return
         next_prefix = prefixes[bisect_left(prefixes, keys[-1][:size])]
@@ -182,7 +187,11 @@ def _index(stored: StoredJournal) -> SortedStore | None:
 
 
 def index_key(stored: StoredJournal) -> bytes:
-    """Return a key that sorts by the task's start time. The id is hashed, because it may be too long for a key."""
+    """Return a key that sorts by the task's start time. The id is hashed, because it may be too long for a key.
+
+    The key is ``j``, 8 bytes of the start in microseconds (``00 06 47 48 46 20 40 00`` for the first moment of 2026),
+    and 12 bytes of digest.
+    """
     journal = stored.journal
     digest = hashlib.blake2b(msgspec.msgpack.encode((stored.task_id, journal.task)), digest_size=12).digest()
     return INDEX_PREFIX + struct.pack(">Q", int(journal.started_at * 1e6)) + digest

@@ -88,6 +88,7 @@ def _claimant_of(message: Message) -> Claimant | None:
         properties = decode_mapping("properties", message.properties)
     except DecodeError:
         return None
+
     nesting = headers.get("replaced_task_nesting")
     return Claimant(
         task=message.task,

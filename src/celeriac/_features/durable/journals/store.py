@@ -94,7 +94,10 @@ def _journal_settings(conf: Settings) -> _JournalSettings:
 
 
 def journal_key(task_id: str, task: str = "") -> str:
-    """Return the key of the first journal of an id or, with `task`, that of a further task with the same id."""
+    """Return the key of the first journal of an id or, with `task`, that of a further task with the same id.
+
+    For the id ``order-7``, these are ``durable:order-7`` and ``durable-of:shop.ship:order-7``.
+    """
     return f"durable-of:{task}:{task_id}" if task else f"durable:{task_id}"
 
 
@@ -138,6 +141,7 @@ class StoredJournal:
         """The steps of the journal, and of its pages that have been read or written, in the order of their records."""
         self.has_expired_steps = False
         """Whether `read_pages` has found that the pages have expired with the result."""
+
         self._is_task_encrypted = is_encrypted
         self._key = journal_key(task_id, further_task)
         self._place: Place = ("journal of the durable task", self._key)
@@ -249,12 +253,15 @@ class StoredJournal:
         steps = journal.steps
         if self._data is not None:
             sealing.require_key(self._sealing, self._place, self._data)
+
         own_sealing = sealing_of(self.app.conf, self.encrypts) if self._sealing.keys.ring else self._sealing
         journal = self._paged(journal, own_sealing)
         data = seal(own_sealing, self._place, _encode(journal))
+
         lifetime_s = rules.lifetime_s(journal, self._settings.result_expires_s)
         if not self._store.compare_and_set(self._key, self._data, data, lifetime_s):
             return False
+
         self._remember(journal, data)
         self.steps.update(steps)
         if old_journal.pages or journal.pages:
@@ -305,6 +312,7 @@ class StoredJournal:
         return page
 
     def _page_key(self, page: str) -> str:
+        """Return the key of a page, such as ``page:1f:durable:order-7`` for the page ``1f``."""
         return f"page:{page}:{self._key}"
 
     def _remember(self, journal: Journal, data: bytes | None) -> None:
@@ -462,11 +470,13 @@ def journals_of(app: AppLike, task_ids: Sequence[str], unreadable: set[str] | No
         raise
     except ImproperlyConfigured:  # no task is durable
         return
+
     for batch in batched(task_ids, _KEYS_PER_READ):
         keys = [journal_key(task_id) for task_id in batch]
         for task_id, data in zip(batch, store.get_many(keys), strict=True):
             if data is None:
                 continue
+
             try:
                 first_journal = StoredJournal(app, task_id)
                 first_journal.adopt(data)

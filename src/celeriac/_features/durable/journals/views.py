@@ -134,6 +134,7 @@ class _Texts(Struct, frozen=True):
             return self.placeholder
         if self.hidden is not None and self.hidden.has_name(name):
             return _HIDDEN_TEXT
+
         try:
             (value,) = load_body(payload.data, payload.content_type, accept=_SHOWN_FORMATS)
             if self.hidden is not None:
@@ -189,13 +190,17 @@ def read_journal(app: AppLike, task_id: str, *, with_texts: bool = False) -> Jou
     journal = stored.journal
     if journal == Journal():
         return None
+
     with suppress(JournalLost):  # the next run reports the loss
         stored.read_pages()
+
     texts = _texts_of(stored, is_wanted=with_texts)
     entries = {key: _recorded_entry(key, step, texts) for key, step in stored.steps.items() if step.kind != "done"}
     entries |= {key: _open_entry(journal, key, progress, texts) for key, progress in journal.open_steps.items()}
+
     wait = journal.wait
     is_waiting = wait is not None and rules.delay_s(journal, wait, app._celeriac.times.wall()) > 0
+
     return JournalView(
         steps=sorted(entries.values(), key=lambda entry: entry.started_at),
         wait=entries.get(wait.key) if wait is not None and is_waiting else None,
@@ -231,6 +236,7 @@ def _recorded_entry(key: str, step: RecordedStep, texts: _Texts) -> JournalEntry
 def _open_entry(journal: Journal, key: str, progress: OpenStep, texts: _Texts) -> JournalEntry:
     task_ids = () if progress.sent is None else tuple(islice(chain(*progress.sent.task_ids), _SHOWN_IDS_MAX))
     wait = journal.wait
+
     return JournalEntry(
         key,
         progress.kind,
