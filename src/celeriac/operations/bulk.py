@@ -63,7 +63,8 @@ class BulkAction(ABC):
             preview: The report of `preview`. By default, the action covers the tasks that are there now.
             on_progress: Called after each step with the number of tasks changed so far.
         """
-        return self._steps((preview and preview.cursor) or self.start(), on_progress, dry_run=False)
+        previewed_cursor = None if preview is None else preview.cursor
+        return self._steps(previewed_cursor or self.start(), on_progress, dry_run=False)
 
     def _steps(self, cursor: str | None, on_progress: Callable[[int], object] | None, *, dry_run: bool) -> BulkReport:
         count = 0
@@ -100,8 +101,11 @@ def digest_of(name: str) -> str:
 
 def distinct_ids(selection: str | Iterable[object]) -> list[str]:
     """Return one or several task ids without duplicates. Raises InvalidArgument."""
+    if isinstance(selection, str):
+        return [selection]
+
     distinct: dict[str, None] = {}
-    for each in [selection] if isinstance(selection, str) else selection:
+    for each in selection:
         if not isinstance(each, str):
             raise InvalidArgument("selection", f"expected task ids or a filter, not a {type(each).__name__}")
         distinct[each] = None

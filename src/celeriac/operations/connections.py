@@ -99,7 +99,8 @@ class Connections:
     def counts(self, depths: Sequence[Depth]) -> Sequence[QueueCounts]:
         """Return the counts of queues, given those of the broker."""
         is_seen = self.broker().facts.admin_sees_all or self._has_state_store()
-        return self.counter.count(depths, None if is_seen else self._ask_workers())
+        answers = None if is_seen else self._ask_workers()
+        return self.counter.count(depths, answers)
 
     def _has_state_store(self) -> bool:
         try:
@@ -126,7 +127,8 @@ class Connections:
         """The broker, the result store and the state store, as far as they differ. Does not connect."""
         found = {self.make_broker().facts.store_id: NamedStore("broker", self.broker, is_needed=True)}
         with suppress(ImproperlyConfigured):  # an app need not have a state store
-            if (facts := self.results().facts()) is not None and not facts.addressed:
+            facts = self.results().facts()
+            if facts is not None and not facts.addressed:
                 found.setdefault(
                     facts.store_id, NamedStore("result store", lambda: self.results().backend(), is_needed=False)
                 )
@@ -159,7 +161,8 @@ class Connections:
         found = [] if store is None else [*store.find(ids)]
         missing = set(ids).difference(letter.message.id for letter in found)
         is_indexed = store is not None and store.is_in_broker
-        if missing and scanned_max and not is_indexed and broker.admin is not None:
+        needs_scan = missing and scanned_max and not is_indexed
+        if needs_scan and broker.admin is not None:
             found += [letter for letter in broker.admin.dead(None, scanned_max) if letter.message.id in missing]
         return sorted(found, key=lambda letter: -letter.buried_at)
 
@@ -201,7 +204,10 @@ class Connections:
         """Return the result records of tasks, with None where there is none or results are not stored."""
         results = self.results()
         facts = results.facts()
-        return [None] * len(ids) if facts is None or facts.addressed or not ids else results.read_many(ids)
+        are_stored = facts is not None and not facts.addressed
+        if are_stored and ids:
+            return results.read_many(ids)
+        return [None] * len(ids)
 
     def decode(self, record: Record) -> ResultMeta:
         """Decode a result record. Raises DecodeError or SecurityError."""

@@ -54,7 +54,8 @@ def note_step(app: AppLike, path: str, params: Struct, user: str, answer: Mappin
     def change(actions: _Actions) -> None:
         before = actions.pop(action_id, None)
         if answer["cursor"] is not None:
-            count = answer["count"] + (0 if before is None else before.count)
+            earlier_count = 0 if before is None else before.count
+            count = answer["count"] + earlier_count
             actions[action_id] = UnfinishedAction(action_id, path, body, user, count, time.time())
 
     try:

@@ -129,12 +129,9 @@ class _Claim(Struct):
         if self.job.is_cancelled:
             journal = rules.revoked(journal, "cancel") or journal
         self.admission = rules.admit(journal, claimant, self.now)
-        if (
-            final_state == journal.end
-            and claimant.copy != journal.ended_by
-            and self.admission is not Admission.DUPLICATE
-        ):
-            self.admission = Admission.DISCARD  # another message, the timer or a wakeup, has recorded this state
+        is_recorded_by_other = final_state == journal.end and claimant.copy != journal.ended_by  # the timer or a wakeup
+        if is_recorded_by_other and self.admission is not Admission.DUPLICATE:
+            self.admission = Admission.DISCARD
 
         if self.admission in (Admission.DISCARD, Admission.DUPLICATE, Admission.LOST):
             return None
@@ -152,8 +149,10 @@ class _Claim(Struct):
         """Return whether the task is revoked or expired, and ends without running its body for cleanup."""
         if journal.owner is None:
             return self.is_expired or self.job.is_cancelled or bool(journal.revocation)
-        if journal.end == states.REVOKED and (journal.is_over or (self.is_expired and not journal.steps)):
-            return True
+        if journal.end == states.REVOKED:
+            has_nothing_to_clean_up = journal.is_over or (self.is_expired and not journal.steps)
+            if has_nothing_to_clean_up:
+                return True
         return journal.revocation == "terminate" and journal.result is None
 
 
@@ -184,8 +183,10 @@ def begin_run(task: TaskLike, fields: RequestFields, job: DurableJob) -> Durable
             expire_with_result(task, stored)
         return answer
     if claim.admission is Admission.LOST:
+        if job.is_cancelled and job.final_state is None:
+            return _REVOKE
         loss = JournalLost(f"the journal of task {fields.task}[{fields.id}] is missing from the state store")
-        return _REVOKE if job.is_cancelled and job.final_state is None else _failing_run(task, run, stored, job, loss)
+        return _failing_run(task, run, stored, job, loss)
 
     if job.final_state is not None:
         _clean_up(stored, fields)
@@ -260,13 +261,17 @@ def _make_claim(stored: StoredJournal, claim: _Claim) -> StoredJournal:
         stored = stored.of_further_task(claim.claimant.task)
         stored.change(claim.apply)
 
+    if claim.job.final_state is not None:  # no body will run
+        return stored
+
     wait = stored.journal.wait
-    if claim.job.final_state is None and claim.admission is Admission.WAIT and wait and wait.kind == "call":
+    if claim.admission is Admission.WAIT and wait and wait.kind == "call":
         recover_call(stored, wait.key)
         stored.change(claim.apply)
 
     # Only a run that owns the journal and has yet to run the body needs the recorded steps.
-    if claim.job.final_state is None and stored.journal.token == claim.token and stored.journal.result is None:
+    owns_journal = stored.journal.token == claim.token
+    if owns_journal and stored.journal.result is None:
         stored.read_pages()
     return stored
 
@@ -319,10 +324,12 @@ def _settle_duplicate(stored: StoredJournal, claim: _Claim, fields: RequestField
     except DecodeError as refusal:
         error = refusal
 
-    if is_same_workflow:
-        # The stored result may have expired. That of a failure is left alone, because it has the task's own error.
-        return Duplicate(value, error, "same") if needs_reply or error is None or journal.is_over else _DROP_DUPLICATE
-    return Duplicate(value, error, "of_caller" if claimant.has_caller else "other")
+    if not is_same_workflow:
+        return Duplicate(value, error, "of_caller" if claimant.has_caller else "other")
+
+    # The stored result may have expired. That of a failure is left alone, because it has the task's own error.
+    stores_again = needs_reply or error is None or journal.is_over
+    return Duplicate(value, error, "same") if stores_again else _DROP_DUPLICATE
 
 
 def _error_of_ended(journal: Journal, fields: RequestFields) -> Exception | None:

@@ -142,7 +142,9 @@ class Branches:
             return self.body
 
         context_branch = _branch.get()
-        parent = context_branch if context_branch is not None and context_branch.run_id is self._id else self.body
+        parent = self.body
+        if context_branch is not None and context_branch.run_id is self._id:
+            parent = context_branch
         if parent.caller is caller:
             return parent
 

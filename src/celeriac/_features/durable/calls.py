@@ -156,20 +156,22 @@ class DurableCall(ABC):
 
         await self._check_earlier_calls_awaited()
         branch = run.branches.current()
-        if branch is not run.branches.body and (run.uncaught_calls or run.cancelled_calls):
+        is_concurrent = branch is not run.branches.body
+        if is_concurrent and (run.uncaught_calls or run.cancelled_calls):
             await self._driver.settle()  # an earlier call's error may be about to end the body
         run.check_error_classes(branch)
 
         if run.is_ending:
             await run.stop(self._driver)
 
-        if self.is_wait and (run.running_keys or branch is not run.branches.body):
+        if self.is_wait and (run.running_keys or is_concurrent):
             text = "only the body's own thread or asyncio task can wait, and only while no step is running"
             if self.kind == "call":
                 text += "; to run several tasks at once, give one call a group(...) of their signatures"
             refuse(RuntimeError(self.describe(f"{text}; for a deadline, give the wait timeout=")))
 
-        if (transaction := transactions.opened_since() or run.sessions.around_caller(is_wait=self.is_wait)) is not None:
+        transaction = transactions.opened_since() or run.sessions.around_caller(is_wait=self.is_wait)
+        if transaction is not None:
             text = (
                 f"it is called inside {transaction}, which a wait or a retry would roll back while the steps stay "
                 "recorded; open the transaction inside the function of one step"
@@ -218,7 +220,8 @@ class DurableCall(ABC):
                 step = self._outcome()
         except BaseException as error:
             is_by_body = is_asyncio_cancellation(error) and self.run.run.interrupted_by is None
-            if is_by_body and not self.is_wait and not self.run.is_ending and self._outcome() is None:
+            is_abandoned = is_by_body and not self.is_wait and not self.run.is_ending
+            if is_abandoned and self._outcome() is None:
                 self._keep_open(raised=RecordedStep(self.kind, self._started_at, self.run.now(), "abandoned"))
                 self._warn_if_cut_off()
             raise
@@ -382,13 +385,17 @@ class DurableCall(ABC):
         if run.is_ending:
             await run.stop(self._driver)
 
-        if journal.revocation and self._is_cleanup and not (run.cancelled_calls or run.has_deferred_cancellation):
+        if not journal.revocation:
+            return False
+
+        has_noticed_revocation = run.cancelled_calls or run.has_deferred_cancellation
+        if self._is_cleanup and not has_noticed_revocation:
             run.has_deferred_cancellation = True
             run.warn(
                 f"was revoked, but goes on with {self.key!r}, which is shielded or handles an error; it is cancelled at "
                 "its next other call, so a loop needs one. revoke(terminate=True) ends it at once"
             )
-        return bool(journal.revocation) and self._is_cancellable()
+        return self._is_cancellable()
 
     def _is_cancellable(self) -> bool:
         """Return whether a revocation applies to this call: it is no clean-up, and does not follow a `Cancelled`."""
@@ -486,7 +493,8 @@ def is_done(run: DurableRun, name: str) -> bool:
 
 def is_changed(run: DurableRun, name: str) -> bool:
     """Implement `durable.changed`."""
-    if run.transactions is None or current_step(run) is not None or run.branches.current() is not run.branches.body:
+    is_in_hook_or_step = run.transactions is None or current_step(run) is not None
+    if is_in_hook_or_step or run.branches.current() is not run.branches.body:
         text = (
             "only the body itself can ask durable.changed; ask before the step or the branches, and pass the answer on"
         )

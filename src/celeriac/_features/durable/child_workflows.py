@@ -118,7 +118,8 @@ def with_durable_ids(app: AppLike, node: Node, caller: Caller) -> Node:
 
     def with_id(leaf: Leaf) -> Leaf:
         task = app.tasks.get(leaf.task)
-        if task is None or not task._celeriac.policy.is_durable or leaf.options.get("task_id"):
+        is_durable = task is not None and task._celeriac.policy.is_durable
+        if not is_durable or leaf.options.get("task_id"):
             return leaf
         return replace(leaf, options={**leaf.options, "task_id": new_id()})
 
@@ -170,7 +171,8 @@ def _converted(app: AppLike, node: Node, value: Any, convert: Callable[[Codec, A
         codec = None if task is None else codecs_of(getattr(task, "run", None)).value
         return value if codec is None else convert(codec, value)
     if isinstance(node, Chord):
-        return _converted(app, node.header if is_empty(node.body) else node.body, value, convert)
+        last_part = node.header if is_empty(node.body) else node.body
+        return _converted(app, last_part, value, convert)
     if isinstance(node, Chain) and node.steps:
         return _converted(app, node.steps[-1], value, convert)
     if isinstance(node, Group) and isinstance(value, list) and len(value) == len(members_of(node)):

@@ -98,7 +98,10 @@ class WorkflowCall(WaitCall):
         progress = self._progress()
         sent_call = progress.sent
         if sent_call is None:
-            await (self._record("cancelled") if is_cancelled else self._send_all())
+            if is_cancelled:
+                await self._record("cancelled")
+            else:
+                await self._send_all()
             return
 
         outcomes = await self._read_outcomes(sent_call, progress.until_at)
@@ -310,7 +313,8 @@ class WorkflowCall(WaitCall):
 
     def _owner(self) -> str | None:
         """Return the id of the task if its revocation is to reach the members, or None if they are clean-up."""
-        return None if self._is_cleanup or self.run.cancelled_calls else self.run.fields.id
+        are_cleanup = self._is_cleanup or self.run.cancelled_calls
+        return None if are_cleanup else self.run.fields.id
 
     def _cancel_scope(self) -> str | None:
         """Return the header that says which revocations reach the members, or None if they need none."""
@@ -418,7 +422,8 @@ class WorkflowCall(WaitCall):
 
     async def _record_values(self, outcomes: Sequence[MemberOutcome | None], errors: Mapping[int, Exception]) -> None:
         values = [self._writer.decode(self.key, outcome.payload) for outcome in outcomes if outcome is not None]
-        payload = self._writer.encode(self.key, values if self._is_group else values[0])
+        value = values if self._is_group else values[0]
+        payload = self._writer.encode(self.key, value)
         await self._record("value", payload, failed_members=tuple(errors))
 
     def _value_of(self, step: RecordedStep) -> Any:

@@ -107,7 +107,9 @@ class _OnLoop:
             is_pending = inspect.isawaitable(value) and not isinstance(value, ResultBase)  # returned by `delay`
             return await value if is_pending else value
 
-        return await (finish() if integration is None else integration.arun(task.request, finish))
+        if integration is None:
+            return await finish()
+        return await integration.arun(task.request, finish)
 
     def iterate(self, items: Any) -> Any:
         return aiter(items)

@@ -51,7 +51,9 @@ def find_replay_problem(stored: StoredJournal, *, timeout_s: float = _TIMEOUT_S)
 
     problem = Future[str | None]()
     threading.Thread(target=lambda: problem.set_result(_replay(task, fields, stored)), daemon=True).start()
-    return problem.result() if wait([problem], timeout_s).done else f"its replay has not ended in {timeout_s:g} s"
+    if not wait([problem], timeout_s).done:
+        return f"its replay has not ended in {timeout_s:g} s"
+    return problem.result()
 
 
 def _replay(task: TaskLike, fields: RequestFields, stored: StoredJournal) -> str | None:
@@ -74,6 +76,7 @@ def _replay(task: TaskLike, fields: RequestFields, stored: StoredJournal) -> str
     except BaseException as error:  # noqa: BLE001 - whatever a body raises
         if run.retry_calls and durable_run.replay.key_ahead() is None:  # it waits for this retry
             return None
+        problem = f"its replay raises {type(error).__name__}"
         is_secret = hides_all(fields) or task._celeriac.policy.hidden is not None
-        return f"its replay raises {type(error).__name__}" + ("" if is_secret else f": {error!s:.1000}")
+        return problem if is_secret else f"{problem}: {error!s:.1000}"
     return None

@@ -61,7 +61,8 @@ class RecordedErrors:
         origin = origin_of(error)
         identity = identity_of(type(error)) if origin is None else origin.record
         classes = classes_of(identity)
-        watched = _Watched(key, error, identity, _REPLAYS_MAX_IF_LOADED if classes else _REPLAYS_MAX_IF_UNLOADED)
+        replays_max = _REPLAYS_MAX_IF_LOADED if classes else _REPLAYS_MAX_IF_UNLOADED
+        watched = _Watched(key, error, identity, replays_max)
 
         if classes and not isinstance(error, tuple(classes)):
             self._fail(watched, _FINAL)

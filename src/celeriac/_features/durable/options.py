@@ -120,8 +120,9 @@ def _checked(option: str, value: Any) -> Any:
 
     if option in _DURATION_OPTIONS:
         _check_duration(option, value)
-    elif option == "max_retries" and value is not None and (type(value) is not int or value < 0):
-        raise ValueError(f"max_retries={value!r} is neither a whole number from 0 up nor None")
+    elif option == "max_retries" and value is not None:
+        if type(value) is not int or value < 0:
+            raise ValueError(f"max_retries={value!r} is neither a whole number from 0 up nor None")
     elif option == "retry_kwargs" and not isinstance(value, Mapping):
         raise TypeError(f"retry_kwargs={value!r} is not a dict")
     elif option == "interruptible" and not isinstance(value, bool):
@@ -208,7 +209,8 @@ def retries_of(task: Any, options: Mapping[str, Any]) -> StepRetries:
 
 def warn_of_unused_retries(task: Any, name: str, options: Mapping[str, Any], *, may_call_retry: bool = False) -> None:
     """Warn if a step has retry options, but no error that they could apply to."""
-    if "autoretry_for" in options or task._celeriac.retried_errors or options.get("max_retries") == 0:
+    has_retried_errors = "autoretry_for" in options or task._celeriac.retried_errors
+    if has_retried_errors or options.get("max_retries") == 0:
         return
     if may_call_retry:
         options = {option: value for option, value in options.items() if option not in _OPTIONS_OF_RETRY}

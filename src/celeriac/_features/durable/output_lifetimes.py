@@ -33,7 +33,10 @@ def custom_state_of(task: TaskLike, task_id: str) -> Record | None:
     results = task._celeriac.result_app()._celeriac.result_consumer
     with suppress(BackendError):
         facts = results.facts()
-        record = None if facts is None or facts.addressed else results.read(task_id)
+        if facts is None or facts.addressed:
+            return None
+
+        record = results.read(task_id)
         if record is not None and record.state not in states.ALL_STATES:
             return record
     return None

@@ -89,7 +89,9 @@ class Replay:
     def problem_among_branches(self) -> str | None:
         """Return the problem of a new call while `last_branch_key` lies ahead, or None."""
         key = self.last_branch_key
-        return None if key is None or self._branches.has_used(key) else _problem_of_new_call(key)
+        if key is None or self._branches.has_used(key):
+            return None
+        return _problem_of_new_call(key)
 
     def _missing_use(self) -> str | None:
         for name, key in self._last_uses.items():

@@ -316,7 +316,8 @@ def admit(journal: Journal, message: Claimant, now: float) -> Admission:
         return Admission.DISCARD
 
     if _is_owner(journal, message, now):
-        return Admission.RUN if journal.wait is None or journal.is_over else Admission.RESEND
+        is_suspended = journal.wait is not None and not journal.is_over
+        return Admission.RESEND if is_suspended else Admission.RUN
     if not message.copy:
         return Admission.RUN if _resumes(journal, message) else Admission.DUPLICATE
 
@@ -324,7 +325,9 @@ def admit(journal: Journal, message: Claimant, now: float) -> Admission:
     if journal.wait is not None and message.ticket == journal.wait.ticket and not journal.is_over:
         return Admission.WAIT if delay_s(journal, journal.wait, now) else Admission.RUN
     is_retried = journal.end not in ("", SUCCESS) and message.copy == journal.ended_by
-    return Admission.RUN if is_retried or message.copy == journal.displaced else Admission.DISCARD
+    if is_retried or message.copy == journal.displaced:
+        return Admission.RUN
+    return Admission.DISCARD
 
 
 def _is_owner(journal: Journal, message: Claimant, now: float) -> bool:
@@ -349,7 +352,9 @@ def may_be_owner(journal: Journal, message: Claimant) -> bool:
 
 def _resumes(journal: Journal, message: Claimant) -> bool:
     """Return whether another call runs a task again that has failed. One that was made before the failure does not."""
-    if not journal.end or journal.is_over or (journal.end == IGNORED and not message.has_caller):
+    if not journal.end or journal.is_over:
+        return False
+    if journal.end == IGNORED and not message.has_caller:
         return False
     return message.has_caller or message.sent_at is None or message.sent_at >= journal.ended_at
 
@@ -377,10 +382,15 @@ def claimed(journal: Journal, message: Claimant, token: str, now: float) -> Jour
         journal = replace(
             journal, nesting=message.nesting, steps={}, pages=(), pages_at=0.0, open_steps={}, result=None
         )
-    elif message.copy == journal.displaced or (journal.end and not message.copy and journal.ended_by):
-        journal = replace(journal, displaced=None if message.copy else journal.ended_by)
+    else:
+        is_displaced_message = message.copy == journal.displaced
+        displaces_failure = journal.end and not message.copy and journal.ended_by
+        if is_displaced_message or displaces_failure:
+            displaced = None if message.copy else journal.ended_by
+            journal = replace(journal, displaced=displaced)
 
-    if not is_new and journal.is_running and not journal.revocation:
+    takes_over_run = not is_new and journal.is_running
+    if takes_over_run and not journal.revocation:
         journal = replace(journal, may_be_in_step=True)
     if journal.end:
         journal = _with_new_deadlines(journal, now)
@@ -678,7 +688,8 @@ def lifetime_s(journal: Journal, result_expires_s: float | None) -> float:
 
     kept_s = result_expires_s or JOURNAL_S
     may_be_retried = journal.result is None  # its value could not be encoded, which usually fails the task
-    return max(kept_s, JOURNAL_S) if journal.has_timers or journal.others or may_be_retried else kept_s
+    must_outlast_result = journal.has_timers or journal.others or may_be_retried
+    return max(kept_s, JOURNAL_S) if must_outlast_result else kept_s
 
 
 def page_lifetime_s(journal: Journal, result_expires_s: float | None) -> float:

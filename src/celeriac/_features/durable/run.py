@@ -247,12 +247,12 @@ class DurableRun:
 
         if not self.is_in_body:
             return None
+        ending = self.writer.ending or self._predicate
         return OutputPlace(
             self.branches.last_key(),
             is_replayed=self.replay.key_ahead() is not None,
             is_stored=self.replay.key_ahead("branch") is not None,
-            is_abandoned=not self.writer.may_write
-            or isinstance(self.writer.ending or self._predicate, (Suspended, Retry)),
+            is_abandoned=not self.writer.may_write or isinstance(ending, (Suspended, Retry)),
         )
 
     def leave_output_place(self) -> None:
@@ -333,7 +333,8 @@ class DurableRun:
     async def finish_steps(self) -> None:
         """See `DurableControl`."""
         await self._wait_for_steps(ON_LOOP)
-        deadline = time.monotonic() + (_STEPS_GRACE_S if self.run.ended_by is None else 0.0)
+        grace_s = _STEPS_GRACE_S if self.run.ended_by is None else 0.0
+        deadline = time.monotonic() + grace_s
         while self.running_keys and self.writer.may_write and time.monotonic() < deadline:
             await ON_LOOP.sleep(_STEPS_POLL_S)
 
@@ -408,7 +409,9 @@ class DurableRun:
         context = self.run.context
         if self.is_eager or self.running_keys or self.repeats_lost_steps:
             return False
-        return context.is_stopping or (self._has_progress and (context.attempt > 1 or self._is_short_of_time()))
+        if context.is_stopping:
+            return True
+        return self._has_progress and (context.attempt > 1 or self._is_short_of_time())
 
     def _is_short_of_time(self) -> bool:
         if self.run.interrupted_by is not None:  # a replay might not get to the handler of the soft limit
@@ -451,16 +454,18 @@ class DurableRun:
 
     def note_raised(self, error: BaseException, original_error: BaseException | None) -> None:
         """Remember an error that a call raises. If the body does not catch it, the task fails with `original_error`."""
-        self._raised_errors[id(error)] = (error, error if original_error is None else original_error)
+        if original_error is None:
+            original_error = error
+        self._raised_errors[id(error)] = (error, original_error)
 
     def check_error_classes(self, branch: Branch | None = None) -> None:
         """End the run if an ``except`` clause may have missed an error, before `branch` makes a call or the body ends."""
-        if (
-            not self.errors.is_watching
-            or (self.is_eager and not self.is_dry)
-            or self.writer.ending is not None
-            or self.run.ended_by is not None
-        ):
+        if not self.errors.is_watching:
+            return
+        can_replay = self.is_dry or not self.is_eager
+        if not can_replay:
+            return
+        if self.writer.ending is not None or self.run.ended_by is not None:
             return
 
         with suppress(Suspended):  # the task has failed, and `writer.ending` says so
@@ -565,11 +570,13 @@ class DurableRun:
             self.warn(f"has asked for the keys of {[*self.keys.pending]!r:.1000}, but ran no such step; {ADVICE}")
 
         self.writer.add(rules.without_errors)
-        if self.is_eager or (isinstance(ending, Reject) and ending.requeue):
+        is_requeued = isinstance(ending, Reject) and ending.requeue
+        if self.is_eager or is_requeued:
             self.writer.save()
         elif self.run.retry_calls:
             eta = self.run.retry_calls[-1].eta
-            self._write_retry(Suspension("retry", until_at=self.now() if eta is None else eta.timestamp()))
+            retry_at = self.now() if eta is None else eta.timestamp()
+            self._write_retry(Suspension("retry", until_at=retry_at))
         else:
             self._write_final(value, ending)
         return ending

@@ -56,7 +56,9 @@ class SessionCheck:
         """Describe a transaction of the caller that must not enclose a durable call, if there is one."""
         _listen()  # the body may have imported SQLAlchemy
         # A refund may follow a failed step at once, but a wait would drop the changes that the step has left.
-        users = [current_caller(), *(self.steps_that_raised if is_wait else ())]
+        users: list[object] = [current_caller()]
+        if is_wait:
+            users += self.steps_that_raised
         for holder, transaction in self._open_for(*users):
             if is_in_begin_block(holder) or _has_changes(holder, transaction):
                 return _describe(holder)
@@ -107,7 +109,8 @@ def _is_session(holder: Any) -> bool:
 
 
 def _describe(holder: Any) -> str:
-    return f"the transaction of a SQLAlchemy {'session' if _is_session(holder) else 'connection'}"
+    noun = "session" if _is_session(holder) else "connection"
+    return f"the transaction of a SQLAlchemy {noun}"
 
 
 def _has_changes(holder: Any, transaction: _Transaction) -> bool:

@@ -99,7 +99,8 @@ def _refuse_bypass(called: TaskLike, caller: TaskLike, declared: Sequence[Limit]
 
 async def take_turn(run: DurableRun, driver: Driver, call: LimitedCall, since_at: float) -> float | None:
     """Charge a step to its limits and return None, or return the POSIX time at which it should ask again."""
-    stays_until = time.monotonic() + (_STAY_S if run.stays.is_allowed else 0.0)
+    stay_s = _STAY_S if run.stays.is_allowed else 0.0
+    stays_until = time.monotonic() + stay_s
 
     def request() -> float | None:
         with run.limits_lock:

@@ -118,7 +118,8 @@ class _Work(DurableCall):
     async def _advance(self) -> None:
         run = self.run
         if await self._is_cancelled():
-            if self._is_interruptible or self.attempt_count or not run.repeats_lost_steps:
+            must_repeat_lost_step = not self._is_interruptible and not self.attempt_count and run.repeats_lost_steps
+            if not must_repeat_lost_step:
                 await self._leave_limits()
                 await self._record_cancellation()
                 return
@@ -279,10 +280,12 @@ class _Work(DurableCall):
         return {call for call in tuple(self.run.run.thread_calls or ()) if call.is_abandoned}
 
     def _encode(self, value: Any, codec: Codec | None) -> Payload:
-        return self._writer.encode(self.key, value, None if codec is None else codec.dump_if_fitting)
+        dump = None if codec is None else codec.dump_if_fitting
+        return self._writer.encode(self.key, value, dump)
 
     def _decode(self, payload: Payload | None, codec: Codec | None) -> Any:
-        return self._writer.decode(self.key, payload, None if codec is None else codec.load)
+        load = None if codec is None else codec.load
+        return self._writer.decode(self.key, payload, load)
 
     async def _record_value(self, value: Any) -> None:
         payload = self._encode(value, self._codecs.value)
@@ -297,7 +300,8 @@ class StepCall(_Work):
     kind = "step"
 
     async def _attempt(self) -> None:
-        with nullcontext() if self._limited_call is None else under_limits([self._limited_call]):
+        limits = nullcontext() if self._limited_call is None else under_limits([self._limited_call])
+        with limits:
             value = await self._perform(partial(self._function, *self._args, **self._kwargs))
         if inspect.iscoroutine(value):
             value.close()

@@ -48,7 +48,9 @@ class WaitCall(DurableCall):
             return aware(self.run.task.app._celeriac.times.placed({"eta": until})["eta"]).timestamp()
         try:
             wait_s = None if until is None else seconds_of(until)
-            if (wait_s is None and self.kind == "sleep") or (wait_s or 0) > _WAIT_S_MAX:
+            is_endless_sleep = wait_s is None and self.kind == "sleep"
+            is_too_long = wait_s is not None and wait_s > _WAIT_S_MAX
+            if is_endless_sleep or is_too_long:
                 raise ValueError(f"give seconds, a timedelta or a datetime within 100 years, not {until!r}")
         except (TypeError, ValueError, OverflowError) as error:
             refuse(ValueError(self.describe(error)))
@@ -119,7 +121,8 @@ class EventCall(WaitCall):
         until_at = self._progress().until_at
         is_due = rules.is_due(until_at, run.now())
         # Before the deadline every event counts, even if its sender's clock is ahead.
-        events = rules.events_for(self._writer.journal, self._converters, until_at if is_due else None)
+        sent_until_at = until_at if is_due else None
+        events = rules.events_for(self._writer.journal, self._converters, sent_until_at)
         event = next(filter(self._accepts, events), None)
 
         if event is None and is_due:

@@ -140,7 +140,8 @@ class JournalWriter:
             open_steps = dict(self._open_steps)
             steps = dict(self._steps)
             transitions = [*self._transitions]
-            if self.may_write and not (open_steps or steps or transitions):
+            has_changes = open_steps or steps or transitions
+            if self.may_write and not has_changes:
                 return
             if self.may_write and self._run.output is not None:  # a replay does not repeat it
                 self.use_store(self._run.output.flush)
@@ -263,7 +264,9 @@ class JournalWriter:
         if payload is not None and payload.is_handle:
             return result_from_tuple(value, self.stored.app)
         is_exact = payload is None or is_pickle(by_content_type(payload.content_type))
-        return value if convert is None or is_exact else convert(value)
+        if convert is None or is_exact:
+            return value
+        return convert(value)
 
 
 def _forget_written(changes: dict[str, Any], written_changes: dict[str, Any]) -> None:

@@ -110,7 +110,8 @@ class ReleaseOperations:
         report = ReleaseReport()
 
         if not broker.facts.admin_sees_all:
-            if not broker.facts.peeks or (broker.facts.lease == "connection" and not may_redeliver):
+            would_redeliver = broker.facts.lease == "connection"
+            if not broker.facts.peeks or (would_redeliver and not may_redeliver):
                 report.unread.append("waiting")
             report.unread.append("delayed")
 
@@ -156,11 +157,10 @@ class ReleaseOperations:
         stored_as: WaitingState = "ready" if state == "waiting" else "delayed"
         count = depth.ready if state == "waiting" else depth.delayed
         backlog = self._connections.broker().backlog
-        views = (
-            admin.peek(depth.queue, sample, stored_as)
-            if backlog is None or count <= sample
-            else backlog.sample(depth.queue, stored_as, sample, count)
-        )
+        if backlog is None or count <= sample:
+            views = admin.peek(depth.queue, sample, stored_as)
+        else:
+            views = backlog.sample(depth.queue, stored_as, sample, count)
 
         messages = [view.message for view in without_spent_timers(self._connections.app, views)]
         records = self._connections.records([message.id for message in messages])
@@ -239,7 +239,8 @@ class _Check:
             return
         models = self._tasks[body.task]._celeriac.models()
         # Some results are still missing, so nothing can be said of a body that needs a certain number of them.
-        if models is not None and models.takes_models_first and self._problem_of(_with_results(body, [])) is None:
+        takes_models = models is not None and models.takes_models_first
+        if takes_models and self._problem_of(_with_results(body, [])) is None:
             self._chord_bodies.setdefault(position.group_id, (body, request))
 
     def _problem_of_chord(self, chord: StoredChord, body: Leaf, request: RequestFields) -> _Problem | None:
@@ -357,7 +358,8 @@ def _calls_in(node: Node, tasks: Mapping[str, TaskLike]) -> Iterator[Leaf]:
             yield from _calls_in(_after_failure(link, tasks), tasks)
     for index, part in enumerate(parts_of(node)):
         follows = index > 0 and isinstance(node, (Chain, Chord))
-        yield from _calls_in(_after_result(part) if follows else part, tasks)
+        called = _after_result(part) if follows else part
+        yield from _calls_in(called, tasks)
 
 
 def _after_result(node: Node) -> Node:
@@ -369,4 +371,5 @@ def _after_failure(errback: Node, tasks: Mapping[str, TaskLike]) -> Node:
     takes_errors = (
         isinstance(errback, Leaf) and errback.task in tasks and tasks[errback.task]._celeriac.takes_errors(errback)
     )
-    return apply_partial(errback, (_RESULT, _RESULT, _RESULT) if takes_errors else (_RESULT,))
+    args = (_RESULT, _RESULT, _RESULT) if takes_errors else (_RESULT,)
+    return apply_partial(errback, args)

@@ -69,7 +69,9 @@ class ServerOperations:
         """
         conf = self._connections.app.conf
         file = database_file(broker_url(conf), conf.resolve_path())
-        return None if file is None or Path(file).exists() or not Path(file).parent.is_dir() else file
+        if file is None or Path(file).exists():
+            return None
+        return file if Path(file).parent.is_dir() else None
 
     def check_broker(self) -> Sequence[str]:
         """Test the broker, and return its lack of room and the warnings that a starting worker would log about it."""

@@ -129,8 +129,11 @@ class LetterAction(BulkAction):
 
     def start(self) -> str:
         """Return the cursor of the first step. It covers every failure that `get` has already raised."""
-        named = set(self._ids)
-        await_commits(self._connections, (lambda message: message.id in named) if self._query is None else None)
+        if self._query is None:
+            named = set(self._ids)
+            await_commits(self._connections, lambda message: message.id in named)
+        else:
+            await_commits(self._connections)
         return encode_cursor(_Position(newest_at(self._connections)))
 
     def step(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
@@ -156,14 +159,16 @@ class LetterAction(BulkAction):
         is_followed = at.chords is not None and len(chords) <= _CHORDS_MAX
         if following is not None:
             done = self._done_from(following, at.done, state.retried_ids)
-            after = encode_cursor(replace(following, chords=chords if is_followed else None, done=done))
+            followed_chords = chords if is_followed else None
+            after = encode_cursor(replace(following, chords=followed_chords, done=done))
             return replace(report, cursor=after, skipped=skipped)
 
         # The members of a chord may be in any step, so only the last one knows which were left out.
         count = sum(tasks for _, tasks in chords.values()) if is_followed else 0
-        return replace(
-            report, warnings={**report.warnings, **({_OTHER_MEMBERS: count} if count else {})}, skipped=skipped
-        )
+        warnings = dict(report.warnings)
+        if count:
+            warnings[_OTHER_MEMBERS] = count
+        return replace(report, warnings=warnings, skipped=skipped)
 
     @abstractmethod
     def _apply(self, letters: Sequence[DeadLetter], state: _StepState, dry_run: bool) -> BulkReport:
@@ -175,14 +180,19 @@ class LetterAction(BulkAction):
 
     def _next_matching(self, query: LetterQuery, at: _Position) -> tuple[Sequence[DeadLetter], _Position | None]:
         store = self._connections.broker().failures
-        groups = [] if store is None or at.group == _UNGROUPED else query.groups(store)
-        if store is None or not groups:
+        if store is None or at.group == _UNGROUPED:
+            return _next_ungrouped(query, at)
+        groups = query.groups(store)
+        if not groups:
             return _next_ungrouped(query, at)
 
         # Not group by group, because the failures of an ordered lane have to return to it in their order.
-        name = at.group or (groups[0].id if len(groups) == 1 else _ALL_GROUPS)
+        name = at.group
+        if not name:
+            name = groups[0].id if len(groups) == 1 else _ALL_GROUPS
+        group_id = None if name == _ALL_GROUPS else name
         page = store.page(
-            None if name == _ALL_GROUPS else name,
+            group_id,
             limit=STEP_SIZE,
             since_at=max(query.since_at, min(group.first_at for group in groups)),
             until_at=min(at.until_at, query.until_at, max(group.last_at for group in groups)),
@@ -190,7 +200,8 @@ class LetterAction(BulkAction):
             oldest_first=True,
         )
 
-        following = _Position(at.until_at, _UNGROUPED if page.cursor is None else name, page.cursor)
+        next_group = _UNGROUPED if page.cursor is None else name
+        following = _Position(at.until_at, next_group, page.cursor)
         return [letter for letter in page.letters if query.matches(letter)], following
 
     def _next_named(self, at: _Position) -> tuple[Sequence[DeadLetter], _Position | None, dict[str, str]]:
@@ -215,7 +226,7 @@ class DeleteLetters(LetterAction):
         ender = CallEnder(self._connections, self._tasks)
         unreadable = [letter for letter in letters if letter.parked and not ender.can_read(letter.message)]
         refused = dict.fromkeys(_ids_of(unreadable), PICKLED)
-        warnings = dict(Counter(refused.values() if self._query is not None else ()))
+        warnings = {} if self._query is None else dict(Counter(refused.values()))
         letters = [letter for letter in letters if letter.message.id not in refused]
 
         if dry_run:
@@ -235,7 +246,8 @@ class RetryLetters(LetterAction):
     def _apply(self, letters: Sequence[DeadLetter], state: _StepState, dry_run: bool) -> BulkReport:
         warnings = state.warnings
         refused = self._refused(letters)
-        warnings.update(refused.values() if self._query is not None else ())
+        if self._query is not None:
+            warnings.update(refused.values())
         letters = [letter for letter in letters if letter.message.id not in refused]
 
         called = CalledTasks(self._connections, state.until_at, self._refused)
@@ -290,7 +302,8 @@ class RetryLetters(LetterAction):
 
     def _marks(self) -> RetryMarks:
         is_atomic = not self._connections.broker().needs_state
-        return RetryMarks(None if is_atomic else _state_store(self._connections))
+        store = None if is_atomic else _state_store(self._connections)
+        return RetryMarks(store)
 
     def _may_be_superseded(self, letter: DeadLetter) -> bool:
         app = self._connections.app

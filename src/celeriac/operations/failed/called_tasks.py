@@ -143,7 +143,8 @@ class CalledTasks:
         objections = {key: found for key, root in roots.items() if (found := self._objections[key_of(root)])}
 
         open_roots = {key_of(root): root for key, root in roots.items() if key not in objections}
-        self._read_members([*open_roots.values(), *(letters if are_named else ())])
+        named_letters = letters if are_named else ()
+        self._read_members([*open_roots.values(), *named_letters])
         resumable: set[LetterKey] = set()
         for job in map(self._job_of, open_roots.values()):
             if self._repeating_ids.isdisjoint(letter.message.id for letter in job):

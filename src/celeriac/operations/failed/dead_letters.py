@@ -40,7 +40,8 @@ class DeadLetterOperations:
         query = LetterQuery(self._connections, selection)
         limit = listing_limit(limit)
         is_narrowed = selection != DeadLetterFilter(queue=selection.queue)  # the broker can filter only by queue
-        letters = self._connections.admin().dead(selection.queue, LISTED_MAX if is_narrowed else limit)
+        read_max = LISTED_MAX if is_narrowed else limit
+        letters = self._connections.admin().dead(selection.queue, read_max)
 
         found = islice(filter(query.matches, letters), limit)
         tasks = [describe_letter(self._connections.app, letter) for letter in found]

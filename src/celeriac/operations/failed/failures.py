@@ -89,10 +89,12 @@ class FailureOperations:
 
             # Each group gets an equal share of what is left, so what a small one does not use goes to the larger ones.
             share = None if scanned_max is None else max(1, scanned_max // (len(groups) - index))
-            letters = query.read(store, group.id, PAGE_MAX if share is None else share + 1)
+            page_size = PAGE_MAX if share is None else share + 1
+            letters = query.read(store, group.id, page_size)
             counted = replace(group, count=0)
             for letter in islice(letters, share):
-                scanned_max = scanned_max and scanned_max - 1
+                if scanned_max:
+                    scanned_max -= 1
                 if not query.matches(letter):
                     continue
                 if not counted.count:
@@ -101,8 +103,10 @@ class FailureOperations:
                 counted = replace(counted, count=counted.count + 1, first_at=letter.buried_at)
 
             # A letter beyond its share means that the group was not counted completely.
-            partial += [group.id for _ in islice(letters, 1)]
-            found += [counted] if counted.count else []
+            if next(letters, None) is not None:
+                partial.append(group.id)
+            if counted.count:
+                found.append(counted)
 
         return FailureSummary(
             sorted(found, key=attrgetter("count", "last_at"), reverse=True), partial, store.totals(), query.unreadable
@@ -132,7 +136,8 @@ class FailureOperations:
 
         found: list[DeadTask] = []
         for index, letter in enumerate(heapq.merge(*streams, key=attrgetter("buried_at"), reverse=True)):
-            if len(found) == limit or (scanned_max is not None and index - len(found) > scanned_max):
+            has_scanned_enough = scanned_max is not None and index - len(found) > scanned_max
+            if len(found) == limit or has_scanned_enough:
                 return FailureList(found, letter.buried_at, query.unreadable)
             if query.matches(letter):
                 found.append(describe_letter(self._connections.app, letter))

@@ -55,7 +55,8 @@ def _reason(connections: Connections, task_id: str, record: Record | None, why: 
         return f"it is not a dead letter, and {why_no_failures(connections.broker())}"
 
     end = _read_end(connections, record, last_run)
-    is_expired = _is_expired(connections, end.at or created_at(task_id))
+    failed_at = end.at or created_at(task_id)
+    is_expired = _is_expired(connections, failed_at)
     if state != FAILURE:
         unknown = "nothing is known about it: the id is wrong, or it has ended and its result is gone"
         return f"{unknown}; a failure of its age has expired (task_failure_expires_s)" if is_expired else unknown
@@ -95,10 +96,16 @@ def _why_left_out(connections: Connections, name: str | None, error: object) -> 
     """Explain a recent failure that is not kept. Without the name of its task, all tasks are considered."""
     tasks = connections.app._celeriac.load_tasks()
     known = tasks.get(name or "")
-    for each in tasks.values() if known is None else [known]:
+    candidates = [*tasks.values()] if known is None else [known]
+    for each in candidates:
         if isinstance(error, each.throws):
             return f"it raised {type(error).__name__}, which is not kept because it is in `throws` of {each.name}"
-    if not (connections.app.conf["task_keep_failures"] if known is None else known._celeriac.policy.keep_failures):
+
+    if known is None:
+        keeps_failures = connections.app.conf["task_keep_failures"]
+    else:
+        keeps_failures = known._celeriac.policy.keep_failures
+    if not keeps_failures:
         return "it has failed, but its failures are not kept (task_keep_failures, keep_failures)"
     return (
         "it has failed but is not kept: the failure was deleted, dropped for lack of room or not kept by its worker, "

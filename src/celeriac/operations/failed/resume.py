@@ -24,7 +24,7 @@ from celeriac._core.model.ports import ChordStore
 from celeriac._core.model.states import FAILURE, PENDING
 from celeriac._core.model.stores.blobs import BLOB
 from celeriac._core.model.stores.failures import UNSENT_REASON
-from celeriac._core.model.workflows.canvas import FollowingSteps
+from celeriac._core.model.workflows.canvas import FollowingSteps, Leaf
 from celeriac._core.model.workflows.chords import ChordFailures
 from celeriac._core.monitoring.history.steps import successors_of
 from celeriac._core.rules.workflow.chords import first_tasks
@@ -221,7 +221,7 @@ class _Batch:
                 with suppress(DecodeError):  # then no error callback was found when the chord failed
                     first = resolve_next_step(following)
                     errbacks = (each for leaf in first_tasks(first.node) for each in leaf.errlinks)
-                    body.has_errbacks = any(getattr(each, "task", None) != NOTIFY_TASK for each in errbacks)
+                    body.has_errbacks = any(not isinstance(each, Leaf) or each.task != NOTIFY_TASK for each in errbacks)
 
             self._chords[group_id] = _Chord(body, failures)
             bodies.append(body)
@@ -312,7 +312,9 @@ class _Batch:
         ids: list[str] = []
         level = [self._steps[letter.message.id] for letter in letters]
         reopened: set[str] = set()
-        ends_at = time.monotonic() + (_COMMIT_WAIT_S if self._may_have_records(letters) else 0.0)
+        ends_at = time.monotonic()
+        if self._may_have_records(letters):
+            ends_at += _COMMIT_WAIT_S
 
         while level:
             self._resume_calls(level)

@@ -128,5 +128,6 @@ def _warnings(plan: _Plan) -> list[str]:
 
 def _listed(names: Iterable[str]) -> str:
     quoted = [repr(name) for name in names]
+    shown = ", ".join(quoted[:_NAMED_MAX])
     more = len(quoted) - _NAMED_MAX
-    return ", ".join(quoted[:_NAMED_MAX]) + (f" and {more:,} more" if more > 0 else "")
+    return f"{shown} and {more:,} more" if more > 0 else shown

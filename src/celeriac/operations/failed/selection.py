@@ -91,11 +91,10 @@ class LetterQuery:
         self._has_failures = isinstance(selection, FailureFilter)
         self._is_parked_only = isinstance(selection, ParkedFilter)
 
-        wanted = (
-            selection
-            if isinstance(selection, FailureFilter)
-            else FailureFilter(queue=selection.queue, task=selection.task, search=selection.search)
-        )
+        if isinstance(selection, FailureFilter):
+            wanted = selection
+        else:
+            wanted = FailureFilter(queue=selection.queue, task=selection.task, search=selection.search)
         if wanted.queue is not None:
             wanted = replace(wanted, queue=connections.queue_name(wanted.queue))
         self.wanted = wanted
@@ -150,20 +149,23 @@ class LetterQuery:
 
     def groups(self, store: FailureStore) -> list[FailureGroup]:
         """Return the groups that may have matching letters, the largest first."""
-        return [
-            group
-            for group in store.groups()
-            if self.wanted.group in {None, group.id}
-            and (self._has_failures or not group.failed)
-            and (group.is_mixed or self._has_kind(group.task, group.error))
-            and self.since_at <= group.last_at
-            and group.first_at <= self.until_at
-        ]
+        return [group for group in store.groups() if self._may_match(group)]
+
+    def _may_match(self, group: FailureGroup) -> bool:
+        if self.wanted.group not in {None, group.id}:
+            return False
+        if group.failed and not self._has_failures:
+            return False
+        if not group.is_mixed and not self._has_kind(group.task, group.error):
+            return False
+        return self.since_at <= group.last_at and group.first_at <= self.until_at
 
     def covers(self, group: FailureGroup) -> bool:
         """Return whether every letter of one of `groups` is known to match."""
         wanted = self.wanted
-        if self.calls or wanted.queue or (group.is_mixed and (wanted.task or wanted.error)):
+        if self.calls or wanted.queue:
+            return False
+        if group.is_mixed and (wanted.task or wanted.error):
             return False
         if wanted.task not in {None, group.task}:  # these are maps, which may call it
             return False
@@ -182,7 +184,9 @@ class LetterQuery:
         if group is not None:
             letters = [letter for letter in letters if _group_id(letter) == group]
         has_groups = self._connections.broker().failures is not None
-        return [letter for letter in letters if not (has_groups and letter.error) and self.matches(letter)]
+        if has_groups:
+            letters = [letter for letter in letters if not letter.error]
+        return [letter for letter in letters if self.matches(letter)]
 
 
 def _read_between(
@@ -243,7 +247,9 @@ def describe_letter(app: AppLike, letter: DeadLetter) -> DeadTask:
     """Return what operations show of a letter."""
     message = describe_message(app, letter.message)
     error = letter.error
-    reason = ": ".join(filter(None, (error.exception, error.text))) if letter.failed and error else letter.reason
+    reason = letter.reason
+    if letter.failed and error:
+        reason = ": ".join(filter(None, (error.exception, error.text)))
     return DeadTask(
         message=message,
         reason=reason,

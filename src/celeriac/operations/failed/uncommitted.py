@@ -55,7 +55,9 @@ def await_results(connections: Connections, letters: Sequence[DeadLetter]) -> No
     """Wait for the results of failures that the state store has just received. Written later, they would undo a retry's reset."""
     store = connections.broker().failures
     facts = connections.results().facts()
-    if store is None or store.is_in_broker or facts is None or facts.addressed:
+    is_in_state_store = store is not None and not store.is_in_broker
+    stores_results = facts is not None and not facts.addressed
+    if not (is_in_state_store and stores_results):
         return
 
     since_at = time.time() - COMMIT_WAIT_S

@@ -77,7 +77,8 @@ class StoreMove:
     def _check_marks(self, record: MoveMark | None) -> None:
         mark = self._mark
         name = self.destination.name
-        if not mark.is_on_source or (record is None and mark.destination != name):
+        is_for_other_destination = record is None and mark.destination != name
+        if not mark.is_on_source or is_for_other_destination:
             raise MoveRefused(mark.refusal())
 
         for other in filter(None, (record, read_mark(self.destination.transfers[0]))):
@@ -124,7 +125,8 @@ class StoreMove:
     def require_unused(self) -> None:
         """Raise MoveRefused if a worker or scheduler uses the source, or the destination of an incomplete move."""
         users: set[str] = set()
-        for stores in [self.source] if self.is_complete else [self.source, self.destination]:
+        must_be_unused = [self.source] if self.is_complete else [self.source, self.destination]
+        for stores in must_be_unused:
             users.update(*map(_users_of, stores.backends))
             if stores.broker is not None and not users:
                 users.update(answering_workers(self._app, stores.broker))  # Celery's workers keep no record
@@ -177,7 +179,8 @@ class StoreMove:
 
         if not self._has_begun:
             present = set(islice(_calls_in(self.destination), _COMPARED_CALLS_MAX))
-            for name in _calls_in(self.source) if present else ():
+            compared = _calls_in(self.source) if present else ()
+            for name in compared:
                 if name in present:
                     survey.conflicts["waiting tasks"].add(name)
         return survey

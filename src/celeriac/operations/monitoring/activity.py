@@ -100,7 +100,8 @@ class ActivityOperations:
             total.add(part)
             runs: Counter[str] = sum(map(Counter, part.runs.values()), Counter())
             waiting = sum(count for name, count in part.waiting.items() if queue in {None, name})
-            points.append(ActivityPoint(at, dict(runs), waiting if part.waiting else None))
+            sampled_waiting = waiting if part.waiting else None
+            points.append(ActivityPoint(at, dict(runs), sampled_waiting))
 
         names = sorted(total.runs, key=lambda name: (-sum(total.runs[name].values()), name))
         tasks = [TaskTotals(name, total.runs[name], total.runtime_s.get(name, 0)) for name in names]

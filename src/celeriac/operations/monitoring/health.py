@@ -172,7 +172,9 @@ class HealthOperations:
         if has_scheduler is None:
             return []
 
-        own = [e for e in (schedules.list() if entries is None else entries) if not str(e.name).startswith("celery.")]
+        if entries is None:
+            entries = schedules.list()
+        own = [each for each in entries if not str(each.name).startswith("celery.")]
         active = needing_scheduler(own)
         overdue = {
             str(each.name): f"due at {_time(each.overdue_since.timestamp())}" for each in own if each.overdue_since
@@ -208,7 +210,7 @@ class HealthOperations:
         ids = [task_id for task_id in tasks if task_id not in self._succeeded]
 
         are_kept = ids and connections.app.conf["task_keep_failures"] and connections.broker().failures is not None
-        failed = set(connections.letters(ids) if are_kept else ())
+        failed = set(connections.letters(ids)) if are_kept else set()
 
         latest = cache(lambda: _runs_by_task(self._workers.records()))
         for record in filter(None, connections.records(ids)):
@@ -243,7 +245,10 @@ class HealthOperations:
         if now - storm.first_error_at < _BRIEF_S:
             return storm.retries > _BRIEF_RETRIES_MAX
         broker = self._connections.broker()
-        if now - storm.last_run_at < _BRIEF_S or broker.admin is None or not broker.facts.admin_sees_all:
+        if now - storm.last_run_at < _BRIEF_S:
+            return True
+        can_see_retries = broker.admin is not None and broker.facts.admin_sees_all
+        if not can_see_retries:
             return True
         return any(each.waiting or each.running for each in self._queues.list(periodic=True))
 
@@ -336,7 +341,9 @@ class HealthOperations:
             if recent.total() >= _FAILURES_MIN:
                 ends_at = [now - _RECENT_S - index * part_s for index in range(_BASELINE_PARTS)]
                 usual_rate = median(_kept(store, at, part_s).per_s for at in ends_at)
-            amount = f"{'at least ' if recent.total() >= _SAMPLE_MAX else ''}{recent.total():,}"
+            amount = f"{recent.total():,}"
+            if recent.total() >= _SAMPLE_MAX:
+                amount = f"at least {amount}"
         else:
             recent = Counter[str]()
             earlier = 0
@@ -425,7 +432,9 @@ def _kept(store: FailureStore, until_at: float, span_s: float) -> _Failures:
 
 
 def _listed(items: Sequence[str]) -> str:
-    return ", ".join(items[:_NAMED_MAX]) + (f" and {len(items) - _NAMED_MAX:,} more" if items[_NAMED_MAX:] else "")
+    shown = ", ".join(items[:_NAMED_MAX])
+    more = len(items) - _NAMED_MAX
+    return f"{shown} and {more:,} more" if more > 0 else shown
 
 
 def _long_run(run: LongRun) -> str:

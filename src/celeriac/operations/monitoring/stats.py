@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Literal, get_args
 
 from msgspec import Struct
@@ -18,18 +18,18 @@ SortOrder = Literal[
     "time", "runs", "failures", "retries", "discarded", "wait-p50", "wait-p95", "p50", "p95", "cpu", "memory"
 ]
 
-_SORT_FIELDS: Mapping[SortOrder, str] = {
-    "time": "run_total_s",
-    "runs": "runs",
-    "failures": "failures",
-    "retries": "retries",
-    "discarded": "discarded",
-    "wait-p50": "wait_p50_s",
-    "wait-p95": "wait_p95_s",
-    "p50": "run_p50_s",
-    "p95": "run_p95_s",
-    "cpu": "cpu_s",
-    "memory": "memory_growth_bytes",
+_SORT_KEYS: Mapping[SortOrder, Callable[[RunStats], float | None]] = {
+    "time": lambda stats: stats.run_total_s,
+    "runs": lambda stats: stats.runs,
+    "failures": lambda stats: stats.failures,
+    "retries": lambda stats: stats.retries,
+    "discarded": lambda stats: stats.discarded,
+    "wait-p50": lambda stats: stats.wait_p50_s,
+    "wait-p95": lambda stats: stats.wait_p95_s,
+    "p50": lambda stats: stats.run_p50_s,
+    "p95": lambda stats: stats.run_p95_s,
+    "cpu": lambda stats: stats.cpu_s,
+    "memory": lambda stats: stats.memory_growth_bytes,
 }
 _PERIODS: Mapping[Period, tuple[int, int]] = {"5m": (60, 5), "1h": (60, 60), "24h": (3600, 24), "7d": (6 * 3600, 28)}
 """The seconds of one point, and the number of points."""
@@ -188,10 +188,10 @@ def _intervals(period: Period) -> tuple[int, range]:
 
 
 def _sorted(rows: Mapping[str, Summary], sort: SortOrder) -> list[RunStats]:
-    if sort not in _SORT_FIELDS:
+    if sort not in _SORT_KEYS:
         raise InvalidArgument("sort", f"expected one of {', '.join(get_args(SortOrder))}, not {sort!r}")
     found = [_stats_of(name, rows[name]) for name in sorted(rows)]
-    return sorted(found, key=lambda stats: getattr(stats, _SORT_FIELDS[sort]) or 0, reverse=True)
+    return sorted(found, key=lambda stats: _SORT_KEYS[sort](stats) or 0, reverse=True)
 
 
 def _stats_of(name: str, summary: Summary) -> RunStats:

@@ -13,6 +13,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from enum import Enum, auto
 from typing import Literal, NamedTuple
 
 import msgspec
@@ -141,14 +142,22 @@ def _digest(*parts: str) -> str:
     return hashlib.sha256(msgspec.json.encode(parts)).hexdigest()[:32]
 
 
+class _Holder(Enum):
+    """Who has a lease, by what the store has last said."""
+
+    UNKNOWN = auto()
+    """The store has never answered."""
+    THIS_PROCESS = auto()
+    OTHER_PROCESS = auto()
+
+
 class _Announcer:
     """The lease and the record of one destination."""
 
     def __init__(self, channel: WarningChannel, state: StateConnection, app_name: str, lease_s: float) -> None:
         self._channel = channel
         self._state = state
-        self._is_holder: bool | None = None
-        """What the store has last said, or None if it never has."""
+        self._holder = _Holder.UNKNOWN
         self._record = _Record(new_seed())
         self._unrecorded: list[Announcement] = []
         self._app_name = app_name
@@ -161,19 +170,23 @@ class _Announcer:
     def hold(self, extra_s: float = 0.0) -> bool:
         """Take or renew the lease. Return False if another process has it, or had it when the store last worked."""
         ttl_s = self._lease_s + extra_s
+        was_held = self._holder is _Holder.THIS_PROCESS
         try:
             store = self._state.open(_NEEDED_BY)
-            is_renewed = self._is_holder and store.compare_and_set(self._lease_key, self._token, self._token, ttl_s)
-            self._is_holder = is_renewed or store.add_if_absent(self._lease_key, self._token, ttl_s)
+            is_renewed = was_held and store.compare_and_set(self._lease_key, self._token, self._token, ttl_s)
+            is_held = is_renewed or store.add_if_absent(self._lease_key, self._token, ttl_s)
         except CeleriacError as exc:
             self._log_error("warnings_not_shared", f"The state store cannot record who announces warnings: {exc}")
-            if self._is_holder is None:  # in an outage it may be the only process; without the right to write it is not
+            if self._holder is _Holder.UNKNOWN:
+                # In an outage it may be the only process; without the right to write it is not.
                 return isinstance(exc, BackendUnavailable)
-        else:
-            self._log_error.clear("warnings_not_shared")
-            if self._unrecorded:
-                self._update_record()
-        return bool(self._is_holder)
+            return was_held
+
+        self._holder = _Holder.THIS_PROCESS if is_held else _Holder.OTHER_PROCESS
+        self._log_error.clear("warnings_not_shared")
+        if self._unrecorded:
+            self._update_record()
+        return is_held
 
     def release(self) -> None:
         """Give the lease up, if this process has it. Raises the errors of the state store."""
@@ -182,7 +195,9 @@ class _Announcer:
     def announce(self, checks: Sequence[_Check]) -> None:
         """Send what has changed. What cannot be delivered is tried again after the next check."""
         self._update_record()
-        while (change := next(_changes(checks, self._record), None)) and self.hold(extra_s=_SEND_S):
+        while change := next(_changes(checks, self._record), None):
+            if not self.hold(extra_s=_SEND_S):
+                return
             announcement = self._announcement(change, self._record)
             is_sent = self._send(announcement)
             if is_sent:

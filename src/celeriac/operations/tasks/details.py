@@ -217,7 +217,9 @@ class TaskOperations:
             if record is not None and (name := self._connections.decode(record).name):
                 return str(name)
         found = self._connections.letters([task_id]).get(task_id) or self._search(task_id)
-        return found.message.task if found.message is not None and found.message.id == task_id else None
+        if found.message is None or found.message.id != task_id:
+            return None
+        return found.message.task
 
     def _search(self, task_id: str) -> Reason:
         broker = self._connections.broker()
@@ -226,7 +228,10 @@ class TaskOperations:
 
         if broker.admin is not None and state in {None, FAILURE}:  # a failed task may be a dead letter
             explainer = self._explainer(broker, task_id)
-            reason = explainer.explain(None, None) if state is None else explainer.find_message() or reason
+            if state is None:
+                reason = explainer.explain(None, None)
+            else:
+                reason = explainer.find_message() or reason
             if reason.kind == "suspended":
                 reason = replace(reason, text=reason.text + self._about_called(broker, task_id))
         if reason.message is not None:
@@ -285,6 +290,8 @@ class TaskOperations:
         if call is None:
             call = _Call(name=self._name_in_earlier_step(task_id, reason) or explained.name)
 
+        state = _live_state(reason) or recorded_state(record, last_run) or explained.state or PENDING
+        is_unknown = reason.kind == "not_found" and not runs
         return TaskDetails(
             id=task_id,
             name=call.name,
@@ -292,12 +299,12 @@ class TaskOperations:
             args=call.args,
             kwargs=call.kwargs,
             parent_id=call.parent_id,
-            state=_live_state(reason) or recorded_state(record, last_run) or explained.state or PENDING,
+            state=state,
             why=reason,
             progress=self._connections.progress(task_id, record),
             result=None if record is None else result_text(self._connections, record),
             attempts=[_attempt(number, run) for number, run in enumerate(runs, 1)],
-            sent_at=None if reason.kind == "not_found" and not runs else created_at(task_id),
+            sent_at=None if is_unknown else created_at(task_id),
             running=None if active is None else current_run(self._connections, active),
             is_group=explained.is_group,
             journal=self.journal(task_id),
@@ -352,7 +359,8 @@ class TaskOperations:
                 return False
             if found.why.kind == "not_found" and self._connections.broker().facts.admin_sees_all:
                 raise NotFound("task_id", f"task {task_id} is not known: {found.why.text}")
-            if (task := app.tasks.get(found.name or "")) is not None and not task._celeriac.policy.is_durable:
+            task = app.tasks.get(found.name or "")
+            if task is not None and not task._celeriac.policy.is_durable:
                 raise InvalidArgument("task_id", f"{found.name} is not a durable task, so it cannot receive events")
 
         try:
@@ -374,7 +382,8 @@ class TaskOperations:
             OperationalError: Its worker did not answer in time.
         """
         active = self._running(task_id, timeout_s, "stacks need")
-        return read_stack(self._connections, active, STACK_TIMEOUT_S if timeout_s is None else timeout_s)
+        answer_timeout_s = STACK_TIMEOUT_S if timeout_s is None else timeout_s
+        return read_stack(self._connections, active, answer_timeout_s)
 
     def terminate_and_keep(self, task_id: str, *, timeout_s: float | None = None) -> None:
         """Stop a running task without revoking it. It fails with `Terminated`, and is kept as a dead letter for a retry.
@@ -390,7 +399,8 @@ class TaskOperations:
             OperationalError: Its worker did not answer in time.
         """
         active = self._running(task_id, timeout_s, "terminating needs")
-        terminate_and_keep(self._connections, active, STACK_TIMEOUT_S if timeout_s is None else timeout_s)
+        answer_timeout_s = STACK_TIMEOUT_S if timeout_s is None else timeout_s
+        terminate_and_keep(self._connections, active, answer_timeout_s)
 
     def _running(self, task_id: str, timeout_s: float | None, what_needs: str) -> ActiveTask:
         broker = self._connections.broker()

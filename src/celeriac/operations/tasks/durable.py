@@ -127,7 +127,8 @@ class DurableOperations:
         """
         _refuse_empty(task=task, queue=queue, search=search, awaits=awaits)
         calls = CallMatcher(self._connections, search)
-        queue = queue and self._connections.queue_name(queue)
+        if queue:
+            queue = self._connections.queue_name(queue)
 
         def compare(found: DurableTask, journal: Journal) -> Match:
             if found.wait is None or journal.wait is None or queue not in {None, found.queue}:
@@ -267,8 +268,11 @@ def _describe_wait(journal: Journal, wait: Wait) -> DurableWait:
     begun = None if wait.kind == "retry" else journal.open_steps.get(wait.key)
     since_at = wait.since_at if begun is None else begun.started_at
 
-    waits_for_members = begun is not None and wait.kind == "call" and wait.until_at == begun.until_at
-    until_at = rules.chosen_deadline(begun) if begun is not None and waits_for_members else wait.until_at
+    until_at = wait.until_at
+    if begun is not None:
+        waits_for_members = wait.kind == "call" and wait.until_at == begun.until_at
+        if waits_for_members:
+            until_at = rules.chosen_deadline(begun)
     return DurableWait(kind=wait.kind, step=wait.key, events=wait.events, since_at=since_at, until_at=until_at)
 
 

@@ -199,12 +199,14 @@ class TaskList:
     def count(self, tab: Tab, selection: TaskFilter) -> TaskCount:
         """Count the matching tasks of a tab. Unless a store knows their number, it counts one page of 1,000."""
         selection = self._checked(tab, selection)
-        if selection == TaskFilter(queue=selection.queue) and (known := self._known_count(tab, selection)):
+        is_only_by_queue = selection == TaskFilter(queue=selection.queue)
+        if is_only_by_queue and (known := self._known_count(tab, selection)):
             return known
         if tab == "failed" and self._connections.broker().failures is not None:
             summary = self._failures.groups(_failure_filter(selection), scanned_max=EXAMINED_MAX)
             count = sum(group.count for group in summary.groups)
-            return TaskCount(count, "at_least" if summary.partial or summary.unreadable else "exact")
+            may_be_more = summary.partial or summary.unreadable
+            return TaskCount(count, "at_least" if may_be_more else "exact")
         return _count_of(self.page(tab, selection, limit=COUNTED_MAX))
 
     def count_by(self, tab: Tab, selection: TaskFilter, by: str | None = None) -> ValueCounts:
@@ -241,7 +243,9 @@ class TaskList:
             if value is not None and tab not in _TABS_OF_FIELDS.get(name, (tab,)):
                 raise InvalidArgument(name, f"the tab {tab} cannot be filtered by it; leave it out")
         self._connections.search(selection.search)  # so that every tab refuses the same words in the same way
-        return replace(selection, queue=selection.queue and self._connections.queue_name(selection.queue))
+        if not selection.queue:
+            return selection
+        return replace(selection, queue=self._connections.queue_name(selection.queue))
 
     def _queue_counts(self, selection: TaskFilter) -> list[QueueCounts]:
         found = self._queues.list(selection.queue or ())
@@ -409,7 +413,15 @@ def _compare_running(row: ListedTask, message: Message | None, selection: TaskFi
 
 
 def _failure_filter(selection: TaskFilter) -> FailureFilter:
-    return FailureFilter(**{name: getattr(selection, name) for name in FailureFilter.__struct_fields__})
+    return FailureFilter(
+        queue=selection.queue,
+        task=selection.task,
+        search=selection.search,
+        error=selection.error,
+        group=selection.group,
+        since=selection.since,
+        until=selection.until,
+    )
 
 
 def _part_of(whole: TaskPage, limit: int, cursor: str | None) -> TaskPage:
@@ -425,7 +437,8 @@ def _page_until(tasks: Sequence[ListedTask], next_at: float | None, unreadable: 
 
 
 def _count_of(page: TaskPage) -> TaskCount:
-    return TaskCount(len(page.tasks), "exact" if page.is_last and not page.unreadable else "at_least")
+    is_complete = page.is_last and not page.unreadable
+    return TaskCount(len(page.tasks), "exact" if is_complete else "at_least")
 
 
 def _listed(call: TaskMessage, state: str) -> ListedTask:
@@ -465,13 +478,20 @@ def listed_running(task: ActiveTask) -> ListedTask:
 def _listed_suspended(task: DurableTask) -> ListedTask:
     assert task.message is not None
     assert task.wait is not None
-    row = _listed(task.message, REVOKED if task.is_revoked else SUSPENDED)
+    state = REVOKED if task.is_revoked else SUSPENDED
+    row = _listed(task.message, state)
     return replace(row, at=task.wait.since_at, due_at=task.wait.until_at, detail=task.wait.text)
 
 
 def _listed_letter(letter: DeadTask) -> ListedTask:
-    state = FAILURE if letter.failed else "DEAD"
-    row = _listed(letter.message, "PARKED" if letter.parked else state)
+    if letter.parked:
+        state = "PARKED"
+    elif letter.failed:
+        state = FAILURE
+    else:
+        state = "DEAD"
+
+    row = _listed(letter.message, state)
     return replace(row, at=letter.buried_at, detail=letter.reason, worker=letter.worker)
 
 

@@ -124,7 +124,8 @@ class ResultOperations:
             meta = self._connections.decode(record)
         except (DecodeError, SecurityError) as exc:
             return TaskStatus(task_id, record.state, unreadable=str(exc), content_type=record.content_type)
-        return TaskStatus(task_id, meta.status, meta.result, str(meta.traceback) if meta.traceback else None)
+        traceback = str(meta.traceback) if meta.traceback else None
+        return TaskStatus(task_id, meta.status, meta.result, traceback)
 
     def _of_group(self, group_id: str, saved: Record) -> TaskStatus:
         try:

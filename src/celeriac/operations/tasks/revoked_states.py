@@ -47,7 +47,9 @@ def finish_revoked(app: AppLike, ids: Sequence[str]) -> list[str]:
     broker = app._celeriac.producer.broker()
     results = app._celeriac.result_consumer
     backend = _shared_backend(results)
-    if backend is None or not (can_revoke_waiting(broker) and broker.facts.admin_sees_all):
+    if backend is None:
+        return []
+    if not (can_revoke_waiting(broker) and broker.facts.admin_sees_all):
         return []
 
     records = zip(ids, backend.read(ids), strict=True)

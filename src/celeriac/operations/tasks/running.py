@@ -35,7 +35,7 @@ class CurrentRun(Struct, frozen=True, kw_only=True):
 
     def as_dict(self) -> dict[str, Any]:
         """Return the run as data for JSON."""
-        process = {name: getattr(self.task, name) for name in ("worker", "pid", "started_at")}
+        process = {"worker": self.task.worker, "pid": self.task.pid, "started_at": self.task.started_at}
         return process | {"running_s": self.running_s, "log": list(map(asdict, self.log)), "log_note": self.log_note}
 
 
@@ -55,7 +55,8 @@ def current_run(connections: Connections, task: ActiveTask) -> CurrentRun:
     """Ask the worker of a running task for its log lines."""
     # Celery's workers know this command too, so a page that repeats it puts no errors into their logs.
     answer = _ask(connections, task.worker, "query_task", {"ids": [task.id]}, _LOG_TIMEOUT_S)
-    state, info = (answer.get(task.id) if isinstance(answer, dict) else None) or (None, None)
+    entry = answer.get(task.id) if isinstance(answer, dict) else None
+    state, info = entry or (None, None)
 
     log: Sequence[LogLine] = ()
     if state != "active":
@@ -96,9 +97,10 @@ def terminate_and_keep(connections: Connections, task: ActiveTask, timeout_s: fl
     if answer is msgspec.UNSET:
         raise OperationalError(f"the worker {task.worker} did not answer within {timeout_s:g} s; it may still do so")
     if isinstance(answer, dict) and "error" in answer:
-        is_unknown = "KeyError" in str(answer["error"])
-        text = f"the worker {task.worker} cannot keep a terminated task: {_UNSUPPORTED}"
-        raise NotImplementedError(text if is_unknown else str(answer["error"]))
+        error = str(answer["error"])
+        if "KeyError" in error:  # the reply to an unknown command
+            raise NotImplementedError(f"the worker {task.worker} cannot keep a terminated task: {_UNSUPPORTED}")
+        raise NotImplementedError(error)
     if not_terminated([task.id], [answer]):
         raise NotFound("task_id", f"task {task.id} has just ended")
 

@@ -75,8 +75,8 @@ class Matcher:
         selection = selection or WaitingFilter()
         if selection.state is not None and selection.state not in get_args(WaitingState):
             raise InvalidArgument("state", f"expected ready or delayed, not {selection.state!r}")
-        for name in ("task", "search"):  # an empty variable in a script must not select everything
-            if (text := getattr(selection, name)) is not None and not text.strip():
+        for name, text in (("task", selection.task), ("search", selection.search)):
+            if text is not None and not text.strip():  # an empty variable in a script must not select everything
                 raise InvalidArgument(name, "it is empty; leave it out to select all tasks")
         self.state: WaitingState | None = selection.state
         self._has_timers = not isinstance(selection, DelayedFilter)
@@ -138,8 +138,14 @@ class _WaitingAction(BulkAction):
         self._connections = connections
         self._queue = queue
         self._backlog = connections.backlog()
-        self._ids = None if isinstance(selection, WaitingFilter) else distinct_ids(selection)
-        self._matches = Matcher(connections, selection if isinstance(selection, WaitingFilter) else None)
+
+        self._ids: list[str] | None
+        if isinstance(selection, WaitingFilter):
+            self._ids = None
+            self._matches = Matcher(connections, selection)
+        else:
+            self._ids = distinct_ids(selection)
+            self._matches = Matcher(connections, None)
         if self.makes_ready and self._matches.state == "ready":
             raise InvalidArgument("state", "only delayed tasks can be run now; leave it out")
         self._state: WaitingState | None = "delayed" if self.makes_ready else self._matches.state
@@ -160,7 +166,8 @@ class _WaitingAction(BulkAction):
             scan.count_tasks(resumed)
             scan.warnings.update([_LEFT_OVER] * len(resumed))
 
-        if is_first_step and self._ids is not None and len(scan.wanted) <= _SOUGHT_MAX:
+        has_few_ids = self._ids is not None and len(scan.wanted) <= _SOUGHT_MAX
+        if is_first_step and has_few_ids:
             go_on: str | _Next = self._seek_wanted(scan)
         else:
             go_on = self._scan_on(scan)
@@ -188,7 +195,9 @@ class _WaitingAction(BulkAction):
         """Visit the next part of the queue. Return the broker's cursor for the part after it, if the pass goes on."""
         cursor = self._visit(scan, self._state, scan.at.cursor)
         has_found_all = self._ids is not None and not scan.wanted
-        return _Next.END_OF_PASS if cursor is None or has_found_all else cursor
+        if cursor is None or has_found_all:
+            return _Next.END_OF_PASS
+        return cursor
 
     def _visit(self, scan: _Scan, state: WaitingState | None, cursor: str | None) -> str | None:
         """Change or count the selected messages in one part of the queue, and return the broker's next cursor."""
@@ -219,7 +228,8 @@ class _WaitingAction(BulkAction):
         """Return what becomes of any message in the queue."""
         if not self._is_selected(scan, view):
             return "keep"
-        if scan.at.passes == 1 and not scan.dry_run and self._goes_last(view):
+        may_postpone = scan.at.passes == 1 and not scan.dry_run
+        if may_postpone and self._goes_last(view):
             scan.postponed.append(view)
             return "keep"
         return self._rewrite(view.message, scan.warnings)
@@ -371,7 +381,8 @@ class Flatten(_WaitingAction):
 
     def _rewrite(self, message: Message, warnings: Counter[str]) -> Message | Literal["keep"]:
         flattened = without_lane(message)
-        warnings.update([_UNORDERED] if message.ordered else ())
+        if message.ordered:
+            warnings[_UNORDERED] += 1
         return "keep" if flattened is message else flattened
 
 
@@ -410,8 +421,9 @@ class Delete(_WaitingAction):
         return super().step(cursor, dry_run=dry_run)
 
     def _goes_last(self, view: ScannedMessage) -> bool:
-        # It holds up its lane. Without it, workers would start the tasks behind it before they are deleted.
-        return view.message.ordered and view.state == "delayed" and (self._ids is None or len(self._ids) > 1)
+        # Without a task that holds up its lane, workers would start the tasks behind it before they are deleted.
+        holds_up_lane = view.message.ordered and view.state == "delayed"
+        return holds_up_lane and (self._ids is None or len(self._ids) > 1)
 
     def _rewrite(self, message: Message, warnings: Counter[str]) -> Message | Literal["keep", "delete"]:
         if self._queue == DELETING_QUEUE:  # `_resume` empties it

@@ -80,10 +80,12 @@ class RateMeter:
             since = max(now - _GAP_MAX_S, self._depths.forgotten_at)
             samples = [each for each in self._samples.get(depth.queue, ()) if each.at >= since]
 
-            if not samples or is_forced or now >= samples[-1].next_at:
+            needs_sample = not samples or is_forced or now >= samples[-1].next_at
+            if needs_sample:
                 measure = QueueMeasure(depth.ready + depth.delayed, None, None)
                 if backlog is not None and measure.waiting:
-                    measure = backlog.measure(depth.queue, samples[-1].measure.mark if samples else None)
+                    last_mark = samples[-1].measure.mark if samples else None
+                    measure = backlog.measure(depth.queue, last_mark)
                 elif depth.is_estimate:
                     return _rates(samples)
                 samples = [each for each in samples[:-1] if now - each.at < _WINDOW_S] + samples[-1:]
@@ -98,7 +100,7 @@ def _rates(samples: Sequence[_Sample]) -> Rates:
         return Rates()
 
     arrivals = [*takewhile(lambda count: count is not None, (each.measure.arrived for each in samples[:0:-1]))]
-    first = samples[-len(arrivals) - 1 if arrivals else 0]
+    first = samples[-len(arrivals) - 1] if arrivals else samples[0]
     last = samples[-1]
 
     span_s = last.at - first.at

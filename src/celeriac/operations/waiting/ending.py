@@ -199,4 +199,5 @@ def _free_places(messages: Sequence[Message], store: AtomicKvStore) -> None:
 
 def links_key(message: Message) -> tuple[str, bytes]:
     """Tell apart the messages of one id. Each call of a durable task may have another workflow and another caller."""
-    return message.id, message.body if is_durable(message) else b""
+    body = message.body if is_durable(message) else b""
+    return message.id, body

@@ -158,8 +158,9 @@ class LimitOperations:
     def _limits_of_tasks(self) -> Iterator[tuple[str, SharedLimit]]:
         policies = [task._celeriac.policy for _, task in sorted(self._app._celeriac.load_tasks().items())]
         for policy in policies:
-            for limit in () if policy.limits is None else policy.limits.shared:
-                yield policy.name, limit
+            if policy.limits is not None:
+                for limit in policy.limits.shared:
+                    yield policy.name, limit
         if durable_tasks := {policy.name for policy in policies if policy.is_durable}:
             yield from ((task, limit) for task, limit in self._table().step_limits() if task in durable_tasks)
 

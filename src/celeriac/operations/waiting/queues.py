@@ -251,7 +251,8 @@ class QueueOperations:
             raise InvalidArgument("state", f"expected one of {', '.join(get_args(MessageState))}, not {state!r}")
         wanted = listing_limit(limit)
 
-        if not force and state in (None, "ready") and self._connections.admin().peek_reorders(queue):
+        lists_ready = state in (None, "ready")
+        if not force and lists_ready and self._connections.admin().peek_reorders(queue):
             raise NotImplementedError(
                 f"listing the tasks of queue {queue!r} would move them to its end; allow that with force=True"
             )
@@ -262,7 +263,8 @@ class QueueOperations:
         while True:
             read = self._connections.admin().peek(queue, size, state)
             views = without_spent_timers(self._connections.app, read)[:wanted]
-            if len(views) == wanted or len(read) < size or size == size_max:
+            can_read_more = len(read) >= size and size != size_max
+            if len(views) == wanted or not can_read_more:
                 return describe_waiting(self._connections, views)
             size = min(size * 4, size_max)
 
@@ -369,7 +371,11 @@ class QueueOperations:
     def oldest_age_s(self, counts: QueueCounts) -> float | None:
         """Return `QueueStats.oldest_age_s` for a queue from `list`."""
         age = self.age(counts) if counts.ready else None
-        return None if age is None or (age.is_lower_bound and age.seconds < _WATCHED_MIN_S) else age.seconds
+        if age is None:
+            return None
+
+        is_watched_too_briefly = age.is_lower_bound and age.seconds < _WATCHED_MIN_S
+        return None if is_watched_too_briefly else age.seconds
 
     def _runs_per_s(self) -> Mapping[str, float]:
         """Return the recent runs by queue from the task history, which sees the tasks that pass between two samples."""
@@ -378,7 +384,8 @@ class QueueOperations:
         span_s = _HISTORY_STEP_S * _HISTORY_STEPS
         with suppress(CeleriacError, NotImplementedError):  # the history is optional
             for at, activity in self._connections.history().activity(_HISTORY_STEP_S, until_at - span_s).items():
-                runs.update(activity.runs_by_queue if at < until_at else {})
+                if at < until_at:
+                    runs.update(activity.runs_by_queue)
         return {queue: count / span_s for queue, count in runs.items()}
 
     def can_search(self) -> bool:
@@ -528,7 +535,8 @@ class QueueOperations:
             yield ScanStep(views, step.cursor, step.passed + len(step.messages) - len(live))
             if (cursor := step.cursor) is None:
                 return
-            size = STEP_SIZE if step.messages or step.passed else size
+            if step.messages or step.passed:
+                size = STEP_SIZE
 
     def moving(self, queue: str, selection: str | Sequence[str] | WaitingFilter, *, to: str) -> BulkAction:
         """Return the action that moves waiting tasks, given by ids or by a filter, from `queue` to the queue `to`.
@@ -691,7 +699,10 @@ class QueueOperations:
         """
         queue = self._connections.queue_name(queue)
         admin = self._connections.admin()
-        count = self._purge_and_end(queue) if self.can_search() and queue != DELETING_QUEUE else admin.purge(queue)
+        if self.can_search() and queue != DELETING_QUEUE:
+            count = self._purge_and_end(queue)
+        else:
+            count = admin.purge(queue)
         record_purge(self._connections.app, admin, queue)
         self._connections.depths.forget()
         return count

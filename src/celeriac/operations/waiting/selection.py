@@ -114,7 +114,8 @@ def select_lanes(connections: Connections, text: str) -> LaneSelection:
         return LaneSelection(connections, [text], key={}, label=text)
     words = Search(text, field="key")
     key = dict(words.values)
-    if words.has_plain_words or not key or len(key) < len(words.values):
+    is_key = not words.has_plain_words and key and len(key) == len(words.values)
+    if not is_key:
         raise InvalidArgument("key", f"{_EXPECTED}, not {text[:100]!r}")
     return _lanes_of_key(connections, key, text)
 

@@ -101,7 +101,10 @@ class _Membership:
         head = head_of(message)
         if block_of(head.id) in self._blocks or head.group == self._task_id:
             return True
-        request = request_of(message, self._formats) if head.linked or head.group else None
+        if not (head.linked or head.group):
+            return False
+
+        request = request_of(message, self._formats)
         if request is None:
             return False
         place = place_of(head, request)

@@ -183,7 +183,8 @@ def _remove_internal(tasks: dict[str, _Task], kept_id: str) -> None:
     for task in tasks.values():
         if task.parent_id in internal:
             task.parent_id = internal[task.parent_id].parent_id
-        task.after = {each for key in task.after for each in (internal[key].after if key in internal else {key})}
+        before_internal = {each for key in task.after if key in internal for each in internal[key].after}
+        task.after = (task.after - internal.keys()) | before_internal
 
 
 def _read_stored_states(connections: Connections, tasks: Sequence[_Task]) -> None:
@@ -301,7 +302,8 @@ class _Collector:
         except NotImplementedError:
             return
         for depth in admin.depth_up_to((), CountLimits.each(1)):
-            if (depth.ready or depth.delayed or depth.claimed) and self._connections.broker().facts.admin_sees_all:
+            has_messages = depth.ready or depth.delayed or depth.claimed
+            if has_messages and self._connections.broker().facts.admin_sees_all:
                 for state in ("delayed", "ready", "claimed"):
                     views = admin.peek(depth.queue, _MESSAGES_MAX, state)
                     yield from map(_found_queued, without_spent_timers(self._connections.app, views))
@@ -388,8 +390,12 @@ def _resolve_edges(tasks: dict[str, _Task]) -> None:
         members[group_id] -= later
 
     for task in tasks.values():
-        after = {each for key in task.after for each in ({key} if key in tasks else members[key])}
-        task.after = (after or ({task.parent_id} if task.parent_id in tasks else set())) - {task.id}
+        after = set[str]()
+        for key in task.after:
+            after |= {key} if key in tasks else members[key]
+        if not after and task.parent_id in tasks:
+            after = {task.parent_id}
+        task.after = after - {task.id}
 
 
 def _columns(tasks: dict[str, _Task]) -> dict[str, int]:

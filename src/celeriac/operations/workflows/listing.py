@@ -273,7 +273,8 @@ class WorkflowOperations:
         return record
 
     def _failed_in_broker(self, task_id: str, record: WorkflowRecord | None) -> Mapping[str, FailedMessage]:
-        return find_failed_messages(self._connections, task_id, "" if record is None else record.end_id)
+        end_id = "" if record is None else record.end_id
+        return find_failed_messages(self._connections, task_id, end_id)
 
     def _failed_steps(
         self, task_id: str, record: WorkflowRecord | None, in_broker: Mapping[str, FailedMessage]
@@ -334,7 +335,9 @@ class WorkflowOperations:
             is_last = position_of(result.id) + 1 == position_of(record.end_id)
             is_over = is_last and self._is_group_done(record)
             return _concluded_end(record, record.end_id, REVOKED, error="") if is_over else None
-        return _concluded_end(record, result.id, REVOKED, EXPIRED_ERROR if self._has_expired(result) else "")
+
+        error = EXPIRED_ERROR if self._has_expired(result) else ""
+        return _concluded_end(record, result.id, REVOKED, error)
 
     def _has_expired(self, result: Record) -> bool:
         with suppress(CeleriacError):  # a pickled result is not read

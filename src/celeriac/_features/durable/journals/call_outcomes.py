@@ -171,7 +171,8 @@ def _put(
     old_member = _Member()
     while (member := _with_outcome(old_member, outcome, settlement)) != old_member:
         data = _encode(app, key, member, is_encrypted=is_encrypted or sealing.is_encrypted(old_data or b""))
-        if store.compare_and_set(key, old_data, data, _SETTLEMENT_S if member.is_closed else _OUTCOME_S):
+        keep_s = _SETTLEMENT_S if member.is_closed else _OUTCOME_S
+        if store.compare_and_set(key, old_data, data, keep_s):
             return
         (old_data,) = store.get_many([key])
         old_member = _readable_member(app, key, old_data)
@@ -180,7 +181,13 @@ def _put(
 def _with_outcome(member: _Member, outcome: MemberOutcome, settlement: StoredSettlement | None) -> _Member:
     """A value is never replaced, and an error only by a value or by the error of a later attempt."""
     old = member.outcome
-    keeps_old = old is not None and (not old.is_error or (outcome.is_error and old.attempt >= outcome.attempt))
+    if old is None:
+        keeps_old = False
+    elif old.is_error:
+        keeps_old = outcome.is_error and old.attempt >= outcome.attempt
+    else:
+        keeps_old = True
+    kept_outcome = old if keeps_old or member.is_closed else outcome
 
     settlements = member.settlements
     if settlement is not None:
@@ -190,7 +197,7 @@ def _with_outcome(member: _Member, outcome: MemberOutcome, settlement: StoredSet
             if (other.attempt, other.message_digest) != (settlement.attempt, settlement.message_digest)
         ]
         settlements = (*others, settlement)[-_SETTLEMENTS_MAX:]
-    return _Member(old if keeps_old or member.is_closed else outcome, settlements, member.is_closed)
+    return _Member(kept_outcome, settlements, member.is_closed)
 
 
 def _are_all_present(store: AtomicKvStore, caller: Caller) -> bool:
@@ -237,7 +244,10 @@ def delete_outcomes(app: AppLike, sent_call: SentCall) -> None:
             for key, data in zip(batch, store.get_many(batch), strict=True):
                 member = _Member(settlements=_readable_member(app, key, data).settlements, is_closed=True)
                 closed_data = _encode(app, key, member, is_encrypted=sealing.is_encrypted(data or b""))
-                (pending if data is None else ended).append((key, closed_data))
+                if data is None:
+                    pending.append((key, closed_data))
+                else:
+                    ended.append((key, closed_data))
 
             store.set_many(ended, _SETTLEMENT_S)
             if pending:  # a member may end right now, and its settlement must not be overwritten

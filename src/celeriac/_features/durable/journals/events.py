@@ -98,9 +98,11 @@ def _send_as_message(stored: StoredJournal, recipient: Recipient, event: Event) 
     sealed = seal(sealing_of(app.conf, stored.encrypts), _PLACE, msgspec.msgpack.encode((recipient, event)))
     event_text = base64.b64encode(sealed).decode("ascii")
 
-    options: dict[str, Any] = {"queue": stored.journal.queue or recipient.queue or _queue_of(app, recipient.task)}
+    queue = stored.journal.queue or recipient.queue or _queue_of(app, recipient.task)
+    served_task = stored.journal.task or recipient.task or ""
+    options: dict[str, Any] = {"queue": queue}
     options["task_id"] = _message_id(recipient.task_id, secrets.randbelow(_SERIAL_END))
-    options["headers"] = ServedTask(stored.journal.task or recipient.task or "").as_headers()
+    options["headers"] = ServedTask(served_task).as_headers()
     if app._celeriac.producer.facts().lanes == "ordered":  # or two children could add a task's events in either order
         options["order_key"] = {"durable_task": recipient.task_id}
 

@@ -72,7 +72,8 @@ def scan_index(app: AppLike, after: bytes = INDEX_PREFIX, limit: int = 500) -> l
     while len(entries) < limit:
         count = limit - len(entries)
         keys = index.scan_sorted((after + b"\0", _INDEX_END), count)
-        for key, value in zip(keys, index.read_sorted(keys) if keys else (), strict=True):
+        values = index.read_sorted(keys) if keys else ()
+        for key, value in zip(keys, values, strict=True):
             if value is not None:  # otherwise its task has just ended
                 entries.append(IndexEntry(key, *msgspec.msgpack.decode(value, type=tuple[str, str])))
         if len(keys) < count:

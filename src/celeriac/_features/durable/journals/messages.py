@@ -49,8 +49,9 @@ class DurableMessages:
         self._messages = [message for message in messages if is_durable(message)]
         self._journals: dict[str, list[StoredJournal]] = {}
         ids = [*{message.id for message in self._messages}]
-        for stored in journals_of(app, ids) if ids else ():
-            self._journals.setdefault(stored.task_id, []).append(stored)
+        if ids:
+            for stored in journals_of(app, ids):
+                self._journals.setdefault(stored.task_id, []).append(stored)
 
     def is_spent(self, message: Message) -> bool:
         """Return whether one of the messages continues a wait that another message has ended."""

@@ -81,7 +81,8 @@ def _mark_accepted(store: AtomicKvStore, key: str) -> CallOffer | None:
 
 
 def _with_call(stored: StoredJournal, offer: CallOffer, journal: Journal) -> Journal | None:
-    if journal.token != offer.token or not journal.is_running or offer.key in journal.open_steps:
+    is_offering_run_active = journal.token == offer.token and journal.is_running
+    if not is_offering_run_active or offer.key in journal.open_steps:
         return None
     stored.read_pages(start=offer.page_count)
     has_ended = offer.key in stored.steps

@@ -355,7 +355,9 @@ class StoredJournal:
 
     def encode_result(self, value: Any, dump: DumpResult | None) -> Payload:
         """Encode the result of the task as its record has it. Raises like `encode`."""
-        return self.encode(value if dump is None else dump(value, self._serializer))
+        if dump is not None:
+            value = dump(value, self._serializer)
+        return self.encode(value)
 
     def encode_error(self, error: BaseException) -> Payload:
         """Encode an error with the details that an ``except`` clause may use. Raises like `encode`."""
@@ -509,9 +511,11 @@ def wake_if_due(stored: StoredJournal) -> None:
 def due_wait(stored: StoredJournal) -> rules.Wait | None:
     """Return the wait of a suspended task if it is over."""
     journal = stored.journal
-    if journal.wait is None or journal.end or rules.delay_s(journal, journal.wait, stored.app._celeriac.times.wall()):
+    if journal.wait is None or journal.end:
         return None
-    return journal.wait
+
+    left_s = rules.delay_s(journal, journal.wait, stored.app._celeriac.times.wall())
+    return None if left_s else journal.wait
 
 
 def wake(app: AppLike, wait: rules.Wait) -> None:
@@ -530,7 +534,8 @@ def revoke_running(app: AppLike, running: Sequence[Message], revoked_ids: set[st
     """Tell the started tasks that a revocation reaches, even if they have no journal yet. Raises like `revoke_journal`."""
     for message in running:
         task = app.tasks.get(message.task)
-        if task is not None and task._celeriac.policy.is_durable and not revoked_ids.isdisjoint(revocable_ids(message)):
+        is_durable_task = task is not None and task._celeriac.policy.is_durable
+        if is_durable_task and not revoked_ids.isdisjoint(revocable_ids(message)):
             revoke_journal(find_stored(app, message.id, message.task), "terminate" if terminate else "cancel")
 
 

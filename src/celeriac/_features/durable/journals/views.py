@@ -139,7 +139,8 @@ class _Texts(Struct, frozen=True):
             (value,) = load_body(payload.data, payload.content_type, accept=_SHOWN_FORMATS)
             if self.hidden is not None:
                 value = self.hidden.in_value(value)
-            if is_error or (failed_members and not isinstance(value, list)):
+            is_one_error = is_error or (failed_members and not isinstance(value, list))
+            if is_one_error:
                 return _error_text(value)
             for member in failed_members:
                 value[member] = _error_text(value[member])
@@ -169,7 +170,9 @@ def _texts_of(stored: StoredJournal, *, is_wanted: bool) -> _Texts:
         return _Texts(is_wanted)
     if hidden.is_all:
         return _Texts(is_wanted, ENCRYPTED_TEXT, hidden)
-    return _Texts(is_wanted, _HIDDEN_TEXT if _may_have_hidden_parameter(app, task, hidden) else None, hidden)
+    if _may_have_hidden_parameter(app, task, hidden):
+        return _Texts(is_wanted, _HIDDEN_TEXT, hidden)
+    return _Texts(is_wanted, None, hidden)
 
 
 def _may_have_hidden_parameter(app: AppLike, name: str, hidden: HiddenArguments) -> bool:
@@ -199,11 +202,14 @@ def read_journal(app: AppLike, task_id: str, *, with_texts: bool = False) -> Jou
     entries |= {key: _open_entry(journal, key, progress, texts) for key, progress in journal.open_steps.items()}
 
     wait = journal.wait
-    is_waiting = wait is not None and rules.delay_s(journal, wait, app._celeriac.times.wall()) > 0
+    awaited_entry = None
+    if wait is not None and rules.delay_s(journal, wait, app._celeriac.times.wall()) > 0:
+        awaited_entry = entries.get(wait.key)
+    task_retry = _retry_of_whole_task(journal)
 
     return JournalView(
         steps=sorted(entries.values(), key=lambda entry: entry.started_at),
-        wait=entries.get(wait.key) if wait is not None and is_waiting else None,
+        wait=awaited_entry,
         events=[
             JournalEvent(
                 event.name, event.at, texts.of_value(event.name, event.payload), texts.of_refusal(event.refusal)
@@ -212,11 +218,19 @@ def read_journal(app: AppLike, task_id: str, *, with_texts: bool = False) -> Jou
         ],
         end=journal.end or None,
         owner=journal.owner,
-        retry_ticket=wait.ticket if wait is not None and wait.kind == "retry" and not wait.key else None,
+        retry_ticket=None if task_retry is None else task_retry.ticket,
         has_expired_steps=stored.has_expired_steps,
         started_at=journal.started_at or None,
         has_later_steps=bool(journal.workflow),
     )
+
+
+def _retry_of_whole_task(journal: Journal) -> rules.Wait | None:
+    """Return the wait if it is for a retry of the body. The wait for the retry of a step has that step's key."""
+    wait = journal.wait
+    if wait is None or wait.kind != "retry":
+        return None
+    return None if wait.key else wait
 
 
 def _recorded_entry(key: str, step: RecordedStep, texts: _Texts) -> JournalEntry:
@@ -236,6 +250,12 @@ def _recorded_entry(key: str, step: RecordedStep, texts: _Texts) -> JournalEntry
 def _open_entry(journal: Journal, key: str, progress: OpenStep, texts: _Texts) -> JournalEntry:
     task_ids = () if progress.sent is None else tuple(islice(chain(*progress.sent.task_ids), _SHOWN_IDS_MAX))
     wait = journal.wait
+    events = wait.events if wait is not None and wait.key == key else ()
+
+    if progress.raised is None:
+        text = texts.of_value(rules.name_of(key), progress.cursor)
+    else:
+        text = texts.of_step(key, progress.raised)
 
     return JournalEntry(
         key,
@@ -244,13 +264,11 @@ def _open_entry(journal: Journal, key: str, progress: OpenStep, texts: _Texts) -
         outcome=None if progress.raised is None else progress.raised.outcome,
         until_at=progress.retry_at or rules.chosen_deadline(progress),
         task_ids=task_ids,
-        events=wait.events if wait is not None and wait.key == key else (),
+        events=events,
         retry=0 if progress.retry_at is None else progress.retries,
         retries=progress.retries,
         has_failed=progress.is_reopened,
-        text=texts.of_value(rules.name_of(key), progress.cursor)
-        if progress.raised is None
-        else texts.of_step(key, progress.raised),
+        text=text,
         left_at=_left_at(journal, progress),
     )
 
@@ -262,10 +280,9 @@ def _left_at(journal: Journal, progress: OpenStep) -> float | None:
     if journal.end:
         return max(journal.ended_at, progress.started_at)  # a sandbox's clock may be ahead of the real one
 
-    wait = journal.wait
-    is_whole_task_retried = wait is not None and wait.kind == "retry" and not wait.key
-    if wait is not None and is_whole_task_retried and progress.is_reopened:
-        return wait.since_at
+    task_retry = _retry_of_whole_task(journal)
+    if task_retry is not None and progress.is_reopened:
+        return task_retry.since_at
     return None
 
 
@@ -278,7 +295,10 @@ def find_journal(app: AppLike, task_id: str, *, with_texts: bool = False) -> Jou
 
 def describe_wait(journal: JournalView | None) -> str:
     """Describe what a durable task waits for, or return an empty string if it does not."""
-    if journal is None or journal.end or (wait := journal.wait) is None:
+    if journal is None or journal.end:
+        return ""
+    wait = journal.wait
+    if wait is None:
         return ""
     until = "" if wait.until_at is None else f" until {moment_at(wait.until_at).isoformat(timespec='seconds')}"
     if wait.events:
