@@ -210,6 +210,7 @@ class BatchBuffer:
             if not call.done():
                 interrupt(error)
                 hard_limit = error if isinstance(error, TimeLimitExit) else None
+        # After a hard limit the body gets only a short time to unwind, and is then left behind.
         await asyncio.wait([call], timeout=None if hard_limit is None else _UNWIND_S)
 
         if not call.done():

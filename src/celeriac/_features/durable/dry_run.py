@@ -49,6 +49,7 @@ def find_replay_problem(stored: StoredJournal, *, timeout_s: float = _TIMEOUT_S)
     except (DecodeError, JournalLost) as error:
         return str(error)
 
+    # The body runs on a daemon thread, which can be left behind if it does not end.
     problem = Future[str | None]()
     threading.Thread(target=lambda: problem.set_result(_replay(task, fields, stored)), daemon=True).start()
     if not wait([problem], timeout_s).done:

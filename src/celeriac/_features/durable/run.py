@@ -613,6 +613,7 @@ class DurableRun:
         children = suspension.children or Children()
         self.writer.use_store(partial(children.register_chords, task.app))
 
+        # The journal keeps the continuation without a delay, for a wakeup. The timer is the same call with one.
         call = as_continuation(next_run_of(task, amend_fields(self.fields, self.run.context)), new_id())
         if suspension.kind == "pause":
             call = as_pause(task, call)

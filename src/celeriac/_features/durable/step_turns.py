@@ -64,6 +64,7 @@ def decide_step(
     index = waits_s.index(max(waits_s))
     wait_s = min(waits_s[index], _WAIT_MAX_S)
 
+    # The step waits in one bucket only, so it leaves all of them first.
     changed = [rules.without_waiter(record, asker) for record in records]
     limit, record = buckets[index]
     if len(rules.waiters_before(record, asker)) >= _WAITERS_MAX:

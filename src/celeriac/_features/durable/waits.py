@@ -125,6 +125,7 @@ class EventCall(WaitCall):
         events = rules.events_for(self._writer.journal, self._converters, sent_until_at)
         event = next(filter(self._accepts, events), None)
 
+        # An event that was committed in time may still be in the broker, and must not be lost to the timeout.
         if event is None and is_due:
             passed_over = {each.id for each in events}
             events = await self._driver.do_io(partial(self._committed_events, until_at))

@@ -165,6 +165,7 @@ class JournalWriter:
                 return journal
 
             self._sync(partial(self.stored.change, apply), ", ".join(steps))
+            # Only what was written is forgotten, because other branches may have added changes meanwhile.
             del self._transitions[: len(transitions)]
             _forget_written(self._open_steps, open_steps)
             _forget_written(self._steps, steps)

@@ -162,6 +162,8 @@ def send_once(
                 _publish_claimed(store, key, rule.for_s, encoded, publish)
                 return message.id
 
+            # Another sender has the key. Its call is the answer once it is sent; while it is only claimed, this one
+            # waits.
             (value,) = store.get_many([key])
             if value is not None and value.startswith(_SENT):
                 if _still_counts(app, store, rule, first_id := value[len(_SENT) :].decode()):

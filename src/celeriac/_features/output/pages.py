@@ -69,6 +69,7 @@ class Pages:
             )
             data = msgspec.msgpack.encode(placed_page)
 
+            # A page that is already there with the same content is this one, from a write whose reply was lost.
             if self._add(data, ttl_s, is_encrypted=page.is_encrypted) or self._get([self._count])[0] == data:
                 self._count += 1
                 self._last = placed_page

@@ -144,6 +144,7 @@ class LetterAction(BulkAction):
         if self._query is not None:
             self._query.unreadable = 0
             letters, following = self._next_matching(self._query, at)
+            # Each step reads all ungrouped letters again, so only the first counts those that are unreadable.
             is_read_again = at.group == _UNGROUPED and at.offset is not None
             unreadable = 0 if is_read_again else self._query.unreadable
         else:

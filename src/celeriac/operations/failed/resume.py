@@ -170,6 +170,7 @@ class _Batch:
 
         self._steps = {letter.message.id: self._read_message(letter) for letter in letters}
         self._chords: dict[str, _Chord] = {}
+        # The body of a chord may be a member of another, so the chords are read level by level.
         level = list(self._steps.values())
         while level:
             level = self._read_chords(level)

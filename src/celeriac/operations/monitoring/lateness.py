@@ -104,6 +104,8 @@ class Lateness:
                 continue
 
             usual_s = None
+            # Without an entry of its own, a task is judged by its usual run time. That is read only for a run past the
+            # floor.
             if _entry_for(setting, task.name) is None:
                 usual_s = usual_run_s(task.name)
                 limit_s = _UNKNOWN_TASK_LIMIT_S if usual_s is None else usual_s * conf["warning_run_factor"]

@@ -183,6 +183,7 @@ class DurableOperations:
             is_last = len(entries) < STEP_SIZE
             journals = read_journals(app, [entry for entry in entries if task in (None, entry.task)])
             keys = {entry.key for entry in entries}
+            # A running task is merged into the batch in whose range its key falls, so that the keys stay in order.
             keys.update(key for key in running if key > after and (is_last or key < entries[-1].key))
             for key in sorted(keys):
                 yield key, journals.get(key) or running.get(key)

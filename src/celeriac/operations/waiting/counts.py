@@ -99,6 +99,7 @@ def _rates(samples: Sequence[_Sample]) -> Rates:
     if len(samples) < 2:
         return Rates()
 
+    # From the newest sample backwards, for as long as the broker has counted the arrivals.
     arrivals = [*takewhile(lambda count: count is not None, (each.measure.arrived for each in samples[:0:-1]))]
     first = samples[-len(arrivals) - 1] if arrivals else samples[0]
     last = samples[-1]

@@ -438,6 +438,7 @@ class QueueOperations:
                 cursor = view.cursor
 
             if not whole and examined >= _EXAMINED_MAX:
+                # A small queue is read to its end, so that its page is not empty while there are matches.
                 if len(tasks) == wanted or sum(self._sizes(queue, None).values()) > READ_WHOLE_MAX:
                     return page(step.cursor)
                 whole = True

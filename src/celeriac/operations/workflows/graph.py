@@ -153,6 +153,7 @@ def build_graph(
 
     total = len(tasks)
     failed = [task.failure for task in tasks.values() if task.failure is not None]
+    # The task itself and the failed steps come first, so that they survive the cut.
     nearest = sorted(tasks.values(), key=lambda task: (task.id != task_id, task.failure is None))
     tasks = {task.id: task for task in nearest[:_TASKS_MAX]}
 

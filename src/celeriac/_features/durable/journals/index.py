@@ -160,6 +160,7 @@ def _scan_prefixes(index: SortedStore, prefixes: Sequence[bytes]) -> Iterator[li
 
         if len(keys) < _KEYS_PER_SCAN:
             return
+        # If the last key has a prefix that is not wanted, the next request skips to the next one that is.
         next_prefix = prefixes[bisect_left(prefixes, keys[-1][:size])]
         start = max(keys[-1] + b"\0", next_prefix)
 

@@ -255,6 +255,7 @@ class StoredJournal:
             sealing.require_key(self._sealing, self._place, self._data)
 
         own_sealing = sealing_of(self.app.conf, self.encrypts) if self._sealing.keys.ring else self._sealing
+        # A new page is written first, so that no journal names a page that does not exist.
         journal = self._paged(journal, own_sealing)
         data = seal(own_sealing, self._place, _encode(journal))
 
