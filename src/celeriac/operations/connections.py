@@ -126,6 +126,7 @@ class Connections:
     def stores(self) -> Sequence[NamedStore]:
         """The broker, the result store and the state store, as far as they differ. Does not connect."""
         found = {self.make_broker().facts.store_id: NamedStore("broker", self.broker, is_needed=True)}
+
         with suppress(ImproperlyConfigured):  # an app need not have a state store
             facts = self.results().facts()
             if facts is not None and not facts.addressed:

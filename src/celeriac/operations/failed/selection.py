@@ -250,6 +250,7 @@ def describe_letter(app: AppLike, letter: DeadLetter) -> DeadTask:
     reason = letter.reason
     if letter.failed and error:
         reason = ": ".join(filter(None, (error.exception, error.text)))
+
     return DeadTask(
         message=message,
         reason=reason,

@@ -198,6 +198,7 @@ class _Announcer:
         while change := next(_changes(checks, self._record), None):
             if not self.hold(extra_s=_SEND_S):
                 return
+
             announcement = self._announcement(change, self._record)
             is_sent = self._send(announcement)
             if is_sent:

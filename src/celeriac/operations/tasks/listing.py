@@ -202,6 +202,7 @@ class TaskList:
         is_only_by_queue = selection == TaskFilter(queue=selection.queue)
         if is_only_by_queue and (known := self._known_count(tab, selection)):
             return known
+
         if tab == "failed" and self._connections.broker().failures is not None:
             summary = self._failures.groups(_failure_filter(selection), scanned_max=EXAMINED_MAX)
             count = sum(group.count for group in summary.groups)

@@ -146,6 +146,7 @@ class _WaitingAction(BulkAction):
         else:
             self._ids = distinct_ids(selection)
             self._matches = Matcher(connections, None)
+
         if self.makes_ready and self._matches.state == "ready":
             raise InvalidArgument("state", "only delayed tasks can be run now; leave it out")
         self._state: WaitingState | None = "delayed" if self.makes_ready else self._matches.state

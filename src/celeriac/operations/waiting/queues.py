@@ -534,6 +534,7 @@ class QueueOperations:
             views = [view for view in live if not (view.attempt and view.message.id in returned)]
             returned.update(view.message.id for view in views if view.attempt)
             yield ScanStep(views, step.cursor, step.passed + len(step.messages) - len(live))
+
             if (cursor := step.cursor) is None:
                 return
             if step.messages or step.passed:
@@ -704,6 +705,7 @@ class QueueOperations:
             count = self._purge_and_end(queue)
         else:
             count = admin.purge(queue)
+
         record_purge(self._connections.app, admin, queue)
         self._connections.depths.forget()
         return count

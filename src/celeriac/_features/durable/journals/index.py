@@ -69,6 +69,7 @@ def scan_index(app: AppLike, after: bytes = INDEX_PREFIX, limit: int = 500) -> l
     """
     index = _required_index(app)
     entries: list[IndexEntry] = []
+
     while len(entries) < limit:
         count = limit - len(entries)
         keys = index.scan_sorted((after + b"\0", _INDEX_END), count)
@@ -76,6 +77,7 @@ def scan_index(app: AppLike, after: bytes = INDEX_PREFIX, limit: int = 500) -> l
         for key, value in zip(keys, values, strict=True):
             if value is not None:  # otherwise its task has just ended
                 entries.append(IndexEntry(key, *msgspec.msgpack.decode(value, type=tuple[str, str])))
+
         if len(keys) < count:
             break
         after = keys[-1]

@@ -300,6 +300,7 @@ def describe_wait(journal: JournalView | None) -> str:
     wait = journal.wait
     if wait is None:
         return ""
+
     until = "" if wait.until_at is None else f" until {moment_at(wait.until_at).isoformat(timespec='seconds')}"
     if wait.events:
         return "waits for " + " or ".join(f'"{name}"' for name in wait.events) + until
