@@ -63,7 +63,8 @@ class BulkAction(ABC):
             preview: The report of `preview`. By default, the action covers the tasks that are there now.
             on_progress: Called after each step with the number of tasks changed so far.
         """
-        return self._steps((preview and preview.cursor) or self.start(), on_progress, dry_run=False)
+        previewed_cursor = None if preview is None else preview.cursor
+        return self._steps(previewed_cursor or self.start(), on_progress, dry_run=False)
 
     def _steps(self, cursor: str | None, on_progress: Callable[[int], object] | None, *, dry_run: bool) -> BulkReport:
         count = 0
@@ -81,7 +82,7 @@ class BulkAction(ABC):
 
 
 def encode_cursor(position: object) -> str:
-    """Return a cursor that holds JSON data, such as a tuple or a struct."""
+    """Return a cursor that holds JSON data, such as ``[1767225600.0,"a"]`` for a tuple. A struct is possible too."""
     return msgspec.json.encode(position).decode()
 
 
@@ -94,14 +95,17 @@ def decode_cursor(cursor: str, kind: type[T]) -> T:
 
 
 def digest_of(name: str) -> str:
-    """Return a short stand-in for an id, of which a cursor can hold thousands."""
+    """Return a short stand-in for an id, such as ``8c4030baf474``, of which a cursor can hold thousands."""
     return blake2b(name.encode(errors="replace"), digest_size=6).hexdigest()
 
 
 def distinct_ids(selection: str | Iterable[object]) -> list[str]:
     """Return one or several task ids without duplicates. Raises InvalidArgument."""
+    if isinstance(selection, str):
+        return [selection]
+
     distinct: dict[str, None] = {}
-    for each in [selection] if isinstance(selection, str) else selection:
+    for each in selection:
         if not isinstance(each, str):
             raise InvalidArgument("selection", f"expected task ids or a filter, not a {type(each).__name__}")
         distinct[each] = None

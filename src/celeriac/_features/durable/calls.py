@@ -105,12 +105,14 @@ class DurableCall(ABC):
         branch = await self._enter()
         self._is_in_handler = self.has_effect and run.branches.is_handling_failure()
         self._is_cleanup = self._is_in_handler or run.branches.is_shielded()
+
         if branch is run.branches.body:
             run.leave_output_place()
         try:
             self._use = run.branches.begin_use(branch, self.name)
         except ValueError as error:
             refuse(ValueError(self.describe(error)))
+
         try:
             self._check_entry()
             await self._check_path()
@@ -124,6 +126,7 @@ class DurableCall(ABC):
                 await run.order.wait_for_turn(self._driver, step.after)
         finally:
             self._leave()
+
         if step.outcome == "value":
             return self._value_of(step)
         raise self._error_of(step)
@@ -150,19 +153,25 @@ class DurableCall(ABC):
             raise RuntimeError(self.describe("hooks and signal receivers cannot make durable calls"))
         if current_step(run) is not None:
             refuse(RuntimeError(self.describe("a step cannot make durable calls; make them in the task's body")))
+
         await self._check_earlier_calls_awaited()
         branch = run.branches.current()
-        if branch is not run.branches.body and (run.uncaught_calls or run.cancelled_calls):
+        is_concurrent = branch is not run.branches.body
+        if is_concurrent and (run.uncaught_calls or run.cancelled_calls):
             await self._driver.settle()  # an earlier call's error may be about to end the body
         run.check_error_classes(branch)
+
         if run.is_ending:
             await run.stop(self._driver)
-        if self.is_wait and (run.running_keys or branch is not run.branches.body):
+
+        if self.is_wait and (run.running_keys or is_concurrent):
             text = "only the body's own thread or asyncio task can wait, and only while no step is running"
             if self.kind == "call":
                 text += "; to run several tasks at once, give one call a group(...) of their signatures"
             refuse(RuntimeError(self.describe(f"{text}; for a deadline, give the wait timeout=")))
-        if (transaction := transactions.opened_since() or run.sessions.around_caller(is_wait=self.is_wait)) is not None:
+
+        transaction = transactions.opened_since() or run.sessions.around_caller(is_wait=self.is_wait)
+        if transaction is not None:
             text = (
                 f"it is called inside {transaction}, which a wait or a retry would roll back while the steps stay "
                 "recorded; open the transaction inside the function of one step"
@@ -200,6 +209,7 @@ class DurableCall(ABC):
             # An earlier run cancelled this call. Wait for the body to do so again, unless its code has changed.
             await self._driver.sleep(step.ended_at - step.started_at + GRACE_S)
             abandoned_step = step
+
         try:
             while step is None or step is abandoned_step:
                 if self.run.is_dry:
@@ -210,7 +220,8 @@ class DurableCall(ABC):
                 step = self._outcome()
         except BaseException as error:
             is_by_body = is_asyncio_cancellation(error) and self.run.run.interrupted_by is None
-            if is_by_body and not self.is_wait and not self.run.is_ending and self._outcome() is None:
+            is_abandoned = is_by_body and not self.is_wait and not self.run.is_ending
+            if is_abandoned and self._outcome() is None:
                 self._keep_open(raised=RecordedStep(self.kind, self._started_at, self.run.now(), "abandoned"))
                 self._warn_if_cut_off()
             raise
@@ -246,6 +257,7 @@ class DurableCall(ABC):
         if is_in_body:
             problem = replay.problem_of_record(self.key, is_in_handler=self._is_in_handler)
             replay.note_call(self.key, is_wait=self.is_wait)
+
         is_work = self._outcome() is None
         if is_work:
             problem = await self._problem_of_work("body" if is_in_body else "branch")
@@ -253,12 +265,14 @@ class DurableCall(ABC):
             problem = await self._problem_of_repeat(is_work=is_work)
         if is_work and not is_in_body and problem is None:
             problem = await self._problem_among_branches()
+
         if problem is not None and self.run.branches.is_handling_failure():  # that error is the likely cause
             error = sys.exc_info()[1]
             text = f"the body has raised {type(error).__name__}, and this call is in its handler; {problem}"
             self._writer.fail(JournalMismatch, self.key, text, cause=error)
         if problem is not None:
             self._writer.fail(JournalMismatch, self.key, problem)
+
         if is_work and is_in_body:
             replay.end()
 
@@ -298,6 +312,7 @@ class DurableCall(ABC):
                 run.warn(
                     f"runs the new step {self.key!r} although recorded steps lie ahead; if it was renamed, it is repeated"
                 )
+
         replay.last_branch_key = None
         return None
 
@@ -364,17 +379,23 @@ class DurableCall(ABC):
             await self._driver.do_io(writer.refresh)
         journal = writer.journal
         run.signals = journal.signals
+
         if journal.revocation == "terminate" and writer.may_write:
             writer.ending = Revoked()
         if run.is_ending:
             await run.stop(self._driver)
-        if journal.revocation and self._is_cleanup and not (run.cancelled_calls or run.has_deferred_cancellation):
+
+        if not journal.revocation:
+            return False
+
+        has_noticed_revocation = run.cancelled_calls or run.has_deferred_cancellation
+        if self._is_cleanup and not has_noticed_revocation:
             run.has_deferred_cancellation = True
             run.warn(
                 f"was revoked, but goes on with {self.key!r}, which is shielded or handles an error; it is cancelled at "
                 "its next other call, so a loop needs one. revoke(terminate=True) ends it at once"
             )
-        return bool(journal.revocation) and self._is_cancellable()
+        return self._is_cancellable()
 
     def _is_cancellable(self) -> bool:
         """Return whether a revocation applies to this call: it is no clean-up, and does not follow a `Cancelled`."""
@@ -391,6 +412,7 @@ class DurableCall(ABC):
         previous_key = self._latest_key() if run.branches.has_others else ""
         run.order.last_key = self.key
         run.note_step_end(self.key)
+
         return RecordedStep(
             self.kind,
             self._started_at,
@@ -471,7 +493,8 @@ def is_done(run: DurableRun, name: str) -> bool:
 
 def is_changed(run: DurableRun, name: str) -> bool:
     """Implement `durable.changed`."""
-    if run.transactions is None or current_step(run) is not None or run.branches.current() is not run.branches.body:
+    is_in_hook_or_step = run.transactions is None or current_step(run) is not None
+    if is_in_hook_or_step or run.branches.current() is not run.branches.body:
         text = (
             "only the body itself can ask durable.changed; ask before the step or the branches, and pass the answer on"
         )

@@ -37,18 +37,24 @@ def find_replay_problem(stored: StoredJournal, *, timeout_s: float = _TIMEOUT_S)
     journal = stored.journal
     if journal.wait is None or journal.end:
         return None
+
     message = journal.wait.messages[0]
     task = stored.app._celeriac.load_tasks().get(message.task)
     if task is None or not task._celeriac.is_durable:
         return f"no durable task is registered as {message.task!r}"
+
     try:
         stored.read_pages()
         fields = decode_request(message, accepted_content(stored.app.conf))
     except (DecodeError, JournalLost) as error:
         return str(error)
+
+    # The body runs on a daemon thread, which can be left behind if it does not end.
     problem = Future[str | None]()
     threading.Thread(target=lambda: problem.set_result(_replay(task, fields, stored)), daemon=True).start()
-    return problem.result() if wait([problem], timeout_s).done else f"its replay has not ended in {timeout_s:g} s"
+    if not wait([problem], timeout_s).done:
+        return f"its replay has not ended in {timeout_s:g} s"
+    return problem.result()
 
 
 def _replay(task: TaskLike, fields: RequestFields, stored: StoredJournal) -> str | None:
@@ -57,6 +63,7 @@ def _replay(task: TaskLike, fields: RequestFields, stored: StoredJournal) -> str
     durable_run = DurableRun(task, run, JournalCopy(stored))
     run.durable = durable_run
     enter_run(run)  # until the thread ends
+
     try:
         if task._celeriac.preload_function is not None:
             task._celeriac.ensure_preloaded()
@@ -70,6 +77,7 @@ def _replay(task: TaskLike, fields: RequestFields, stored: StoredJournal) -> str
     except BaseException as error:  # noqa: BLE001 - whatever a body raises
         if run.retry_calls and durable_run.replay.key_ahead() is None:  # it waits for this retry
             return None
+        problem = f"its replay raises {type(error).__name__}"
         is_secret = hides_all(fields) or task._celeriac.policy.hidden is not None
-        return f"its replay raises {type(error).__name__}" + ("" if is_secret else f": {error!s:.1000}")
+        return problem if is_secret else f"{problem}: {error!s:.1000}"
     return None

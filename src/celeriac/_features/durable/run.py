@@ -131,6 +131,7 @@ class DurableRun:
         self.has_lost_state = False
         self.eager_caller: Caller | None = None
         self.is_dry = isinstance(stored, JournalCopy)
+
         self.writer = JournalWriter(stored, task.name, self._fresh_s(), run)
         self.errors = RecordedErrors(self.writer)
         self.branches = Branches()
@@ -140,10 +141,12 @@ class DurableRun:
         """Set if this run resumes a task that has failed."""
         self.keys = IdempotencyKeys(task.name, stored)
         self.stays = Stays(run, self.writer)
+
         self.limits_lock = threading.Lock()
         """Lets one branch at a time ask for a turn. A conflict between the writes of two buckets can lose one."""
         self.order = EndOrder()
         self.unawaited = UnawaitedCalls()
+
         self.new_steps: list[tuple[str, float]] = []
         self.running_keys: set[str] = set()
         """The keys of the steps whose functions are running."""
@@ -152,6 +155,7 @@ class DurableRun:
         self.revocation_watcher = RevocationWatcher(
             run, stored, is_in_sandbox=not self.is_eager and self._is_in_sandbox()
         )
+
         self.uncaught_calls: dict[str, Use] = {}
         """The calls whose errors are not yet known to have been caught, by key."""
         self.cancelled_calls: list[Use] = []
@@ -161,11 +165,13 @@ class DurableRun:
         """The value of `Journal.signals` at the last check for a revocation."""
         self.repeats_lost_steps = stored.journal.may_be_in_step and not self._was_only_unfit()
         """Whether an earlier run was lost, and this one has yet to finish the steps that may have been interrupted."""
+
         self.may_repeat_output = False
         """Whether an earlier run, which has failed or was lost, may have emitted values beyond its last record."""
         self.transactions: TransactionCheck | None = None
         """None outside the body."""
         self.sessions = SessionCheck(counts_earlier=not self.is_eager and not self._is_in_sandbox())
+
         self._on_record = on_record
         self._raised_errors: dict[int, tuple[BaseException, BaseException]] = {}
         """Maps the `id` of each error that a call raised to that error and the original that it was rebuilt from."""
@@ -238,14 +244,15 @@ class DurableRun:
             progress = self.writer.open_step(step.key)
             item = 0 if progress is None else progress.item_count
             return OutputPlace(step.key, step.attempt_count, item, is_abandoned=step.requested_retry is not None)
+
         if not self.is_in_body:
             return None
+        ending = self.writer.ending or self._predicate
         return OutputPlace(
             self.branches.last_key(),
             is_replayed=self.replay.key_ahead() is not None,
             is_stored=self.replay.key_ahead("branch") is not None,
-            is_abandoned=not self.writer.may_write
-            or isinstance(self.writer.ending or self._predicate, (Suspended, Retry)),
+            is_abandoned=not self.writer.may_write or isinstance(ending, (Suspended, Retry)),
         )
 
     def leave_output_place(self) -> None:
@@ -270,6 +277,7 @@ class DurableRun:
         """Call the body, or return a coroutine that awaits it, and record how it has ended."""
         writer = self.writer
         self._begin_body()
+
         value = None
         try:
             if writer.journal.result is not None:
@@ -287,6 +295,7 @@ class DurableRun:
             if type(value) is CoroutineType or is_awaited:
                 return self._enclose_async(value)
             ending = self._finish(value, None)
+
         if ending is not None:
             raise ending
         return value
@@ -300,6 +309,7 @@ class DurableRun:
             raise
         except BaseException as error:  # noqa: BLE001 - raised again
             body_error = error
+
         self.run.in_body = False
         ending = await run_in_thread(partial(self._finish, value), body_error)
         if ending is not None:
@@ -323,7 +333,8 @@ class DurableRun:
     async def finish_steps(self) -> None:
         """See `DurableControl`."""
         await self._wait_for_steps(ON_LOOP)
-        deadline = time.monotonic() + (_STEPS_GRACE_S if self.run.ended_by is None else 0.0)
+        grace_s = _STEPS_GRACE_S if self.run.ended_by is None else 0.0
+        deadline = time.monotonic() + grace_s
         while self.running_keys and self.writer.may_write and time.monotonic() < deadline:
             await ON_LOOP.sleep(_STEPS_POLL_S)
 
@@ -398,7 +409,9 @@ class DurableRun:
         context = self.run.context
         if self.is_eager or self.running_keys or self.repeats_lost_steps:
             return False
-        return context.is_stopping or (self._has_progress and (context.attempt > 1 or self._is_short_of_time()))
+        if context.is_stopping:
+            return True
+        return self._has_progress and (context.attempt > 1 or self._is_short_of_time())
 
     def _is_short_of_time(self) -> bool:
         if self.run.interrupted_by is not None:  # a replay might not get to the handler of the soft limit
@@ -441,17 +454,20 @@ class DurableRun:
 
     def note_raised(self, error: BaseException, original_error: BaseException | None) -> None:
         """Remember an error that a call raises. If the body does not catch it, the task fails with `original_error`."""
-        self._raised_errors[id(error)] = (error, error if original_error is None else original_error)
+        if original_error is None:
+            original_error = error
+        self._raised_errors[id(error)] = (error, original_error)
 
     def check_error_classes(self, branch: Branch | None = None) -> None:
         """End the run if an ``except`` clause may have missed an error, before `branch` makes a call or the body ends."""
-        if (
-            not self.errors.is_watching
-            or (self.is_eager and not self.is_dry)
-            or self.writer.ending is not None
-            or self.run.ended_by is not None
-        ):
+        if not self.errors.is_watching:
             return
+        can_replay = self.is_dry or not self.is_eager
+        if not can_replay:
+            return
+        if self.writer.ending is not None or self.run.ended_by is not None:
+            return
+
         with suppress(Suspended):  # the task has failed, and `writer.ending` says so
             if self.errors.needs_replay():
                 self.writer.add(partial(rules.with_class_replays, count=self.writer.journal.class_replays + 1))
@@ -484,11 +500,13 @@ class DurableRun:
         self._has_returned = True
         self.check_error_classes()
         self.leave_output_place()
+
         if writer.ending is not None or not isinstance(self._predicate, Retry):
             run.retry_calls.clear()
         if isinstance(writer.ending, Exception) and isinstance(body_error, Suspended):
             writer.ending.__traceback__ = body_error.__traceback__  # shows the line of the refused call
         ending = writer.ending or self._predicate or as_unfit(run, body_error) or self._ending_of_body(body_error)
+
         try:
             if run.ended_by is not None and ending is not None:  # the node decides how the task ends
                 ending = ending if isinstance(ending, type(run.ended_by)) else run.ended_by
@@ -513,16 +531,20 @@ class DurableRun:
         if isinstance(error, Replacing):
             # A replacement would be cancelled too, and would clean up and replace itself again.
             error = Cancelled() if self.cancelled_calls else error.__cause__
+
         if error is None and (unawaited_calls := self.unawaited.waiting()):
             call = unawaited_calls[0]
             call.coroutine.close()  # avoids Python's "never awaited" warning
             return RuntimeError(describe(self.task.name, call.name, call.problem))
+
         if (mismatch := self._mismatch_at_end(error)) is not None:
             return JournalMismatch(f"task {self.task.name}, {mismatch}")
+
         if error is None:
             return Revoked() if self.cancelled_calls else None
         if _is_cancellation(error):
             return Revoked()
+
         _, original_error = self._raised_errors.get(id(error), (None, error))
         return BaseException.with_traceback(original_error, error.__traceback__)  # includes the body's frames
 
@@ -543,14 +565,18 @@ class DurableRun:
             except (CeleriacError, Reject, TypeError, ValueError) as error:  # its messages cannot be sent
                 self.run.retry_calls.clear()
                 ending = error
+
         if self.keys.pending and (ending is None or isinstance(ending, Replaced)):
             self.warn(f"has asked for the keys of {[*self.keys.pending]!r:.1000}, but ran no such step; {ADVICE}")
+
         self.writer.add(rules.without_errors)
-        if self.is_eager or (isinstance(ending, Reject) and ending.requeue):
+        is_requeued = isinstance(ending, Reject) and ending.requeue
+        if self.is_eager or is_requeued:
             self.writer.save()
         elif self.run.retry_calls:
             eta = self.run.retry_calls[-1].eta
-            self._write_retry(Suspension("retry", until_at=self.now() if eta is None else eta.timestamp()))
+            retry_at = self.now() if eta is None else eta.timestamp()
+            self._write_retry(Suspension("retry", until_at=retry_at))
         else:
             self._write_final(value, ending)
         return ending
@@ -582,12 +608,16 @@ class DurableRun:
             retry = Retry(exc=error, when=round(self._write_retry(suspension), 3))
             retry.__cause__ = error
             return retry
+
         self.restore_states()
         children = suspension.children or Children()
         self.writer.use_store(partial(children.register_chords, task.app))
+
+        # The journal keeps the continuation without a delay, for a wakeup. The timer is the same call with one.
         call = as_continuation(next_run_of(task, amend_fields(self.fields, self.run.context)), new_id())
         if suspension.kind == "pause":
             call = as_pause(task, call)
+
         delay_s = self._write_wait(suspension, call, children)
         timer = encode_continuation(task, delayed(call, self.now(), delay_s))
         ending.messages = (timer, *children.messages)
@@ -618,6 +648,7 @@ class DurableRun:
             events=suspension.events,
             messages=(encode_continuation(self.task, continuation), *children.messages),
         )
+
         writer.use_store(partial(add_to_index, writer.stored))
         writer.add(partial(rules.suspended, wait=wait))
         writer.save()

@@ -65,12 +65,14 @@ class JournalWriter:
         """The exception that ends this run, whatever the body does next."""
         self.may_write = True
         self.release_after_s = 0.0
+
         self._task = task
         self._fresh_s = fresh_s
         self._token = stored.journal.token
         self._began_at = stored.app._celeriac.times.monotonic()
         self._synced_at = time.monotonic()
         self._seen_at = self._synced_at
+
         self._lock = threading.Lock()
         self._open_steps: dict[str, OpenStep] = {}
         self._steps: dict[str, RecordedStep] = {}
@@ -138,7 +140,8 @@ class JournalWriter:
             open_steps = dict(self._open_steps)
             steps = dict(self._steps)
             transitions = [*self._transitions]
-            if self.may_write and not (open_steps or steps or transitions):
+            has_changes = open_steps or steps or transitions
+            if self.may_write and not has_changes:
                 return
             if self.may_write and self._run.output is not None:  # a replay does not repeat it
                 self.use_store(self._run.output.flush)
@@ -162,6 +165,7 @@ class JournalWriter:
                 return journal
 
             self._sync(partial(self.stored.change, apply), ", ".join(steps))
+            # Only what was written is forgotten, because other branches may have added changes meanwhile.
             del self._transitions[: len(transitions)]
             _forget_written(self._open_steps, open_steps)
             _forget_written(self._steps, steps)
@@ -194,6 +198,7 @@ class JournalWriter:
     def _sync(self, call: Callable[[], None], keys: str = "") -> None:
         if not self.may_write:
             raise Suspended
+
         try:
             self.use_store(call)
         except _TakenOver:
@@ -204,6 +209,7 @@ class JournalWriter:
         except BackendRejected as error:
             self.may_write = False
             self.fail(EncodeError, keys, f"the state store has refused the journal: {error}")
+
         self._synced_at = time.monotonic()
         self._seen_at = self._synced_at
 
@@ -259,7 +265,9 @@ class JournalWriter:
         if payload is not None and payload.is_handle:
             return result_from_tuple(value, self.stored.app)
         is_exact = payload is None or is_pickle(by_content_type(payload.content_type))
-        return value if convert is None or is_exact else convert(value)
+        if convert is None or is_exact:
+            return value
+        return convert(value)
 
 
 def _forget_written(changes: dict[str, Any], written_changes: dict[str, Any]) -> None:

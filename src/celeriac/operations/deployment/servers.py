@@ -69,7 +69,9 @@ class ServerOperations:
         """
         conf = self._connections.app.conf
         file = database_file(broker_url(conf), conf.resolve_path())
-        return None if file is None or Path(file).exists() or not Path(file).parent.is_dir() else file
+        if file is None or Path(file).exists():
+            return None
+        return file if Path(file).parent.is_dir() else None
 
     def check_broker(self) -> Sequence[str]:
         """Test the broker, and return its lack of room and the warnings that a starting worker would log about it."""
@@ -106,10 +108,12 @@ class ServerOperations:
         """
         app = self._connections.app
         app._celeriac.load_tasks()
+
         addresses = list(self._addresses())
         routed = {address.queue for address in addresses if not address.exchange}
         topic = control_topic(app.conf["control_exchange"] or CONTROL_NAME)
         results = self.backend_facts()
+
         usage = BrokerUsage(
             queues=sorted(
                 self._connections.configured_queues().union(routed, map(self._connections.queue_name, queues))

@@ -86,20 +86,23 @@ class LetterQuery:
             value = getattr(selection, name)
             if isinstance(value, str) and not value.strip():  # an unset shell variable must not select everything
                 raise InvalidArgument(name, "it is empty; give a value or leave it out")
+
         self._connections = connections
         self._has_failures = isinstance(selection, FailureFilter)
         self._is_parked_only = isinstance(selection, ParkedFilter)
-        wanted = (
-            selection
-            if isinstance(selection, FailureFilter)
-            else FailureFilter(queue=selection.queue, task=selection.task, search=selection.search)
-        )
+
+        if isinstance(selection, FailureFilter):
+            wanted = selection
+        else:
+            wanted = FailureFilter(queue=selection.queue, task=selection.task, search=selection.search)
         if wanted.queue is not None:
             wanted = replace(wanted, queue=connections.queue_name(wanted.queue))
         self.wanted = wanted
+
         self.calls = CallMatcher(connections, wanted.search, wanted.task)
         self.unreadable = 0
         """How often `matches` has returned False only because the search cannot tell."""
+
         self.since_at = 0.0 if wanted.since is None else since_at(wanted.since, time.time())
         self.until_at = math.inf if wanted.until is None else since_at(wanted.until, time.time(), "until")
         if self.until_at < self.since_at:
@@ -110,6 +113,7 @@ class LetterQuery:
         message = letter.message
         wanted = self.wanted
         error = letter.error or ErrorSummary("", "")
+
         if wanted.queue not in {None, message.queue} or not self._has_kind(message.task, error):
             return False
         if self._is_parked_only and not letter.parked:
@@ -117,6 +121,7 @@ class LetterQuery:
         is_other_kind = letter.parked if self._has_failures else letter.failed
         if is_other_kind or not self.since_at <= letter.buried_at <= self.until_at:
             return False
+
         worker = self.calls.words.whole_word(error.worker)
         match = self.calls.compare(message, letter.reason, f"{error.exception}: {error.text}", error.line, worker)
         self.unreadable += match is Match.UNKNOWN
@@ -144,20 +149,23 @@ class LetterQuery:
 
     def groups(self, store: FailureStore) -> list[FailureGroup]:
         """Return the groups that may have matching letters, the largest first."""
-        return [
-            group
-            for group in store.groups()
-            if self.wanted.group in {None, group.id}
-            and (self._has_failures or not group.failed)
-            and (group.is_mixed or self._has_kind(group.task, group.error))
-            and self.since_at <= group.last_at
-            and group.first_at <= self.until_at
-        ]
+        return [group for group in store.groups() if self._may_match(group)]
+
+    def _may_match(self, group: FailureGroup) -> bool:
+        if self.wanted.group not in {None, group.id}:
+            return False
+        if group.failed and not self._has_failures:
+            return False
+        if not group.is_mixed and not self._has_kind(group.task, group.error):
+            return False
+        return self.since_at <= group.last_at and group.first_at <= self.until_at
 
     def covers(self, group: FailureGroup) -> bool:
         """Return whether every letter of one of `groups` is known to match."""
         wanted = self.wanted
-        if self.calls or wanted.queue or (group.is_mixed and (wanted.task or wanted.error)):
+        if self.calls or wanted.queue:
+            return False
+        if group.is_mixed and (wanted.task or wanted.error):
             return False
         if wanted.task not in {None, group.task}:  # these are maps, which may call it
             return False
@@ -176,7 +184,9 @@ class LetterQuery:
         if group is not None:
             letters = [letter for letter in letters if _group_id(letter) == group]
         has_groups = self._connections.broker().failures is not None
-        return [letter for letter in letters if not (has_groups and letter.error) and self.matches(letter)]
+        if has_groups:
+            letters = [letter for letter in letters if not letter.error]
+        return [letter for letter in letters if self.matches(letter)]
 
 
 def _read_between(
@@ -204,6 +214,7 @@ def group_by_task(letters: Sequence[DeadLetter]) -> list[FailureGroup]:
     members: defaultdict[str, list[DeadLetter]] = defaultdict(list)
     for letter in letters:
         members[_group_id(letter)].append(letter)
+
     return [
         FailureGroup(
             id=name,
@@ -236,7 +247,10 @@ def describe_letter(app: AppLike, letter: DeadLetter) -> DeadTask:
     """Return what operations show of a letter."""
     message = describe_message(app, letter.message)
     error = letter.error
-    reason = ": ".join(filter(None, (error.exception, error.text))) if letter.failed and error else letter.reason
+    reason = letter.reason
+    if letter.failed and error:
+        reason = ": ".join(filter(None, (error.exception, error.text)))
+
     return DeadTask(
         message=message,
         reason=reason,

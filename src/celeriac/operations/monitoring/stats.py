@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Literal, get_args
 
 from msgspec import Struct
@@ -18,18 +18,18 @@ SortOrder = Literal[
     "time", "runs", "failures", "retries", "discarded", "wait-p50", "wait-p95", "p50", "p95", "cpu", "memory"
 ]
 
-_SORT_FIELDS: Mapping[SortOrder, str] = {
-    "time": "run_total_s",
-    "runs": "runs",
-    "failures": "failures",
-    "retries": "retries",
-    "discarded": "discarded",
-    "wait-p50": "wait_p50_s",
-    "wait-p95": "wait_p95_s",
-    "p50": "run_p50_s",
-    "p95": "run_p95_s",
-    "cpu": "cpu_s",
-    "memory": "memory_growth_bytes",
+_SORT_KEYS: Mapping[SortOrder, Callable[[RunStats], float | None]] = {
+    "time": lambda stats: stats.run_total_s,
+    "runs": lambda stats: stats.runs,
+    "failures": lambda stats: stats.failures,
+    "retries": lambda stats: stats.retries,
+    "discarded": lambda stats: stats.discarded,
+    "wait-p50": lambda stats: stats.wait_p50_s,
+    "wait-p95": lambda stats: stats.wait_p95_s,
+    "p50": lambda stats: stats.run_p50_s,
+    "p95": lambda stats: stats.run_p95_s,
+    "cpu": lambda stats: stats.cpu_s,
+    "memory": lambda stats: stats.memory_growth_bytes,
 }
 _PERIODS: Mapping[Period, tuple[int, int]] = {"5m": (60, 5), "1h": (60, 60), "24h": (3600, 24), "7d": (6 * 3600, 28)}
 """The seconds of one point, and the number of points."""
@@ -134,6 +134,7 @@ class StatsOperations:
         step_s, starts = _intervals(period)
         summaries = [table.rows.get(task) or Summary() for table in self._read(period, starts)]
         total = total_of(summaries)
+
         values = SummaryTable()
         tables = self._read(period, starts, task)
         for table in tables:
@@ -141,6 +142,7 @@ class StatsOperations:
         if value is not None:
             summaries = [table.rows.get(value) or Summary() for table in tables]
             total = total_of([*summaries, Summary(split_by=total.split_by)])
+
         return TaskStats(
             total=_stats_of(task, total),
             step_s=step_s,
@@ -186,10 +188,10 @@ def _intervals(period: Period) -> tuple[int, range]:
 
 
 def _sorted(rows: Mapping[str, Summary], sort: SortOrder) -> list[RunStats]:
-    if sort not in _SORT_FIELDS:
+    if sort not in _SORT_KEYS:
         raise InvalidArgument("sort", f"expected one of {', '.join(get_args(SortOrder))}, not {sort!r}")
     found = [_stats_of(name, rows[name]) for name in sorted(rows)]
-    return sorted(found, key=lambda stats: getattr(stats, _SORT_FIELDS[sort]) or 0, reverse=True)
+    return sorted(found, key=lambda stats: _SORT_KEYS[sort](stats) or 0, reverse=True)
 
 
 def _stats_of(name: str, summary: Summary) -> RunStats:
@@ -221,11 +223,13 @@ def _slow_value(task: str, total: Summary, values: SummaryTable) -> Outlier | No
     }
     if not medians_s:
         return None
+
     slowest = max(medians_s, key=medians_s.__getitem__)
     others = total_of([values.rest, *(summary for value, summary in values.rows.items() if value != slowest)])
     usual_s = others.run_percentile_s(0.5)
     if usual_s is None or medians_s[slowest] < max(_SLOW_FACTOR * usual_s, usual_s + _SLOW_MIN_S):
         return None
+
     stats = _stats_of(slowest, values.rows[slowest])
     return Outlier(kind="slow_value", task=task, stats=stats, split_by=total.split_by, usual_p50_s=usual_s)
 

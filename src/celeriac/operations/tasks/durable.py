@@ -127,7 +127,8 @@ class DurableOperations:
         """
         _refuse_empty(task=task, queue=queue, search=search, awaits=awaits)
         calls = CallMatcher(self._connections, search)
-        queue = queue and self._connections.queue_name(queue)
+        if queue:
+            queue = self._connections.queue_name(queue)
 
         def compare(found: DurableTask, journal: Journal) -> Match:
             if found.wait is None or journal.wait is None or queue not in {None, found.queue}:
@@ -151,11 +152,13 @@ class DurableOperations:
         after = _key_in(cursor)
         app = self._connections.app
         now = app._celeriac.times.wall()
+
         tasks = list[DurableTask]()
         unreadable = 0
         for examined, (key, stored) in enumerate(self._journals(after, task, with_running=with_running)):
             if limit is not None and examined >= max(wanted, _EXAMINED_MAX):
                 return DurablePage(tasks, after.hex(), unreadable)
+
             if stored is not None:
                 found = _describe(app, stored, now)
                 match = compare(found, stored.journal)
@@ -165,6 +168,7 @@ class DurableOperations:
                         return DurablePage(tasks, after.hex(), unreadable)
                     tasks.append(found)
             after = key
+
         return DurablePage(tasks, None, unreadable)
 
     def _journals(
@@ -174,13 +178,16 @@ class DurableOperations:
         app = self._connections.app
         entries = scan_index(app, after, STEP_SIZE)
         running = self._running(task) if with_running else {}
+
         while True:
             is_last = len(entries) < STEP_SIZE
             journals = read_journals(app, [entry for entry in entries if task in (None, entry.task)])
             keys = {entry.key for entry in entries}
+            # A running task is merged into the batch in whose range its key falls, so that the keys stay in order.
             keys.update(key for key in running if key > after and (is_last or key < entries[-1].key))
             for key in sorted(keys):
                 yield key, journals.get(key) or running.get(key)
+
             if is_last:
                 return
             after = entries[-1].key
@@ -236,6 +243,7 @@ def _describe(app: AppLike, stored: StoredJournal, now: float) -> DurableTask:
     journal = stored.journal
     state: Literal["waiting", "ready", "running"]
     wait = None
+
     if journal.wait is None:
         state = "running"
     elif rules.delay_s(journal, journal.wait, now):
@@ -243,6 +251,7 @@ def _describe(app: AppLike, stored: StoredJournal, now: float) -> DurableTask:
         wait = _describe_wait(journal, journal.wait)
     else:
         state = "ready"
+
     return DurableTask(
         id=stored.task_id,
         task=journal.task,
@@ -260,8 +269,11 @@ def _describe_wait(journal: Journal, wait: Wait) -> DurableWait:
     begun = None if wait.kind == "retry" else journal.open_steps.get(wait.key)
     since_at = wait.since_at if begun is None else begun.started_at
 
-    waits_for_members = begun is not None and wait.kind == "call" and wait.until_at == begun.until_at
-    until_at = rules.chosen_deadline(begun) if begun is not None and waits_for_members else wait.until_at
+    until_at = wait.until_at
+    if begun is not None:
+        waits_for_members = wait.kind == "call" and wait.until_at == begun.until_at
+        if waits_for_members:
+            until_at = rules.chosen_deadline(begun)
     return DurableWait(kind=wait.kind, step=wait.key, events=wait.events, since_at=since_at, until_at=until_at)
 
 

@@ -75,8 +75,8 @@ class Matcher:
         selection = selection or WaitingFilter()
         if selection.state is not None and selection.state not in get_args(WaitingState):
             raise InvalidArgument("state", f"expected ready or delayed, not {selection.state!r}")
-        for name in ("task", "search"):  # an empty variable in a script must not select everything
-            if (text := getattr(selection, name)) is not None and not text.strip():
+        for name, text in (("task", selection.task), ("search", selection.search)):
+            if text is not None and not text.strip():  # an empty variable in a script must not select everything
                 raise InvalidArgument(name, "it is empty; leave it out to select all tasks")
         self.state: WaitingState | None = selection.state
         self._has_timers = not isinstance(selection, DelayedFilter)
@@ -138,8 +138,15 @@ class _WaitingAction(BulkAction):
         self._connections = connections
         self._queue = queue
         self._backlog = connections.backlog()
-        self._ids = None if isinstance(selection, WaitingFilter) else distinct_ids(selection)
-        self._matches = Matcher(connections, selection if isinstance(selection, WaitingFilter) else None)
+
+        self._ids: list[str] | None
+        if isinstance(selection, WaitingFilter):
+            self._ids = None
+            self._matches = Matcher(connections, selection)
+        else:
+            self._ids = distinct_ids(selection)
+            self._matches = Matcher(connections, None)
+
         if self.makes_ready and self._matches.state == "ready":
             raise InvalidArgument("state", "only delayed tasks can be run now; leave it out")
         self._state: WaitingState | None = "delayed" if self.makes_ready else self._matches.state
@@ -154,20 +161,26 @@ class _WaitingAction(BulkAction):
         is_first_step = at.ids is None
         wanted = set(self._ids or ()) if at.ids is None else set(at.ids)
         scan = _Scan(at, dry_run=dry_run, wanted=wanted, made_ready=frozenset(at.made_ready))
+
         if is_first_step:
             resumed = self._resume(dry_run)
             scan.count_tasks(resumed)
             scan.warnings.update([_LEFT_OVER] * len(resumed))
-        if is_first_step and self._ids is not None and len(scan.wanted) <= _SOUGHT_MAX:
+
+        has_few_ids = self._ids is not None and len(scan.wanted) <= _SOUGHT_MAX
+        if is_first_step and has_few_ids:
             go_on: str | _Next = self._seek_wanted(scan)
         else:
             go_on = self._scan_on(scan)
+
         if at.passes > 1:
             for counted_before in (PICKLED, _ORDERED, UNREADABLE):
                 del scan.warnings[counted_before]
+
         following = self._next_position(scan, go_on)
         if following is not None:
             return BulkReport(scan.count, cursor=encode_cursor(following), warnings=dict(scan.warnings))
+
         if not dry_run:
             self._connections.depths.forget()
         reason = f"it is not {self._state or 'ready or delayed'} in queue {self._queue!r}"
@@ -183,7 +196,9 @@ class _WaitingAction(BulkAction):
         """Visit the next part of the queue. Return the broker's cursor for the part after it, if the pass goes on."""
         cursor = self._visit(scan, self._state, scan.at.cursor)
         has_found_all = self._ids is not None and not scan.wanted
-        return _Next.END_OF_PASS if cursor is None or has_found_all else cursor
+        if cursor is None or has_found_all:
+            return _Next.END_OF_PASS
+        return cursor
 
     def _visit(self, scan: _Scan, state: WaitingState | None, cursor: str | None) -> str | None:
         """Change or count the selected messages in one part of the queue, and return the broker's next cursor."""
@@ -197,6 +212,7 @@ class _WaitingAction(BulkAction):
             if step.messages:
                 self._finish([view.message for view in step.messages])
                 scan.changed += selected
+
         scan.count_tasks([view.message.id for view in selected])
         scan.warnings.update(text for view in selected for text in self._warnings_about(view.message))
         return step.cursor
@@ -213,7 +229,8 @@ class _WaitingAction(BulkAction):
         """Return what becomes of any message in the queue."""
         if not self._is_selected(scan, view):
             return "keep"
-        if scan.at.passes == 1 and not scan.dry_run and self._goes_last(view):
+        may_postpone = scan.at.passes == 1 and not scan.dry_run
+        if may_postpone and self._goes_last(view):
             scan.postponed.append(view)
             return "keep"
         return self._rewrite(view.message, scan.warnings)
@@ -237,12 +254,14 @@ class _WaitingAction(BulkAction):
         at = scan.at
         selected = [*scan.changed, *scan.postponed]
         may_have_missed = at.may_have_missed or any(view.attempt or view.state == "delayed" for view in selected)
+
         if go_on is _Next.END_OF_PASS:
             may_find_more = may_have_missed and (self._ids is None or bool(scan.wanted))
             # A task that was run now stays in its queue, and another pass could find it again.
             if not may_find_more or self.makes_ready or at.passes >= _PASSES_MAX:
                 return None
             return _Position(at.until_at, ids=[*scan.wanted], passes=at.passes + 1)
+
         made_ready = at.made_ready
         if self.makes_ready:
             made_ready = made_ready + [digest_of(view.message.id) for view in selected]
@@ -363,7 +382,8 @@ class Flatten(_WaitingAction):
 
     def _rewrite(self, message: Message, warnings: Counter[str]) -> Message | Literal["keep"]:
         flattened = without_lane(message)
-        warnings.update([_UNORDERED] if message.ordered else ())
+        if message.ordered:
+            warnings[_UNORDERED] += 1
         return "keep" if flattened is message else flattened
 
 
@@ -402,8 +422,9 @@ class Delete(_WaitingAction):
         return super().step(cursor, dry_run=dry_run)
 
     def _goes_last(self, view: ScannedMessage) -> bool:
-        # It holds up its lane. Without it, workers would start the tasks behind it before they are deleted.
-        return view.message.ordered and view.state == "delayed" and (self._ids is None or len(self._ids) > 1)
+        # Without a task that holds up its lane, workers would start the tasks behind it before they are deleted.
+        holds_up_lane = view.message.ordered and view.state == "delayed"
+        return holds_up_lane and (self._ids is None or len(self._ids) > 1)
 
     def _rewrite(self, message: Message, warnings: Counter[str]) -> Message | Literal["keep", "delete"]:
         if self._queue == DELETING_QUEUE:  # `_resume` empties it

@@ -67,11 +67,13 @@ class LaneSelection:
                 own_lanes = [fair for fair in fair_lanes if is_lane_of(policy.lane, fair)]
                 self._names.update(lane_within(pause_lane(policy.name), fair) for fair in own_lanes)
             return
+
         parameters = {one.name for group in policy.limits.key_groups for one in group}
         known = {**dict.fromkeys(parameters, ""), **key}
         own = limit_lane(policy.name, joint_digest(limit_keys(policy.limits, (), known)))
         if parameters and parameters == key.keys():
             self._names.add(own)
+
         for fair in fair_lanes:
             if policy.lane is not None and not is_lane_of(policy.lane, fair):
                 continue
@@ -97,7 +99,10 @@ class LaneSelection:
 
 
 def _kind_of(lane: str) -> str:
-    """Return the part of a lane's name that does not depend on the value of its key."""
+    """Return the part of a lane's name that does not depend on the value of its key.
+
+    That is ``fair:tenant`` for ``fair:tenant:ded3b73dbc432110499689a2ef7a0559``, a lane of ``tenant=acme``.
+    """
     return lane.rpartition(":")[0]
 
 
@@ -109,7 +114,8 @@ def select_lanes(connections: Connections, text: str) -> LaneSelection:
         return LaneSelection(connections, [text], key={}, label=text)
     words = Search(text, field="key")
     key = dict(words.values)
-    if words.has_plain_words or not key or len(key) < len(words.values):
+    is_key = not words.has_plain_words and key and len(key) == len(words.values)
+    if not is_key:
         raise InvalidArgument("key", f"{_EXPECTED}, not {text[:100]!r}")
     return _lanes_of_key(connections, key, text)
 

@@ -49,8 +49,9 @@ class DurableMessages:
         self._messages = [message for message in messages if is_durable(message)]
         self._journals: dict[str, list[StoredJournal]] = {}
         ids = [*{message.id for message in self._messages}]
-        for stored in journals_of(app, ids) if ids else ():
-            self._journals.setdefault(stored.task_id, []).append(stored)
+        if ids:
+            for stored in journals_of(app, ids):
+                self._journals.setdefault(stored.task_id, []).append(stored)
 
     def is_spent(self, message: Message) -> bool:
         """Return whether one of the messages continues a wait that another message has ended."""
@@ -88,6 +89,7 @@ def _claimant_of(message: Message) -> Claimant | None:
         properties = decode_mapping("properties", message.properties)
     except DecodeError:
         return None
+
     nesting = headers.get("replaced_task_nesting")
     return Claimant(
         task=message.task,
