@@ -50,11 +50,12 @@ def test_the_first_screen_of_a_failed_import_has_the_cause_and_one_action(jobs, 
 
     failure = page.locator(".failure")
     expect(failure).to_contain_text("contacts.tasks.import_chunk(upload='contacts.csv', chunk=17)")
-    for text in ("Failed in “chunks”", "JSONDecodeError", "in parse_row", "Fix the cause"):
+    advice = "send the job again" if undo else "Fix the cause, and retry"
+    for text in ("Failed in “chunks”", "JSONDecodeError", "in parse_row", advice):
         expect(failure).to_contain_text(text)
     action = page.get_by_role("button", name="Retry")
-    expect(action).to_have_text("Retry from chunks" if undo else "Retry")
-    for part in (failure, action, row(page, "chunks")):
+    expect(action).to_have_count(0 if undo else 1)
+    for part in (failure, page.locator(".heading .actions"), row(page, "chunks")):
         expect(part).to_be_in_viewport(ratio=1)
     shown = page.locator("#page").inner_text()
     assert (shown.count("Expecting value"), "ChordError" in shown, "decoder.py" in shown) == (1, False, False)

@@ -6,6 +6,7 @@ import json
 from collections.abc import Iterator
 
 import pytest
+from django.db.models import TextChoices
 
 from celeriac import Celeriac
 from celeriac._core.model.calls.hidden import MASK
@@ -151,6 +152,14 @@ def test_a_text_of_the_sender_counts_only_where_the_message_agrees(app, args, kw
     page = app.operations.queues.search("celery", WaitingFilter(search=ACME))
 
     assert (len(page.tasks), page.unreadable) == answer
+
+
+def test_a_member_of_djangos_choices_is_found_by_its_value(app):
+    tenants = TextChoices("Tenants", [("ACME", "acme"), ("GLOBEX", "globex")])
+    selected = {app.tasks["sync"].delay(1, tenants.ACME).id, app.tasks["sync"].delay(1, tenant=tenants.ACME).id}
+    app.tasks["sync"].delay(1, tenants.GLOBEX)
+
+    assert found_in(app, "waiting") == (selected, 0)
 
 
 @pytest.mark.parametrize("words", [ACME, "acme"])

@@ -84,8 +84,9 @@ def test_a_failed_import_names_the_chunk_and_its_action_resumes_it(request, tmp_
 
         site.release("repaired")
         if undo:
-            assert (timeline.action, failure.cleanup_steps) == ("retry_from_step", ["undo"])
-            site.app.operations.durable.retry(job_id, from_step=failure.steps[0])
+            assert (timeline.action, failure.remedy, failure.later_steps) == (None, "send_again", ["undo"])
+            report = site.app.operations.durable.retry(job_id, from_step=failure.steps[0])
+            assert "these earlier steps are not repeated, even if they have been undone: 'download'" in report.warnings
         else:
             assert timeline.action == "retry"
             site.app.operations.failures.retry(timeline.kept_ids)
@@ -102,7 +103,7 @@ def test_a_failed_import_names_the_chunk_and_its_action_resumes_it(request, tmp_
 def test_the_commands_print_the_error_once_with_the_step_and_the_input(site, capsys, undo):
     job_id = site.start("import_file", "a.csv", undo=undo)
     site.timeline(job_id, lambda timeline: has_failed(timeline) and last_run_is("FAILURE")(timeline))
-    command = f"retry {job_id} --from chunks\n" if undo else f"retry {job_id}\n"
+    command = "Send it again, with a new id.\n" if undo else f"retry {job_id}\n"
 
     for name in ("task", "why"):
         text, hint = printed(site, capsys, name, job_id)
@@ -257,3 +258,48 @@ def test_the_hidden_arguments_of_a_member_are_not_shown(tmp_path, capsys, has_hi
         timeline = site.timeline(job_id, lambda it: has_failed(it) and it.failure.task == CHUNK)
         assert timeline.failure.arguments == "upload='********', chunk=17"
         assert "secret" not in repr((timeline.failure, timeline.rows))
+
+
+def test_members_show_no_hidden_key_of_a_value_and_no_hidden_item_of_a_chunk(tmp_path, capsys):
+    with job_site(tmp_path, task_hidden_arguments=["password", "*_token"]) as site:
+        job_id = site.start("log_in_all")
+        timeline = site.timeline(job_id, lambda it: has_failed(it) and last_run_is("FAILURE")(it))
+
+        assert timeline.failure.arguments == "contacts.tasks.log_in(user='bob', password='********')"
+        assert [member.value for member in row_named(timeline, "first").members] == ["<hidden>"]
+        for words in (["task", job_id], ["task", job_id, "--json"], ["why", job_id]):
+            assert "secret-" not in printed(site, capsys, *words)[0]
+
+
+@pytest.mark.parametrize(
+    ("how", "steps", "later_steps"),
+    [
+        ("refunded", ["approved"], ["refund"]),
+        ("wrapped", ["ship"], ["refund"]),
+        ("returned", ["chunks"], ["refund"]),
+        ("nested", ["file", "chunks"], ["undo"]),
+    ],
+)
+def test_no_retry_is_proposed_for_a_job_that_has_undone_its_work(site, how, steps, later_steps):
+    timeline = site.timeline(site.start("give_up", how), lambda it: has_failed(it) and last_run_is("FAILURE")(it))
+
+    failure = timeline.failure
+    assert (timeline.action, failure.remedy) == (None, "send_again")
+    assert (failure.steps, failure.later_steps, timeline.notes) == (steps, later_steps, [])
+
+
+def test_a_wait_that_has_timed_out_is_retried_from_that_wait(site, capsys):
+    job_id = site.start("give_up", "timeout")
+    timeline = site.timeline(job_id, has_failed)
+
+    assert (timeline.action, timeline.failure.steps) == ("retry_from_step", ["approved"])
+    assert printed(site, capsys, "why", job_id)[1].endswith(f"retry {job_id} --from approved\n")
+
+
+@HISTORIES
+def test_the_body_of_a_failed_chord_is_not_counted_as_failed(tmp_path, has_history):
+    with job_site(tmp_path, worker_task_history=has_history) as site:
+        job_id = site.start("import_and_total")
+        states = {"FAILURE": 1, "SUCCESS": 1, "UNFINISHED": 1}
+        timeline = site.timeline(job_id, lambda it: has_failed(it) and it.rows[-1].member_states == states)
+        assert (timeline.failure.arguments, timeline.failure.other_count) == ("upload='a.csv', chunk=17", 0)

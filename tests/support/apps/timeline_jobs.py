@@ -10,6 +10,8 @@ from pathlib import Path
 
 from celeriac import Celeriac, durable, group
 
+PASSWORD = "secret-password"
+
 
 def wait_for_file(name):
     while not Path(f"{name}.go").exists():
@@ -74,6 +76,47 @@ def make_app(**settings) -> Celeriac:
             durable.call("one chunk", import_chunk.s("a.csv", 17))
         except ValueError as error:
             raise LookupError("ask the customer") from error
+
+    @app.task(name="contacts.tasks.give_up", durable=True)
+    def give_up(how):
+        durable.step("charge", str, "receipt")
+        if how == "timeout":
+            durable.wait_for("approved", timeout=0.01)
+        elif how == "nested":
+            durable.call("file", import_file.s("a.csv", undo=True))
+        elif how == "returned":
+            (error,) = durable.call("chunks", group(import_chunk.s("a.csv", 17)), propagate=False)
+            durable.step("refund", str, "receipt")
+            raise error
+
+        try:
+            if how == "wrapped":
+                durable.step("ship", parse_row, "no address")
+            durable.wait_for("approved", timeout=0.01)
+        except Exception as error:
+            durable.step("refund", str, "receipt")
+            if how == "wrapped":
+                raise RuntimeError("the order is off") from error
+            raise
+
+    @app.task(name="contacts.tasks.total")
+    def total(counts):
+        return sum(counts)
+
+    @app.task(name="contacts.tasks.import_and_total", durable=True)
+    def import_and_total():
+        durable.call("all", group(import_chunk.s("a.csv", 1), import_chunk.s("a.csv", 17)) | total.s())
+
+    @app.task(name="contacts.tasks.log_in")
+    def log_in(user, password):
+        if user == "bob":
+            raise PermissionError("locked")
+        return {"access_token": "secret-token"}
+
+    @app.task(name="contacts.tasks.log_in_all", durable=True)
+    def log_in_all():
+        durable.call("first", log_in.s("ann", PASSWORD))
+        durable.call("others", log_in.chunks([("bob", PASSWORD)], 1))
 
     @app.task(name="contacts.tasks.hold")
     def hold(name):

@@ -76,6 +76,12 @@ class ThroughClass(Task):
         return Task.__call__(self, *args, **kwargs)
 
 
+class TakingItsOwnKeyword(Task):
+    def __call__(self, *args, **kwargs):
+        with nullcontext(kwargs.pop("_schema", None)):
+            return self.run(*args, **kwargs)
+
+
 class Supplying(Task):
     def __call__(self, *args, **kwargs):
         return self.run("session", *args, **kwargs)
@@ -100,6 +106,7 @@ KNOWN = {
     "context manager": (Atomic()(passing_on(sign_up)), {}),
     "Flask": (sign_up, {"base": InContext}),
     "super": (sign_up, {"base": ThroughSuper}),
+    "own keyword": (sign_up, {"base": TakingItsOwnKeyword}),
     "base class": (sign_up, {"base": ThroughClass}),
 }
 UNKNOWN = {

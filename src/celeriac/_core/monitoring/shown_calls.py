@@ -20,6 +20,8 @@ _TOKEN = re.compile(r"""'(?:[^'\\]|\\.)*'?|"(?:[^"\\]|\\.)*"?|[][(){},:]""")
 _STRING = re.compile(r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*\"""")
 _WRAPPED = re.compile(r"(?:UUID|Decimal)\('([^']*)'\)")
 _ENUM_MEMBER = re.compile(r"<[\w.|]+: (.*)>")
+_CHOICE = re.compile(r"[A-Z]\w*(?:\.[A-Z]\w*)+")
+"""The `repr` of a member of Django's choices, such as ``Kind.NEWS``, which lacks its value."""
 _CONSTANT = re.compile(r"None|True|False|-?(?:inf|nan|\d[\d.e+-]*)")
 _MASKED = repr(MASK)
 
@@ -109,6 +111,9 @@ def without_false_values(call: ShownCall, args: Sequence[Any], kwargs: Mapping[s
 
 def _unless_false(shown: str, value: Any) -> str:
     """Return the `repr` of an argument, or a mask if it is that of another string or number."""
+    if type(value) in {str, int} and _CHOICE.fullmatch(shown):
+        return repr(value)
+
     is_comparable = type(value) in {str, int} and (_STRING.fullmatch(shown) or _CONSTANT.fullmatch(shown))
     return _MASKED if is_comparable and text_of(shown) != str(value) else shown
 

@@ -6,7 +6,7 @@ import time
 from collections.abc import Sequence
 
 import click
-from msgspec.structs import asdict, astuple
+from msgspec.structs import asdict
 
 from celeriac.cli.admin import open_operations
 from celeriac.cli.bulk import BulkOptions, BulkWords, bulk_options, run_bulk, warn_of_unreadable
@@ -48,8 +48,7 @@ def _open(invocation: Invocation) -> Operations:
 def failures(ctx: click.Context, /, wanted: FailureFilter, wants_json: bool) -> int | None:
     """Show failed tasks and dead letters, grouped by task, exception and raising line."""
     if ctx.invoked_subcommand is not None:
-        has_filter = any(value not in {None, False} for value in astuple(wanted))
-        if has_filter or wants_json:  # a filter must never be ignored
+        if wanted != FailureFilter() or wants_json:  # a filter must never be ignored
             raise click.UsageError(f"put the options after `{ctx.invoked_subcommand}`", ctx)
         return None
 

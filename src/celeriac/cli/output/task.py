@@ -13,7 +13,7 @@ from msgspec.structs import asdict
 
 from celeriac._core.logs.format import on_one_line
 from celeriac._core.model.advice.shell import quote
-from celeriac._core.model.states import READY_STATES
+from celeriac._core.model.states import PENDING, READY_STATES
 from celeriac._core.model.times.iso import moment_at
 from celeriac.cli.invocation import suggest_command
 from celeriac.cli.output.outcome import format_progress
@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     )
 
 _LABEL_CHARS = 13
+_NAMED_STEPS_MAX = 3
 _DETAIL_INDENT = " " * 6
 _EXACT_S_MAX = 600.0
 """A longer duration is rounded to minutes, hours or days."""
@@ -68,10 +69,22 @@ def suggest_action(timeline: Timeline) -> None:
         click.echo(f"Retry it with: {suggest_command(f'retry {ids}')}", err=True)
     elif timeline.action == "retry_from_step" and timeline.failure is not None:
         command = suggest_command(f"retry {task_id} --from {quote(timeline.failure.steps[0])}")
-        click.echo(f"It has caught the error, so a plain retry would fail again. Retry it with: {command}", err=True)
+        click.echo(f"The error is recorded, so a plain retry would fail again. Retry it with: {command}", err=True)
+    elif timeline.failure is not None and timeline.failure.remedy == "send_again":
+        click.echo(_advice_to_send_again(timeline.failure), err=True)
     elif timeline.action == "send_event" and task.journal is not None and task.journal.wait is not None:
         command = suggest_command(f"notify {task_id} {quote(task.journal.wait.events[0])}")
         click.echo(f"Send the event with: {command} [VALUE]", err=True)
+
+
+def _advice_to_send_again(failure: Failure) -> str:
+    if not failure.later_steps:
+        return "A task that it has called has recorded the error, so a retry would fail again. Send it again instead."
+
+    steps = on_one_line(", ".join(map(repr, failure.later_steps[:_NAMED_STEPS_MAX])))
+    return (
+        f"It has caught the error and run {steps}, which may have undone earlier steps. Send it again, with a new id."
+    )
 
 
 def task_to_dict(timeline: Timeline) -> dict[str, Any]:
@@ -114,7 +127,8 @@ def task_lines(timeline: Timeline, arguments: str, now: float) -> Iterator[str]:
     state = state_word(task.state)
     adds_reason = timeline.failure is None and task.why.text != END_TEXTS.get(task.state)
     # The error of a task is shown with its failure.
-    result = task.result if timeline.failure is None else None
+    has_result = timeline.failure is None and task.result is not None and task.result.state != PENDING
+    result = task.result if has_result else None
 
     yield from _facts(
         ("Group of" if task.is_group else "Task", task.name),
@@ -124,7 +138,7 @@ def task_lines(timeline: Timeline, arguments: str, now: float) -> Iterator[str]:
         ("Queue", task.queue),
         ("Arguments", arguments),
         ("Sent", _date_time(task.sent_at)),
-        ("Sent by", task.parent_id),
+        ("Sent by", task.parent_id != task.id and task.parent_id),  # a replacement has the id of its sender
         ("Started", _date_time(timeline.started_at)),
         ("Ended", _date_time(timeline.ended_at)),
         ("Duration", _duration_between(timeline.started_at, timeline.ended_at or now)),

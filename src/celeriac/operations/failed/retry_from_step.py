@@ -119,6 +119,9 @@ def _warnings(plan: _Plan) -> list[str]:
             f"the steps keep their idempotency keys, so a provider will not repeat what {_listed(cleanups)} may have "
             "undone, such as a refunded charge; for that, send a task with a new id instead"
         )
+        kept = [key for key, step in plan.stored.steps.items() if key not in plan.forgotten and step.kind != "done"]
+        if kept:
+            warnings.append(f"these earlier steps are not repeated, even if they have been undone: {_listed(kept)}")
 
     events = [step.event for step in plan.forgotten.values() if step.event]
     if events:

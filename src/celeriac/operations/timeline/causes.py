@@ -8,7 +8,7 @@ arguments and its traceback.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 from celeriac._client.protocols import AppLike
 from celeriac._core.model.errors import ChordError, WaitTimeout
@@ -16,7 +16,7 @@ from celeriac._core.model.states import FAILURE
 from celeriac._features.durable.journals.views import JournalEntry, JournalView, find_journal
 from celeriac.operations.timeline.frames import application_frames
 from celeriac.operations.timeline.members import CallMembers, MemberReader, MemberTask
-from celeriac.operations.timeline.model import Failure
+from celeriac.operations.timeline.model import Failure, Remedy
 
 _NESTING_MAX = 10
 """Tasks with fixed ids can call each other in a circle."""
@@ -54,17 +54,20 @@ class CauseFinder:
             other_count: How many other tasks of its workflow have failed.
         """
         step_names: list[str] = []
-        cleanup_steps: Sequence[str] = ()
+        later_steps: list[str] = []
+        remedy: Remedy = "retry"
 
         while journal is not None and len(step_names) < _NESTING_MAX:
-            step = failed_step(journal, task.text or "")
+            step, call = self._failed_step(task, journal, known_calls)
             if step is None:
                 break
-            if not step_names and not step.has_failed:
-                cleanup_steps = [later.name for later in journal.steps if later.started_at > step.started_at]
+
+            if not step.has_failed:  # its error is recorded for good
+                later_steps += [later.name for later in journal.steps if later.started_at > step.started_at]
+                is_of_called_task = bool(step_names)
+                remedy = "send_again" if later_steps or is_of_called_task else "retry_from_step"
             step_names.append(step.name)
 
-            call = self._members_of(task, journal, step, known_calls)
             if call is None or not _has_passed_on(task, call):
                 break
             task = call.first[0]
@@ -82,8 +85,30 @@ class CauseFinder:
             frames=application_frames(task.traceback or "", task.name),
             traceback=task.traceback,
             other_count=other_count,
-            cleanup_steps=cleanup_steps,
+            remedy=remedy,
+            later_steps=later_steps,
         )
+
+    def _failed_step(
+        self, task: MemberTask, journal: JournalView, known_calls: dict[str, CallMembers]
+    ) -> tuple[JournalEntry | None, CallMembers | None]:
+        """Return the durable call whose error has failed a task, and its members. It is None if the body is at fault."""
+        step = next((each for each in reversed(journal.steps) if each.has_failed), None)
+        if step is not None:
+            return step, self._members_of(task, journal, step, known_calls)
+
+        # The body may have caught an error, made further calls, and then raised it again or raised another in its place.
+        step = next((each for each in reversed(journal.steps) if _has_recorded_error(each)), None)
+        if step is None:
+            return None, None
+
+        call = self._members_of(task, journal, step, known_calls)
+        later = [each for each in journal.steps if each.started_at > step.started_at]
+        has_ended_in_handler = step.outcome != "value" and bool(later) and all(each.is_in_handler for each in later)
+        has_raised_again = _has_raised_again(task, step) or (call is not None and _has_passed_on(task, call))
+        if has_ended_in_handler or has_raised_again:
+            return step, call
+        return None, None
 
     def _members_of(
         self, task: MemberTask, journal: JournalView, step: JournalEntry, known_calls: dict[str, CallMembers]
@@ -95,25 +120,16 @@ class CauseFinder:
         return self._members.of_calls(task.id, task.root_id, journal.calls, [step.name], limit=1)[step.name]
 
 
-def failed_step(journal: JournalView, error: str) -> JournalEntry | None:
-    """Return the durable call whose error has failed a task, or None if the body has raised an error of its own.
+def _has_recorded_error(step: JournalEntry) -> bool:
+    return step.outcome in {"error", "timeout"} or step.has_failed_members
 
-    A body that catches an error, cleans up and raises it again has recorded that call for good, and has made only the
-    calls of its handler since.
-    """
-    for step in reversed(journal.steps):
-        if step.has_failed:
-            return step
 
-    last = next((step for step in reversed(journal.steps) if not step.is_in_handler), None)
-    if last is None:
-        return None
-    if last.outcome == "timeout":
-        return last if _class_name(error) == WaitTimeout.__name__ else None
-
-    recorded_class = _class_name(last.text or "")
-    is_same_error = recorded_class in {_class_name(error), ""}  # the text of a hidden error has no class
-    return last if last.outcome == "error" and is_same_error else None
+def _has_raised_again(task: MemberTask, step: JournalEntry) -> bool:
+    """Return whether a task has failed with an error of the class that a step has recorded."""
+    own_class = _class_name(task.text or "")
+    if step.outcome == "timeout":
+        return own_class == WaitTimeout.__name__
+    return step.outcome == "error" and own_class == _class_name(step.text or "")
 
 
 def _has_passed_on(caller: MemberTask, call: CallMembers) -> bool:

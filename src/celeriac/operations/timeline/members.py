@@ -31,7 +31,7 @@ from celeriac._features.durable.rules import Journal, SentCall
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import describe_message, head_of, request_of
 from celeriac.operations.monitoring.workers import WorkerOperations
-from celeriac.operations.state_words import QUEUED, RUNNING, SCHEDULED
+from celeriac.operations.state_words import QUEUED, RUNNING, SCHEDULED, UNFINISHED
 from celeriac.operations.tasks.details import result_text
 from celeriac.operations.workflows.failed_steps import failures_since
 
@@ -126,6 +126,8 @@ class MemberReader:
         self._note_running([member for members in by_call.values() for member in members])
         failed = [[member for member in members if member.state == FAILURE] for members in by_call.values()]
         self._add_letters([member for members in failed for member in members[:_LETTERS_MAX]])
+        for members in failed:
+            _set_aside_skipped(members[:_LETTERS_MAX])
 
         first = {name: sorted(members, key=_sort_key)[:limit] for name, members in by_call.items()}
         described = [member for members in first.values() for member in members]
@@ -239,7 +241,7 @@ class MemberReader:
 
     def _note_running(self, members: Sequence[MemberTask]) -> None:
         unfinished = {member.id: member for member in members if member.ended_at is None and member.state != SUCCESS}
-        if all(member.state in READY_STATES for member in unfinished.values()):
+        if all(member.state in {*READY_STATES, UNFINISHED} for member in unfinished.values()):
             return  # which spares the request to the workers
 
         for active in self._workers.running():
@@ -314,8 +316,9 @@ def _set_state(
         member.state = SUCCESS
     elif outcome is not None and outcome.failed_id == member.id:
         member.state = stored_state or FAILURE
+        member.ended_at = member.ended_at or outcome.at
     elif outcome is not None and outcome.failed_id and stored_state == FAILURE:
-        member.set_unfinished(PENDING)  # a failure is stored for the later steps of a chain too
+        member.set_unfinished(UNFINISHED)  # a failure is stored for the later steps of a chain too
     elif stored_state is not None and stored_state in READY_STATES:
         member.state = stored_state
     elif RETRY in {stored_state, member.state}:
@@ -325,6 +328,14 @@ def _set_state(
 
     if outcome is not None and is_only_task:
         member.ended_at = member.ended_at or outcome.at
+
+
+def _set_aside_skipped(failed: Sequence[MemberTask]) -> None:
+    """Stop counting as failed the tasks that have not run, such as the body of a chord with a failed member."""
+    if any(member.ended_at is not None for member in failed):
+        for member in failed:
+            if member.ended_at is None:
+                member.set_unfinished(UNFINISHED)
 
 
 def _sort_key(member: MemberTask) -> tuple[int, float]:

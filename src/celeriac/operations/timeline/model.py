@@ -18,6 +18,14 @@ that it has not read. ``attempt`` is one run of any other task. ``task`` is a me
 workflow. ``folded`` stands for rows that are left out.
 """
 
+Remedy = Literal["retry", "retry_from_step", "send_again"]
+"""What makes a failed task succeed once the cause is fixed.
+
+A plain retry replays what a journal has recorded, errors too. If the task has ended with a recorded error, such as a
+timeout, it has to be retried from that step. If it has gone on after the error, it may have undone its earlier steps,
+which no retry would repeat. It then has to be sent again.
+"""
+
 Action = Literal["send_event", "cancel", "terminate", "retry", "retry_from_step"]
 
 
@@ -87,8 +95,9 @@ class Failure(Struct, frozen=True, kw_only=True):
     traceback: str | None = None
     other_count: int = 0
     """How many further tasks of the same call or workflow have failed."""
-    cleanup_steps: Sequence[str] = ()
-    """The steps that the job has run after it caught the error. If there are any, a plain retry fails in the same way."""
+    remedy: Remedy = "retry"
+    later_steps: Sequence[str] = ()
+    """The steps that ran after the error was caught, such as an undo."""
 
 
 class Timeline(Struct, frozen=True, kw_only=True):
@@ -103,7 +112,7 @@ class Timeline(Struct, frozen=True, kw_only=True):
     """None until the task has ended."""
     failure: Failure | None
     action: Action | None
-    """The one thing that an operator would most likely do now, or None if nothing can be done."""
+    """The one thing that an operator would most likely do now, or None if no action fits."""
     kept_ids: Sequence[str]
     """The kept failures to retry or delete: the task's own, or else those of the failed steps of its workflow."""
     notes: Sequence[str]

@@ -6,9 +6,12 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
+from celeriac._client.hidden import hides_any
 from celeriac._core.model.errors import InvalidArgument
+from celeriac._core.model.marks.internal_tasks import MAP_TASKS
 from celeriac._core.model.states import FAILURE, IGNORED, READY_STATES, SUCCESS
-from celeriac._features.durable.journals.views import JournalView, find_journal
+from celeriac._core.monitoring.shown_calls import ShownCall, read_map
+from celeriac._features.durable.journals.views import HIDDEN_TEXT, JournalView, find_journal
 from celeriac.operations.connections import Connections
 from celeriac.operations.failed.failures import FailureOperations
 from celeriac.operations.failed.selection import DeadTask
@@ -30,7 +33,7 @@ _ENDED_STATES = frozenset({*READY_STATES, IGNORED, DEAD})
 
 _HISTORY_IS_OFF = (
     "The task history is off, so {missing} are not shown. "
-    "Except on SQLite, workers record it only with --task-history or worker_task_history = True."
+    "To record it, start the workers with --task-history, or set worker_task_history = True."
 )
 _HISTORY_HAS_EXPIRED = "The task history has {what}, so {missing} may be missing. It has expired, or was not recorded."
 _STEPS_HAVE_EXPIRED = "The task has succeeded, and its steps have expired (result_expires)."
@@ -92,7 +95,8 @@ class TimelineOperations:
         calls: dict[str, CallMembers] = {}
         if journal is not None:
             calls = self._members_of(task, journal, own_rows, members_max)
-            own_rows = [self._with_details(row, task, calls) for row in own_rows]
+            hidden_names = {step.name for step in journal.calls if step.is_hidden}
+            own_rows = [self._with_details(row, task, calls, hidden_names) for row in own_rows]
             if journal.owner is not None:
                 own_rows.insert(0, rows.job_row(task, marks, started_at, ended_at))
 
@@ -134,7 +138,9 @@ class TimelineOperations:
         names = {row.name for row in shown if row.kind == "call"}
         return self._members.of_calls(task.id, root_id, journal.calls, names, members_max)
 
-    def _with_details(self, row: TimelineRow, task: TaskDetails, calls: dict[str, CallMembers]) -> TimelineRow:
+    def _with_details(
+        self, row: TimelineRow, task: TaskDetails, calls: dict[str, CallMembers], hidden_names: set[str]
+    ) -> TimelineRow:
         """Add the runs and the members to a row of a durable task. That is done only for rows that are shown."""
         if row.kind in {"event", "folded"}:
             return row
@@ -149,13 +155,22 @@ class TimelineOperations:
             row,
             summary=", ".join(filter(None, (count_states(call.states), row.summary))),
             error=None if has_failed_member else row.error,  # the member's row has it, without the ChordError
-            members=[self._member_row(member) for member in call.first],
+            members=[self._member_row(member, is_hidden=row.name in hidden_names) for member in call.first],
             member_states=call.states,
         )
 
-    def _member_row(self, member: MemberTask) -> TimelineRow:
-        text = None if member.text is None else _shortened(member.text)
+    def _member_row(self, member: MemberTask, *, is_hidden: bool = False) -> TimelineRow:
+        """Return the row of a member. If its call `is_hidden`, so is its error."""
         is_value = member.state == SUCCESS
+        # Its value is known only as text, in which the keys that an app hides cannot be masked reliably.
+        may_have_secret = is_hidden or (is_value and hides_any(self._connections.app))
+        if member.text is None:
+            text = None
+        elif may_have_secret:
+            text = HIDDEN_TEXT
+        else:
+            text = _shortened(member.text)
+
         return TimelineRow(
             key=f"task:{member.id}",
             kind="task",
@@ -173,7 +188,15 @@ class TimelineOperations:
     def _arguments_of(self, member: MemberTask) -> str | None:
         if member.args is None:
             return None
-        return self._tasks.named_arguments(member.name, member.args, member.kwargs)
+        if member.name not in MAP_TASKS:
+            return self._tasks.named_arguments(member.name, member.args, member.kwargs)
+
+        # The arguments of a map are a signature and a list. Only as single calls can they be named and masked.
+        shown = read_map(ShownCall(member.name, member.args, member.kwargs))
+        calls = [
+            f"{call.task}({self._tasks.named_arguments(call.task, call.args, call.kwargs)})" for call in shown.calls
+        ]
+        return ", ".join(calls) or f"calls of {shown.task or 'a task'}"
 
     def _failed_steps(self, task: TaskDetails) -> Sequence[FailedStep]:
         """Return the failed tasks of a group, or those that keep a later step of a workflow from running."""
@@ -195,8 +218,7 @@ class TimelineOperations:
 
     def _action_for(self, task: TaskDetails, failure: Failure | None, kept_ids: Sequence[str]) -> Action | None:
         if kept_ids:
-            has_caught_error = failure is not None and bool(failure.cleanup_steps) and task.id in kept_ids
-            return "retry_from_step" if has_caught_error else "retry"
+            return _retry_action(failure, is_own_failure=task.id in kept_ids)
 
         is_unknown = task.why.kind == "not_found" and self._connections.broker().facts.admin_sees_all
         if task.state in _ENDED_STATES or task.why.kind in {"finished", "group"} or is_unknown:
@@ -222,6 +244,15 @@ class TimelineOperations:
                 yield _HISTORY_HAS_EXPIRED.format(what="no run of this task", missing=missing)
             else:
                 yield _HISTORY_IS_OFF.format(missing=missing)
+
+
+def _retry_action(failure: Failure | None, *, is_own_failure: bool) -> Action | None:
+    """Return the retry that can succeed, if one can."""
+    if failure is None or failure.remedy == "retry":
+        return "retry"
+    if failure.remedy == "retry_from_step" and is_own_failure:
+        return "retry_from_step"
+    return None
 
 
 def _start_of(task: TaskDetails) -> float | None:
@@ -272,11 +303,14 @@ def _has_ended_run(task: TaskDetails) -> bool:
 
 
 def _lacks_first_run(task: TaskDetails, journal: JournalView) -> bool:
-    """Return whether a durable task had ended steps before the oldest of its runs that the history has."""
+    """Return whether a durable task has recorded its first step before the oldest of its runs that the history has."""
     oldest = task.attempts[0]
-    if oldest.earlier_starts or oldest.run.started_at is None or journal.started_at is None:
+    if oldest.earlier_starts or oldest.run.started_at is None or not journal.steps:
         return False
-    return journal.started_at < oldest.run.started_at - rows.START_ERROR_S
+
+    first_step = journal.steps[0]
+    is_in_oldest_run = any(name == first_step.name for name, _ in oldest.run.durable_steps)
+    return not is_in_oldest_run and first_step.ended_at is not None and first_step.ended_at < oldest.run.started_at
 
 
 def _shortened(text: str) -> str:

@@ -10,7 +10,7 @@ from itertools import groupby
 
 from msgspec.structs import replace
 
-from celeriac._core.model.states import FAILURE, RETRY, REVOKED, SUCCESS, SUSPENDED
+from celeriac._core.model.states import FAILURE, IGNORED, RETRY, REVOKED, SUCCESS, SUSPENDED
 from celeriac._core.monitoring.history import INTERRUPTED
 from celeriac._features.durable.journals.views import JournalEntry, JournalEvent, JournalView
 from celeriac._features.durable.rules import StepOutcome
@@ -26,7 +26,7 @@ _NOTABLE_ROWS = 30
 """How many further rows stay unfolded because they have not succeeded, or have marks."""
 _MARKS_MAX = 50
 _ATTEMPTS_MAX = 20
-START_ERROR_S = 0.05
+_START_ERROR_S = 0.05
 """The node notes the start of a run, and may do so a moment after the first step of that run has ended."""
 
 _STATES: Mapping[StepOutcome, str] = {
@@ -77,12 +77,13 @@ def attempt_rows(task: TaskDetails, marks: Sequence[Mark]) -> list[TimelineRow]:
     for attempt in task.attempts:
         run = attempt.run
         row = _attempt_row(attempt.number, run.state, run.started_at, run.worker)
+        is_error = run.state not in {SUCCESS, IGNORED}
         rows.append(
             replace(
                 row,
                 ended_at=run.ended_at,
-                value=run.outcome if run.state == SUCCESS else None,
-                error=None if run.state == SUCCESS else run.outcome,
+                value=None if is_error else run.outcome,
+                error=run.outcome if is_error else None,
                 attempts=[attempt.number],
                 marks=marks_by_attempt[attempt.number],
             )
@@ -95,10 +96,11 @@ def attempt_rows(task: TaskDetails, marks: Sequence[Mark]) -> list[TimelineRow]:
 
 
 def _attempt_row(number: int, state: str, started_at: float | None, worker: str) -> TimelineRow:
+    was_discarded = state == REVOKED and started_at is None
     return TimelineRow(
         key=f"attempt:{number}",
         kind="attempt",
-        name=f"Attempt {number}",
+        name="Not started" if was_discarded else f"Attempt {number}",
         state=state,
         started_at=started_at,
         summary=f"on {worker}" if worker else "",
@@ -235,7 +237,7 @@ def with_attempts(row: TimelineRow, attempts: Sequence[TaskAttempt]) -> Timeline
     if row.ended_at is not None:
         index = bisect_left(attempts, row.ended_at, key=lambda attempt: attempt.run.ended_at)
         for attempt in attempts[index : index + 1]:
-            had_begun = (attempt.run.started_at or math.inf) <= row.ended_at + START_ERROR_S
+            had_begun = (attempt.run.started_at or math.inf) <= row.ended_at + _START_ERROR_S
             if had_begun:
                 numbers.add(attempt.number)
 

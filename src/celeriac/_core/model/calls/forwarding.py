@@ -1,7 +1,8 @@
 """Whether a decorator's wrapper, or the `__call__` of a task's class, passes a call on unchanged.
 
 No call can show what such a function does with its arguments, so its source is read. A function *forwards* its calls
-if each call of the next function in it has the form ``function(*args, **kwargs)``, and it changes neither of the two.
+if each call of the next function in it has the form ``function(*args, **kwargs)``, and it changes neither of the two. It may
+only take keywords of its own out of `kwargs`, with `pop`.
 Anything else may change the arguments: also a lambda, an object, and a function whose source is not available.
 """
 
@@ -16,8 +17,8 @@ from types import CodeType, FunctionType, MethodType
 from typing import Any
 
 _Definition = ast.FunctionDef | ast.AsyncFunctionDef
-_CHANGING_METHODS = frozenset({"clear", "pop", "popitem", "setdefault", "update"})
-"""The methods that change a dictionary."""
+_CHANGING_METHODS = frozenset({"clear", "popitem", "setdefault", "update"})
+"""The methods that change a dictionary, except `pop`. To take out one keyword moves no other argument and adds none."""
 
 
 def wrapper_forwards(wrapper: Callable[..., Any]) -> bool:

@@ -26,7 +26,7 @@ _TEXT_CHARS_MAX = 500
 _DEPTH_MAX = 8
 _SHOWN_FORMATS = frozenset({"json", "msgpack"})
 """Decoding other formats may run arbitrary code."""
-_HIDDEN_TEXT = "<hidden>"
+HIDDEN_TEXT = "<hidden>"
 
 
 class JournalEntry(Struct, frozen=True):
@@ -58,6 +58,8 @@ class JournalEntry(Struct, frozen=True):
     """
     left_at: float | None = None
     """When the task left it without a final outcome, as by failing. None while it goes on, and once that is final."""
+    is_hidden: bool = False
+    """Whether `text` is a placeholder because of ``task_hidden_arguments`` or encryption, or would be."""
     is_in_handler: bool = False
     """Whether the body has made it while it handled an error, as an undo."""
     has_failed_members: bool = False
@@ -121,6 +123,10 @@ class _Texts(Struct, frozen=True):
     hidden: HiddenArguments | None = None
     """The names of the steps, events and keys whose values are not shown."""
 
+    def hides(self, key: str) -> bool:
+        """Return whether all that a durable call has returned or raised is hidden."""
+        return self.placeholder is not None or (self.hidden is not None and self.hidden.has_name(rules.name_of(key)))
+
     def of_step(self, key: str, step: RecordedStep) -> str | None:
         name = step.event or rules.name_of(key)
         return self.of_value(name, step.payload, step.failed_members, is_error=step.outcome == "error")
@@ -133,7 +139,7 @@ class _Texts(Struct, frozen=True):
         if self.placeholder is not None:
             return self.placeholder
         if self.hidden is not None and self.hidden.has_name(name):
-            return _HIDDEN_TEXT
+            return HIDDEN_TEXT
 
         try:
             (value,) = load_body(payload.data, payload.content_type, accept=_SHOWN_FORMATS)
@@ -171,7 +177,7 @@ def _texts_of(stored: StoredJournal, *, is_wanted: bool) -> _Texts:
     if hidden.is_all:
         return _Texts(is_wanted, ENCRYPTED_TEXT, hidden)
     if _may_have_hidden_parameter(app, task, hidden):
-        return _Texts(is_wanted, _HIDDEN_TEXT, hidden)
+        return _Texts(is_wanted, HIDDEN_TEXT, hidden)
     return _Texts(is_wanted, None, hidden)
 
 
@@ -242,6 +248,7 @@ def _recorded_entry(key: str, step: RecordedStep, texts: _Texts) -> JournalEntry
         outcome=step.outcome,
         events=(step.event,) if step.event else (),
         text=texts.of_step(key, step),
+        is_hidden=texts.hides(key),
         is_in_handler=step.is_in_handler,
         has_failed_members=step.kind == "call" and (step.outcome == "error" or bool(step.failed_members)),
     )
@@ -269,6 +276,7 @@ def _open_entry(journal: Journal, key: str, progress: OpenStep, texts: _Texts) -
         retries=progress.retries,
         has_failed=progress.is_reopened,
         text=text,
+        is_hidden=texts.hides(key),
         left_at=_left_at(journal, progress),
     )
 

@@ -134,7 +134,7 @@ function facts(task) {
     ["Queue", task.queue && queueLink(task.queue)],
     ["Worker", running?.worker],
     ["Process", running?.pid],
-    ["Sent by", task.parent_id && idLink(task.parent_id)],
+    ["Sent by", task.parent_id && task.parent_id !== task.id && idLink(task.parent_id)],
   ];
   const shown = rows.filter(([, value]) => value);
   return shown.length > 0 && h("dl.facts", shown.map(([label, value]) => h("div", h("dt", label), h("dd", value))));
@@ -165,13 +165,15 @@ function values(task) {
 const quoted = (names) => names.map((name) => `“${name}”`).join(", ");
 
 function advice({ id, action: proposed, failure, durable, kept_ids: keptIds }) {
-  if (proposed === "retry_from_step") {
-    const [step] = failure.steps;
-    return `The job then ran ${quoted(failure.cleanup_steps.slice(0, 3))}, so a plain retry would fail in the same way. Fix the cause, and retry it from ${quoted([step])} or send it anew.`;
+  if (failure.later_steps.length) {
+    const steps = quoted(failure.later_steps.slice(0, 3));
+    return `The job caught the error and ran ${steps}, which may have undone earlier steps. No retry repeats those, so fix the cause and send the job again, with a new id.`;
   }
+  if (proposed === "retry_from_step") return `The error is recorded, so a plain retry would fail again. Fix the cause, and retry from ${quoted(failure.steps)}.`;
+  if (failure.remedy !== "retry") return "Another task has recorded the error, so a retry here would fail again. Fix the cause, and send the job again.";
   if (proposed !== "retry") return "It is not kept, so it cannot be retried here. Send it again once the cause is fixed.";
   if (!keptIds.includes(id)) return "Fix the cause, and retry. The workflow then goes on.";
-  return durable ? "Fix the cause, and retry. What has succeeded is not repeated." : "Fix the cause, and retry.";
+  return durable ? "Fix the cause, and retry. The steps and tasks that have succeeded are not repeated." : "Fix the cause, and retry.";
 }
 
 function failure(task) {
