@@ -74,6 +74,7 @@ def _module_getattr(module: ModuleType, own: Any, name: str) -> Any:
             return own(name)
         except AttributeError:
             pass  # explained below
+
     dotted_name = f"{module.__name__}.{name}"
     if "__path__" in vars(module) and (name == "__main__" or not name.startswith("__")):
         try:

@@ -366,16 +366,21 @@ def advice(dotted_name: str) -> str | None:
 
 
 def first_missing(dotted_name: str) -> tuple[Any, str] | None:
-    """Return the module or class that lacks a part of a name, and that part. None means that nothing is known to lack."""
+    """Return the module or class that lacks a part of a name, and that part. None means that nothing is known to lack.
+
+    The name may end with a parameter, as in ``celery.beat.Service.start(embedded_process)``.
+    """
     path, _, parameter = dotted_name.removesuffix(")").partition("(")
     root, *names = path.split(".")
     if root != "celery":
         return None
+
     found: Any = importlib.import_module(root)
     owner = found
     for name in names:
         if not issubclass(type(found), (type, ModuleType)):
             return None
+
         try:
             owner, found = found, getattr(found, name, ABSENT)
         except ImportError:  # the module is provided, but needs a package that is not installed
@@ -383,6 +388,7 @@ def first_missing(dotted_name: str) -> tuple[Any, str] | None:
         if found is ABSENT:
             assigned = isinstance(owner, type) and any(name in attributes(base) for base in owner.__mro__)
             return None if assigned else (owner, name)
+
     if not parameter or _accepts(found, parameter):
         return None
     return (found, f"({parameter})") if isinstance(found, type) else (owner, f"{names[-1]}({parameter})")

@@ -126,6 +126,7 @@ class Schedules:
         given = _copied({"schedule": schedule, **_with_call(task, fields)})
         self._check(name, given)
         encoded = self._encode(name, given, given)
+
         if replace and declared is None and name not in self._store.entries.read([name]):
             self._skip_if_expired(self._entry(name, None, StoredEntry(encoded, is_override=False, since=0.0)))
 
@@ -136,11 +137,13 @@ class Schedules:
                 raise InvalidEntry(f"{taken} by an entry in the code; edit that entry or use another name")
             if is_stored and not replace:
                 raise InvalidEntry(f"{taken}; replace that entry with replace=True (--replace), or use another name")
+
             own = given
             if given.get("enabled") is None:
                 earlier = old if refusal is None else self._pause_in_refused(name)
                 enabled = None if earlier is None else decode_fields(earlier).get("enabled")
                 own = given if enabled is None else {**given, "enabled": enabled}
+
             return self._row(old if is_stored else None, self._encode(name, own, own), is_override=False)
 
         return self._change(name, change)
@@ -166,8 +169,10 @@ class Schedules:
                 raise InvalidEntry(refusal)
             if is_override and declared is None:
                 raise _not_found(name)
+
             own = {**({} if old is None else decode_fields(old)), **fields}
             own = {key: value for key, value in own.items() if value is not None}
+
             if fields != {"enabled": False}:  # an invalid entry can still be paused
                 self._check(name, {**declared, **own} if is_override and declared else own, warns="task" in fields)
             return self._row(old, self._encode(name, own, {**(declared or {}), **own}), is_override)
@@ -193,6 +198,7 @@ class Schedules:
         """
         declared = self._declared().get(name)
         stored = self._store.entries.read([name]).get(name)
+
         if declared is not None:
             if stored is None or stored.changes_nothing:
                 self._store.entries.confirm(name)  # as below
@@ -200,11 +206,15 @@ class Schedules:
             # The empty row keeps the time, so that the runs of a pause do not count as missed.
             self._change(name, lambda old, _refusal: self._row(old, b"{}", is_override=True))
             return
+
         if stored is None:
             self._store.entries.confirm(name)  # an earlier call may have removed it, and raised for lack of replicas
             raise _not_found(name)
+
         self._store.entries.update([name], lambda _name, _row: None)
         self._store.announce_change()
+
+        # The whole bucket is read, so it may have the records of other entries.
         keys = [key for key in self._store.runs.read([name]) if key.partition("\n")[0] == name]
         self._store.runs.update(keys, lambda _key, _row: None)
 
@@ -241,6 +251,7 @@ class Schedules:
         self._declared()  # a task module may set up the key
         if current_signer() is None and not self._app.conf["encryption_keys"]:
             raise ImproperlyConfigured("there is no key to sign periodic tasks with; call app.setup_security() first")
+
         approved: dict[str, StoredEntry] = {}
         signed: dict[str, StoredEntry] = {}
         for name, row in sorted(self._store.entries.read().items()):
@@ -251,9 +262,11 @@ class Schedules:
             if approve(name, plain_row.fields.decode("utf-8", "replace"), refusal):
                 approved[name] = row
                 signed[name] = self._store.sign(name, plain_row)
+
         # A row that has changed since its approval stays as it is.
         self._store.entries.update(approved, lambda name, row: signed[name] if row == approved[name] else row)
         self._store.announce_change()
+
         rows = self._store.entries.read(approved)
         return [name for name, row in signed.items() if rows.get(name) == row]
 
@@ -340,6 +353,7 @@ class Schedules:
         resolved = None if task is None else task._celeriac.resolved()
         if resolved is None or resolved.models is None:
             return encode_fields(name, fields)
+
         serializer = resolved.serializer.name
         try:
             args, kwargs = resolved.models.dump_arguments(
@@ -347,6 +361,7 @@ class Schedules:
             )
         except EncodeError as error:
             raise InvalidEntry(f"periodic task {name!r}: {error}") from None
+
         dumped = {"args": args, "kwargs": kwargs}
         return encode_fields(name, {key: dumped.get(key) or value for key, value in fields.items()})
 
@@ -395,20 +410,24 @@ class Schedules:
         stored, refusal = self._store.verify(name, stored)
         if refusal is not None and declared is None:
             return EntryInfo(name, "store", None, refusal)
+
         source = _source_of(stored)
         try:
             entry = self._entry(name, declared, stored)
         except Exception as exc:  # noqa: BLE001 - one entry must not hide the others
             return EntryInfo(name, source, None, str(exc))
+
         record = runs.nearest(entry, self._store.run_owner(stored))
         try:
             coming = self._coming(entry, stored, record, 1) if entry.enabled else []
             overdue = self._overdue(entry, stored, record)
         except Exception as exc:  # noqa: BLE001 - a schedule may be user code
             return EntryInfo(name, source, None, f"periodic task {name!r}: its schedule raised {exc!r}")
+
         next_run_at = coming[0] if coming else None
         if record is None or record.last_run_at is None:
             return EntryInfo(name, source, entry, refusal, next_run_at, overdue_since=overdue)
+
         last_run_at = datetime.fromtimestamp(record.last_run_at, getattr(entry.schedule, "tz", timezone.utc))
         return EntryInfo(
             name,

@@ -49,6 +49,7 @@ class PingResponder(threading.Thread):
                             "beat.no_control", "This broker has no remote control, so beat does not answer pings"
                         )
                         return
+
                     broker.open()
                     self._listen(broker.bus)
             except Exception as exc:  # noqa: BLE001 - a new connection may work, whatever the error

@@ -76,17 +76,21 @@ class Beat:
         had_terminal = has_terminal()
         received = stop_on_signals(self.service, Signals.SIGTERM, Signals.SIGINT, Signals.SIGHUP)
         unblock(Signals.SIGHUP)  # a restart blocks it
+
         self.app._celeriac.load_schedule()  # first, because task modules connect to the logging signals
         logfile = file_pattern_in(self.app.conf.resolve_path(), get("logfile"))
         setup_logs(log_options(self.app.conf, level=get("loglevel"), file=logfile, hostname=node))
         name_process("celeriac-beat")
+
         banner = self.banner()
         if not get("quiet") and sys.__stderr__ is not None:
             print(banner, file=sys.__stderr__, flush=True)
+
         if self.app.conf["beat_enable_remote_control"] if get("remote_control") is None else get("remote_control"):
             from celeriac.beat.ping import PingResponder  # imported lazily: rarely needed
 
             PingResponder(self.service, node).start()
+
         try:
             self.service.start()
         except SystemExit:
@@ -94,6 +98,7 @@ class Beat:
                 raise
         finally:
             set_alarm(0)
+
         if set(received) == {Signals.SIGHUP} and CAN_FORK and (not had_terminal or has_terminal()):
             logger.warning("The scheduler restarts after SIGHUP", extra={"action": "restart"})
             restart_process(runs_exit_handlers=True)
@@ -124,6 +129,7 @@ def stop_on_signals(service: Service, *signums: int) -> list[int]:
         received.append(signum)
         if len(received) > 1:
             _exit(signum, frame)
+
         set_handler(Signals.SIGALRM, _exit)
         set_alarm(_INTERRUPT_AFTER_S)
         service.stop()
@@ -166,6 +172,7 @@ class EmbeddedBeat:
         else:
             threading.Thread(target=self._run_on_thread, name="beat", daemon=True).start()
             stop = self._stop_thread
+
         try:
             yield
         finally:
@@ -193,10 +200,12 @@ def _supervise(service: Service, logs: LogOptions, worker_pid: int) -> int:
     die_with_parent(worker_pid)
     name_process("celeriac-beats")
     setup_logs(logs)
+
     # A terminal sends these to the whole group. The worker decides when the scheduler stops.
     for signum in (Signals.SIGINT, Signals.SIGQUIT, Signals.SIGHUP):
         set_handler(signum, ignore_signal)
     set_handler(Signals.SIGTERM, _exit)
+
     backoff = Backoff(_RESTART_FIRST_S, _RESTART_MAX_S)
     own_pid = os.getpid()
     while True:
@@ -204,12 +213,14 @@ def _supervise(service: Service, logs: LogOptions, worker_pid: int) -> int:
         pid = fork()
         if pid == 0:
             run_and_exit(lambda: _run_embedded(service, own_pid))
+
         try:
             status = reap(pid)
         except SystemExit:
             set_handler(Signals.SIGTERM, signal.SIG_IGN)
             _terminate(pid)
             raise
+
         logger.error("The scheduler ended (%s); restarting it", exit_status(status), extra={"action": "beat.died"})
         if time.monotonic() - started_at > _RESTART_MAX_S:
             backoff.reset()

@@ -33,12 +33,15 @@ def inherited_pauses(store: ScheduleStore, declared: Mapping[str, Any]) -> dict[
     }
     if not paused:
         return {}
+
     candidates = {
         name: earlier_name
         for name, fingerprint in _fingerprints(store, declared).items()
         for earlier_name, origin in paused.items()
         if fingerprint == origin.fingerprint and name not in origin.siblings
     }
+
+    # An entry with a stored change or a record of runs is not new.
     changed = store.entries.read(candidates)
     scheduled = {key.partition("\n")[0] for key in store.runs.read(candidates)}
     return {name: earlier for name, earlier in candidates.items() if name not in changed and name not in scheduled}

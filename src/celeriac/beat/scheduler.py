@@ -285,13 +285,16 @@ class Scheduler:
         now = time.time()
         was_set_back = now < self._ticked_at - CLOCK_SKEW_MAX_S
         self._ticked_at = now
+
         # Always asked, because a subclass may reset its mark of a change there.
         has_changed = not self.schedules_equal(self.old_schedulers, entries)
         if has_changed or was_set_back or self._heap is None:
             self._rebuild_heap(entries)
+
         heap: list[event_t] = self._heap or []
         if not heap:
             return self.max_interval
+
         _, priority, entry = heap[0]
         is_due, next_s = self.is_due(entry)
         if is_due:
@@ -300,6 +303,7 @@ class Scheduler:
             heapq.heapreplace(heap, event_t(self._when(following, next_s), priority, following))
             self.apply_entry(entry, producer=producer)
             return 0
+
         # Moved even if it is not due, so that it cannot hold up the entries behind it.
         next_s = self.max_interval if next_s is None else max(next_s, CHECK_MIN_S)
         heapq.heapreplace(heap, event_t(self._when(entry, next_s), priority, entry))
@@ -349,6 +353,7 @@ class Scheduler:
             ahead_s = (entry.last_run_at - now).total_seconds()
         except (AttributeError, TypeError):  # another scheduler's entry may have no such times, or naive ones
             return
+
         if ahead_s > CLOCK_SKEW_MAX_S:
             # Users put off a first run in this way, and other classes keep the time elsewhere.
             resumes = type(entry) is ScheduleEntry and entry.total_run_count > 0

@@ -34,11 +34,13 @@ def scheduler_class(given: Any, entry_point_group: str = "celery.beat_schedulers
     """
     if not isinstance(given, str):
         return given or StoreScheduler
+
     name = given
     if "." not in name and ":" not in name:
         from importlib.metadata import entry_points  # imported lazily: it is slow
 
         name = next((point.value for point in entry_points(group=entry_point_group, name=name)), name)
+
     try:
         found = _BUILT_IN.get(name.replace(":", ".")) or resolve(name)
     except (ImportError, AttributeError) as exc:

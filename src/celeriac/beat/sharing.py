@@ -30,7 +30,11 @@ class RunIndex:
                 self._further_keys.setdefault(first_key, []).append(key)
 
     def own_key(self, entry: PeriodicEntry, owner: str | None) -> str:
-        """Return the key under which an app records the runs of an entry."""
+        r"""Return the key under which an app records the runs of an entry.
+
+        That is ``"nightly\nshop.report"`` for the first app, and ``"nightly\nshop.report\n\nadmin"`` for a further
+        one that is named ``admin``.
+        """
         first_key = run_key(entry)
         if owner is None:
             return first_key

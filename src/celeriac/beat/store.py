@@ -98,7 +98,10 @@ class RunRecord(Struct, frozen=True, array_like=True, gc=False):
 
 
 def run_key(entry: PeriodicEntry) -> str:
-    """Return an entry's name in the table of runs. It has the task, because two apps may use one name for different ones."""
+    r"""Return an entry's name in the table of runs, such as ``"nightly\nshop.report"``.
+
+    It has the task, because two apps may use one name for different ones.
+    """
     return f"{entry.name}\n{entry.task}"
 
 
@@ -157,11 +160,14 @@ class BucketTable(Generic[_Row]):
                     rows.pop(name, None)
                 else:
                     rows[name] = row
+
             new = msgspec.msgpack.encode(rows) if rows else None
             key = f"{self._prefix}{bucket}"
+            # Rows that are already as wanted need no write, but must be as safe as after one.
             is_stored = self._kv().confirm(key, old) if new == old else self._kv().compare_and_set(key, old, new, None)
             if is_stored:
                 return
+
             old = self.read_buckets([bucket])[bucket]
         raise BackendUnavailable(f"other processes keep changing the key {self._prefix}{bucket}; try again")
 
@@ -178,6 +184,7 @@ class ScheduleStore:
         self.namespace: str = app.conf["beat_namespace"] or app.conf["task_default_queue"]
         self._is_named = bool(app.conf["beat_namespace"])
         self._prefix = schedule_prefix(app.conf["beat_namespace"], app.conf["task_default_queue"])
+
         self.local_file: str | None = None
         """The path of the local file, or None if the state store is used."""
         self.app = app
@@ -192,6 +199,7 @@ class ScheduleStore:
             self._local = StateConnection(
                 lambda _: cast("StateBackend", open_backend_class(f"sqlite:///{path}", {}, {})), app.conf
             )
+
         self.entries = self.make_table(entries_prefix(self._prefix), StoredEntry)
         self.runs = self.make_table(self.key("runs:"), RunRecord)
         self.origins = self.make_table(self.key("origins:"), EntryOrigin)
@@ -302,11 +310,14 @@ class ScheduleStore:
 def encode_fields(name: str, fields: Mapping[str, Any]) -> bytes:
     """Return the fields of a valid entry as JSON. Raises InvalidEntry for a value that cannot be stored."""
     plain = {key: value.total_seconds() if isinstance(value, timedelta) else value for key, value in fields.items()}
+
     try:
         if "schedule" in plain:
             plain.update(_plain_schedule(plain["schedule"]))
         if plain.get("timezone") and not isinstance(plain["timezone"], str):
             plain["timezone"] = str(get_zone(str(plain["timezone"])))
+
+        # Each field is encoded alone first, so that the error can name it.
         for key, value in plain.items():
             try:
                 json.encode_text(value)
@@ -314,6 +325,7 @@ def encode_fields(name: str, fields: Mapping[str, Any]) -> bytes:
                 raise ValueError(f"{key} cannot be stored as JSON: {exc}") from exc
     except ValueError as exc:
         raise InvalidEntry(f"periodic task {name!r}: {exc}") from exc
+
     return json.encode_text(plain).encode("ascii")
 
 

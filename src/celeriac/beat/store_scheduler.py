@@ -150,12 +150,15 @@ class StoreScheduler(Scheduler):
         self.store = ScheduleStore(app, filename)
         self._celery_file = CeleryScheduleFile(str(filename), BaseSchedule(app=app).tz) if filename else None
         """None once its last runs are in the store."""
+
         self._lease_s: float = kwargs.get("lease_s") or app.conf.seconds("beat_lease_s") or 5.0
         self._token = random_id().encode("ascii")
+
         self._declared: dict[str, Any] = {}
         self._configured: dict[str, Any] | None = None
         """`beat_schedule` as it was last read. None from the first tick on, when its changes no longer apply."""
         self._editable = EditableSchedule()
+
         self._stored: defaultdict[int, dict[str, StoredEntry]] = defaultdict(dict)
         """The unverified rows by bucket, so that a row in the wrong bucket cannot replace the right one."""
         self._stored_buckets: dict[int, bytes | None] = {}
@@ -163,20 +166,25 @@ class StoreScheduler(Scheduler):
         self._read_at = -inf
         self._changed: set[str] = set()
         """The names of the entries that must be loaded again."""
+
         self._has_pruned = False
         self._expired: Sequence[_Active] = ()
         self._expired_at = -inf
+
         self._active: dict[str, _Active] = {}
         self._checks: list[_Check] = []
         """A heap by time, and then by bucket, so that a batch touches few keys."""
         self._numbers = itertools.count()
+
         self._running_since = 0.0
         self._announced_at = -inf
         self._ticked_at = -inf
+
         self._send_error: BaseException | None = None
         self._is_failing = False
         self._backoff = Backoff(0.1, min(2.0, self._lease_s / 3))
         self._report = LogOnce(lambda action, text: logger.error("%s", text, extra={"action": action}))
+
         super().__init__(app, *args, **kwargs)
 
     # The entries
@@ -200,16 +208,19 @@ class StoreScheduler(Scheduler):
         """
         self._apply_edits()
         self._follow_setting()
+
         now = self.app._celeriac.times.wall()
         runs = RunIndex({})
         with suppress(BackendError):
             self._read_entries(now)
             runs = self._read_changed_runs()
+
         actives = {name: active for name, active in self._active.items() if name not in self._changed}
         for active in self._load_changed(runs):
             record = runs.nearest(active.entry, active.owner)
             active.cursor = cursor_of(active.entry, record, active.fingerprint, active.since, now)
             actives[active.entry.name] = active
+
         self._editable.show({name: self._as_schedule_entry(each, each.entry.options) for name, each in actives.items()})
         return self._editable.entries
 
@@ -267,16 +278,20 @@ class StoreScheduler(Scheduler):
         self._apply_edits()
         self._follow_setting()
         self._configured = None
+
         if not self._has_pruned:
             with suppress(BackendRejected, ImproperlyConfigured):  # such rows are reported where they are loaded
                 carry_over_pauses(self.store, self._declared)
+
         self._read_entries(now)
         if not self._has_pruned:
             self.store.note_scheduler_start()
             self._prune()
+
         if self._changed:
             with _without_garbage_collection():
                 self._activate(now)
+
         if self._celery_file is not None and not self._changed:
             self._celery_file.rename()
             self._celery_file = None
@@ -297,6 +312,7 @@ class StoreScheduler(Scheduler):
                         continue
                     self._changed.update(name for name in old.keys() | new.keys() if old.get(name) != new.get(name))
                     self._stored[bucket] = new
+
             self._version = version
             self._read_at = now
 
@@ -343,6 +359,7 @@ class StoreScheduler(Scheduler):
             if is_foreign(record, active.owner):  # another app has just taken the key
                 contested_keys.add(key)
                 return record
+
             predecessor = runs.predecessor(active.entry, active.owner)
             active.cursor = cursor_of(active.entry, predecessor or record, active.fingerprint, active.since, now)
             record = record or RunRecord(active.cursor, active.fingerprint, active.declared_by)
@@ -354,6 +371,7 @@ class StoreScheduler(Scheduler):
         for name in self._changed:
             self._active.pop(name, None)
         self._changed = {loaded.pop(key).entry.name for key in contested_keys}
+
         for active in loaded.values():
             self._active[active.entry.name] = active
             try:
@@ -361,6 +379,8 @@ class StoreScheduler(Scheduler):
                 self._check_at(active, active.next_after(active.cursor) if is_known else now)
             except Exception:  # noqa: BLE001 - a schedule may be user code; the check reports the error
                 self._check_at(active, now)
+
+        # Outdated checks stay in the heap until they are due, so they are dropped once there are many.
         if len(self._checks) > 2 * len(self._active) + _BATCH_MAX:
             self._checks = sorted(check for check in self._checks if self._is_current(check.active))
 
@@ -390,15 +410,18 @@ class StoreScheduler(Scheduler):
             text = str(exc) if isinstance(exc, InvalidEntry) else f"periodic task {name!r}: {exc!r}"
             logger.error("Not scheduled: %s", text, extra={"action": "beat.invalid"})
             return None
+
         if entry.task not in tasks:
             text = "Periodic task %r: the task %s is not registered here; it is sent by name"
             logger.warning(text, name, entry.task, extra={"action": "beat.unknown_task"})
         if entry.overlap == "skip" and self.store.local_file is not None:
             text = "Periodic task %r: overlap='skip' has no effect without a state store; set state_backend"
             logger.warning(text, name, extra={"action": "beat.overlap_allowed"})
+
         since = 0.0 if stored is None else stored.since
         if self._celery_file is not None:
             since = max(since, self._celery_file.last_runs.get((name, entry.task), 0.0))
+
         owner = self.store.run_owner(stored)
         return _Active(
             entry=entry,
@@ -426,10 +449,12 @@ class StoreScheduler(Scheduler):
             if now < self._ticked_at - CLOCK_SKEW_MAX_S:  # the clock was set back, so the planned checks are too late
                 self._changed.update(self._active)
             self._ticked_at = now
+
             self._announce(now)
             self._refresh(now)
             if not 0 <= now - self._expired_at < _REREAD_S:
                 self._expire(now)
+
             if self._checks and self._checks[0].at <= now and not self._send_due(now):
                 return _LOCK_RETRY_S
         except SchemaTooNew:  # waiting does not help
@@ -438,9 +463,11 @@ class StoreScheduler(Scheduler):
             self._is_failing = True
             self._report("beat.unavailable", f"Periodic tasks cannot be sent now; trying again: {exc}")
             return self._backoff.next_delay()
+
         if self._is_failing:
             self._is_failing = False
             self._backoff.reset()
+
         wait_s = self.next_check_at - self.app._celeriac.times.wall()
         return max(min(wait_s, _POLL_S, self._lease_s / 3, self.max_interval), 0.0)
 
@@ -468,11 +495,13 @@ class StoreScheduler(Scheduler):
         lock = self.store.key("lock")
         if not kv.add_if_absent(lock, self._token, self._lease_s):
             return False
+
         taken: list[_Check] = []
         try:
             while self._checks and self._checks[0].at <= now and len(taken) < _BATCH_MAX:
                 taken.append(heapq.heappop(self._checks))
             steps = self._plan([check.active for check in taken if self._is_current(check.active)], now)
+            # Sending comes first: a crash before the record repeats runs with the same ids, and loses none.
             self._send(steps)
             self._record(steps, now)
         except BaseException:
@@ -482,6 +511,8 @@ class StoreScheduler(Scheduler):
         finally:
             with suppress(BackendError):  # the lease ends by itself
                 kv.compare_and_set(lock, self._token, None, None)
+
+        # Only now do the entries move on. After an error, the same runs are planned again.
         for step in steps:
             step.active.cursor = step.cursor
             self._check_at(step.active, step.check_at)
@@ -490,13 +521,16 @@ class StoreScheduler(Scheduler):
     def _plan(self, due: Sequence[_Active], now: float) -> list[_Step]:
         records = self.store.runs.read(active.key for active in due)
         seed = self.store.id_seed()  # not cached, so that schedulers agree again after the store was emptied
+
         steps = []
         for active in due:
             if is_foreign(records.get(active.key), active.owner):  # the store was emptied
                 self._changed.add(active.entry.name)
                 continue
+
             recorded = max(active.cursor, records[active.key].cursor) if active.key in records else active.cursor
             active.cursor = recorded if recorded <= now + CLOCK_SKEW_MAX_S else self._rewind(active, recorded, now)
+
             plan = self._plan_times if active.entry.is_predictable else self._ask
             try:
                 steps.append(plan(active, now, seed))
@@ -504,6 +538,7 @@ class StoreScheduler(Scheduler):
                 text = "Periodic task %r: its schedule raised an error"
                 logger.exception(text, active.entry.name, extra={"action": "beat.entry_failed"})
                 steps.append(_Step(active, active.cursor, [], 0.0, now + _BROKEN_RETRY_S))
+
         self._skip_overlapping([step for step in steps if step.runs and step.active.entry.overlap == "skip"])
         return steps
 
@@ -534,6 +569,7 @@ class StoreScheduler(Scheduler):
         """Return the id of the run that holds an overlap key, given the stored values of that key and its two others."""
         kv = self.store.kv()
         if running := values[key]:
+            # The value is the run's id, the copy's id, the round, the retries and the attempt, separated by spaces.
             return running.partition(b" ")[0]
 
         if waiting := values[waiting_key(key)]:
@@ -577,6 +613,7 @@ class StoreScheduler(Scheduler):
         deadline_s = active.entry.deadline_s
         if deadline_s is None and isinstance(entry.schedule, crontab) and active.cursor < self._running_since:
             deadline_s = self.app.conf.seconds("beat_cron_starting_deadline")
+
         plan = plan_ticks(
             active.next_after,
             cursor=active.cursor,
@@ -588,10 +625,12 @@ class StoreScheduler(Scheduler):
         if plan.dropped and not self._is_failing:
             text = "Periodic task %r has missed runs, which are left out according to its policy (missed=%r)"
             logger.warning(text, entry.name, entry.missed, extra={"action": "beat.missed"})
+
         check_at = active.next_after(plan.cursor)
         # A run can be sent again until the next one replaces it, or for as long as all missed runs are sent.
         catch_up_s = _DAY_S if entry.missed == "all" else 0
         keep_s = inf if check_at is None else 2 * (check_at - plan.cursor) + catch_up_s
+
         runs = [DueRun(tick_id(seed, active.key, at), moment_at(at, active.zone)) for at in plan.due]
         return _Step(active, plan.cursor, runs, keep_s, check_at)
 
@@ -612,10 +651,12 @@ class StoreScheduler(Scheduler):
         def advance(key: str, record: RunRecord | None) -> RunRecord:
             step = moved[key]
             record = record or RunRecord(0.0, step.active.fingerprint, step.active.declared_by)
+
             if record.cursor >= step.cursor:  # this scheduler has lost its lease, and another one was faster
                 return record
             if not step.runs:
                 return replace(record, cursor=step.cursor)
+
             count = record.count + len(step.runs)
             task_id = step.active.entry.task_id or step.runs[-1].id
             return replace(record, cursor=step.cursor, count=count, last_run_at=now, last_task_id=task_id)
@@ -632,6 +673,7 @@ class StoreScheduler(Scheduler):
                 for step in steps:
                     self._apply(step)
         except BrokerRejected:
+            # One rejected run fails the whole batch, so each entry is sent again in a batch of its own.
             for step in steps:
                 try:
                     with self.app._celeriac.batch():
@@ -639,6 +681,7 @@ class StoreScheduler(Scheduler):
                 except BrokerRejected as exc:
                     text = "Periodic task %r was rejected by the broker: %s"
                     logger.error(text, step.active.entry.name, exc, extra={"action": "beat.not_sent"})
+
         if any(step.runs for step in steps):
             self._report.clear("beat.unavailable")
 
@@ -717,8 +760,10 @@ class EditableSchedule:
         others = {name: value for name, value in self.entries.copy().items() if not isinstance(value, ScheduleEntry)}
         for name in others:
             del self.entries[name]
+
         before = self._known_fields
         self._known_fields = self._read_fields()
+
         edits: dict[str, Any] = dict.fromkeys(before.keys() - self._known_fields.keys())
         for name, fields in self._known_fields.items():
             if name not in before:
@@ -726,6 +771,7 @@ class EditableSchedule:
             elif fields != before[name]:
                 changes = {field: value for field, value in fields.items() if before[name][field] != value}
                 edits[name] = {**declared.get(name, {}), **changes}
+
         return {**edits, **others}
 
     def _read_fields(self) -> dict[str, dict[str, Any]]:

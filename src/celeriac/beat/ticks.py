@@ -27,7 +27,10 @@ class DueRun(NamedTuple):
 
 
 def tick_id(seed: str, run_key: str, due_at: float) -> str:
-    """Return the id of a run: a version 7 UUID that starts with `due_at`. `seed` is `ScheduleStore.id_seed`."""
+    """Return the id of a run: a version 7 UUID that starts with `due_at`. `seed` is `ScheduleStore.id_seed`.
+
+    A run that is due on 2026-01-01 at 00:00 UTC has an id such as ``019b76da-a800-734a-80e6-3e5543132b33``.
+    """
     text = f"{seed}\n{run_key}\n{due_at:.6f}"
     digits = blake2b(text.encode("utf-8", "surrogatepass"), digest_size=9).hexdigest()
     time = f"{max(int(due_at * 1000), 0):012x}"
@@ -60,6 +63,7 @@ def tick_options(
     options: dict[str, Any] = {**entry.options, "task_id": entry.task_id or run.id}
     if entry.task_id:  # the revocation of one run must not end the later ones
         options["cancel_scope"] = CancelScope(run.due_at.timestamp(), is_periodic=True).encode()
+
     mark = {  # a `TickMark`
         "id": run.id,
         "copy": new_id(),
@@ -70,10 +74,13 @@ def tick_options(
         "must_run": entry.missed == "all",
     }
     options["headers"] = {**(options.get("headers") or {}), "periodic_task_name": entry.name, TICK_HEADER: mark}
+
     if jitter_s and options.get("eta") is None:
         delay_s = jitter_s * int(run.id[-6:], 16) / 16**6
         task_options = resolve_options_by_name(store.app, entry.task).send.options
         options["countdown"] = (options.get("countdown") or 0) + delay_s
+
+        # The expiry moves with the delay, so that the jitter does not use up the time in which the run may start.
         expires = options.get("expires", task_options.get("expires"))
         if isinstance(expires, timedelta):
             expires = expires.total_seconds()

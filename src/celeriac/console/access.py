@@ -120,6 +120,7 @@ def check_request(
         if not has_access or role_for(action) != "write":
             grant.log_action(action, "refused")
             raise RequestError("user", f"{grant.name[:100]!r} may not do {action!r}", 403)
+
     if not has_access:
         raise RequestError("user", f"{grant.name[:100]!r} has no access to this console", 403)
     if path == "/api/info":
@@ -147,11 +148,13 @@ class GrantMiddleware:
         grant = Grant(user_name(scope), visitor.address, is_verified=visitor.user is not None)
         if visitor.is_monitor:
             return grant
+
         actions = () if scope["celeriac.access"].read_only else self.actions
         if self.authorize is None:
             return replace(grant, actions=actions)
         if visitor.user is None:
             raise RequestError("user", "nobody is logged in; the enclosing application must set scope['user']", 403)
+
         return await run_in_threadpool(
             check_request,
             self.authorize,

@@ -74,9 +74,11 @@ def console_app(app: Celeriac, *, access: Access | None = None, authorize: Autho
             raise ImproperlyConfigured(
                 "authorize: nothing says who the user is; set --user-header, user_header or authenticated_elsewhere"
             )
+
     # Programs change these types in the registry of Windows, and a browser refuses a module that is plain text.
     mimetypes.add_type("text/javascript", ".js")
     mimetypes.add_type("text/css", ".css")
+
     app._celeriac.load_tasks()
     cluster = Cluster(app)
     warning_channels(app.conf)  # raises for an invalid destination, before the server starts
@@ -224,6 +226,7 @@ def _responder(cluster: Cluster, endpoint: ApiEndpoint) -> Callable[[Request], A
 
         if not is_action or getattr(getattr(params, "step", None), "dry_run", False):
             return (await run(params))[0]
+
         status = 500
         answer = None
         try:
@@ -236,6 +239,7 @@ def _responder(cluster: Cluster, endpoint: ApiEndpoint) -> Callable[[Request], A
             status = error.status
             raise
         finally:
+            # Also after an error, because the action may have been carried out in part.
             cluster.forget()
             _log_action(request, endpoint, params, status, answer.get("count") if isinstance(answer, dict) else None)
         return response
@@ -268,6 +272,7 @@ def _log_action(
     for name, value in shown.items():
         if isinstance(value, msgspec.Struct):  # a filter
             shown[name] = {field: each for field, each in asdict(value).items() if each is not None}
+
     grant: Grant = request.scope["celeriac.grant"]
     if status >= 400:
         outcome = f"failed with status {status}"

@@ -65,6 +65,7 @@ class Cluster:
         self.workers = _Cached(lambda: self.operations.workers.list())  # noqa: PLW0108 - looked up on each call
         self.running = _Cached(lambda: self.operations.workers.running(progress=True))
         self.warnings = _Cached(lambda: self.operations.health.warnings())  # noqa: PLW0108
+
         self.task_stats = {
             (period, sort): _Cached(partial(self._list_stats, period, sort), _STATS_CACHE_S)
             for period, sort in product(get_args(Period), get_args(SortOrder))
@@ -72,6 +73,7 @@ class Cluster:
         self.outliers = {
             period: _Cached(partial(self._find_outliers, period), _STATS_CACHE_S) for period in get_args(Period)
         }
+
         self._sampling = threading.Lock()
         self._sample_at = 0.0
         self._discover_at = 0.0
@@ -101,11 +103,13 @@ class Cluster:
             if now < self._sample_at:
                 return SAMPLE_S
             self._sample_at = now + SAMPLE_S / 2
+
             if is_watched or not self._empty_queues or now >= self._discover_at:
                 self._discover_at = now + _DISCOVER_S
                 depths = self.periodic_depths.get()
             else:
                 depths = self.operations.queues.list(self._empty_queues, periodic=True)
+
             is_idle = not any(each.ready + each.blocked for each in depths)
             self._empty_queues = [each.queue for each in depths] if is_idle else []
             self.operations.activity.record(depths)

@@ -84,6 +84,7 @@ class _MountedConsole:
                 response = JsonResponse(error.as_json(), status=error.status)
             add_never_cache_headers(response)
             return response
+
         scope = {
             "type": "http",
             "asgi": {"version": "3.0", "spec_version": "2.4"},
@@ -94,6 +95,7 @@ class _MountedConsole:
             "headers": [(b"host", b"localhost"), (b"accept", request.headers.get("Accept", "*/*").encode())],
             "celeriac.grant": grant,
         }
+
         body = request.read(BODY_BYTES_MAX + 1)  # the console refuses one that is too long
         return async_to_sync(_call)(self._load(), scope, body)
 
@@ -101,6 +103,7 @@ class _MountedConsole:
         address = request.META.get("REMOTE_ADDR")
         if self._access.admits_monitor(request.method, path, request.headers.get("Authorization", "")):
             return Grant("anonymous", address)
+
         request.get_host()  # raises unless it is in ALLOWED_HOSTS
         if not hasattr(request, "user"):
             raise ImproperlyConfigured(
@@ -109,6 +112,7 @@ class _MountedConsole:
         user = request.user
         if not user.is_authenticated:
             raise RequestError("user", "nobody is logged in; reload the page, or send the metrics token", 401)
+
         post_headers = {}
         if path == "/api/info":  # the pages cannot read the cookie with CSRF_USE_SESSIONS or CSRF_COOKIE_HTTPONLY
             post_headers[HttpHeaders.parse_header_name(settings.CSRF_HEADER_NAME)] = get_token(request)

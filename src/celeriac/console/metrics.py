@@ -95,10 +95,12 @@ class ClusterMetrics:
         workers = self._cluster.workers.get()
         states = {"online": len(workers), "lost": len(self._cluster.operations.workers.lost())}
         yield gauge("celeriac_workers", "Workers that answer, and those that are lost.", ("state",), states)
+
         consumers = Counter(queue for worker in workers for queue in worker.queues or ())
         with suppress(NotImplementedError):  # the broker cannot list its queues
             consumers.update({counts.queue: 0 for counts in self._shown_queues()})
         yield gauge("celeriac_queue_workers", "Workers that consume a queue.", ("queue",), consumers)
+
         pools = {(worker.name, use.name): use for worker in workers for use in worker.pool_use}
         labels = ("worker", "pool")
         slots = {key: use.slots for key, use in pools.items()}
@@ -115,16 +117,22 @@ class ClusterMetrics:
             return
         if has_scheduler is None:  # another kind of scheduler keeps its own records
             return
+
         yield gauge("celeriac_scheduler_up", "1 if a scheduler is running.", (), {(): has_scheduler})
         yield gauge("celeriac_schedules", "Schedules, also those without series.", (), {(): len(entries)})
+
         shown = [each for each in entries if each.overdue_since or not (each.entry and each.entry.is_single)]
+        # If there are too many, the overdue ones are kept first, and then those in the code.
         entries = sorted(shown, key=lambda each: (not each.overdue_since, each.source == "store"))[:_SCHEDULES_MAX]
         labels = ("schedule",)
         now = time.time()
+
         overdue = {str(e.name): now - e.overdue_since.timestamp() if e.overdue_since else 0.0 for e in entries}
         yield gauge("celeriac_schedule_overdue_seconds", "How long a run has been due and unsent.", labels, overdue)
+
         last = {str(each.name): each.last_run_at.timestamp() for each in entries if each.last_run_at}
         yield gauge("celeriac_schedule_last_run_timestamp_seconds", "When the last run was sent.", labels, last)
+
         runs = CounterMetricFamily("celeriac_schedule_runs", "Runs that were sent.", labels=labels)
         for each in entries:
             runs.add_metric((str(each.name),), each.total_run_count)

@@ -84,6 +84,7 @@ def _parse_entry(section: str, items: Mapping[str, str]) -> dict[str, Any]:
     """Return the `beat_schedule` entry for a ``[celerybeat:NAME]`` section."""
     if missing := {"task", "schedule"} - items.keys():
         raise ImproperlyConfigured(f"[{section}]: the key {min(missing)} is missing")
+
     try:
         entry = _parse_items(items)
         kind = entry.pop("type", "integer")
@@ -96,6 +97,7 @@ def _parse_entry(section: str, items: Mapping[str, str]) -> dict[str, Any]:
             entry["schedule"] = float(schedule)
     except (ImproperlyConfigured, TypeError, ValueError) as error:
         raise ImproperlyConfigured(f"[{section}]: invalid schedule or arguments: {error}") from error
+
     if kind not in {"crontab", "timedelta", "integer"}:
         raise ImproperlyConfigured(f"[{section}]: type must be crontab, timedelta or integer, not {kind!r}")
     return entry

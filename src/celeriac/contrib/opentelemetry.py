@@ -68,9 +68,11 @@ def _start_run(task: Task[Any, Any], **_: Any) -> None:
 def _end_run(task: Task[Any, Any], state: str | None, retval: Any, **_: Any) -> None:
     if not _runs.get():  # `instrument` was called during the run
         return
+
     span, token = _runs.get()[-1]
     _runs.set(_runs.get()[:-1])
     context.detach(token)
+
     span.set_attribute("celeriac.task.state", state or "INTERRUPTED")
     if state is None:
         span.set_status(trace.StatusCode.ERROR, "the task was terminated or exceeded its time limit")
@@ -78,4 +80,5 @@ def _end_run(task: Task[Any, Any], state: str | None, retval: Any, **_: Any) -> 
         span.set_status(trace.StatusCode.ERROR, type(retval).__name__)
         if isinstance(retval, BaseException):
             span.record_exception(shown_error(task.request, retval))
+
     span.end()

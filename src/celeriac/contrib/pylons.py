@@ -48,6 +48,7 @@ def _pylons_config() -> Any:
 
 
 def _broker_url(parts: Mapping[str, str]) -> str:
+    """Join the parts of a broker's address into a URL such as ``amqp://ann:secret@localhost:5672/shop``."""
     user, password, vhost = (quote(parts.get(part, ""), safe="") for part in ("user", "password", "vhost"))
     login = f"{user}:{password}@" if password else user and f"{user}@"
     port = f":{parts['port']}" if "port" in parts else ""

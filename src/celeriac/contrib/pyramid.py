@@ -81,10 +81,12 @@ class PyramidIntegration(Integration):
             return body()
         if self.registry is None:
             raise ImproperlyConfigured("no Pyramid application is loaded; start the worker with --ini FILE")
+
         factory = self.registry.queryUtility(IRequestFactory, default=Request)
         web_request = factory.blank("/", base_url=self.app.conf.get("base_url"))
         web_request.registry = self.registry
         apply_request_extensions(web_request)
+
         # As in a web request, the transaction begins before the root is made and ends before the finished callbacks.
         with ExitStack() as closers, _transaction(web_request):
             web_request.root = closers.enter_context(prepare(web_request))["root"]
@@ -118,16 +120,20 @@ def _transaction(request: Any) -> Iterator[None]:
     if manager is None:
         yield
         return
+
     request.environ.update({"tm.active": True, "tm.manager": manager})
+    # `Replaced` is raised again after the block, because the manager aborts on any exception.
     replaced = None
     with manager:
         try:
             yield
         except Replaced as error:
             replaced = error
+
         if manager.isDoomed():
             manager.abort()
             manager.begin()  # an empty transaction for the manager to commit
+
     if replaced is not None:
         raise replaced
 
@@ -157,18 +163,22 @@ def configure_celery(config: Any, ini: str, variables: Mapping[str, str] | None 
 def _apply_ini_option(ctx: click.Context, _option: click.Parameter, ini: str | None) -> str | None:
     if ini is None:
         return None
+
     text = ctx.params.get("ini_var") or ""
     pairs = [pair.partition("=") for pair in text.split(",") if pair]
     if not all(equals for _, equals, _ in pairs):
         raise click.BadParameter("expected NAME=VALUE[,NAME=VALUE...]", param_hint="--ini-var")
     variables = {name: value for name, _, value in pairs}
+
     path = str(Path(ini).absolute())
     try:
         sections = _integration.read_ini(path, variables)
     except ImproperlyConfigured as error:
         raise click.BadParameter(str(error)) from error
+
     _integration.command_ini = (path, variables)
     os.environ.update(CELERIAC_INI=path, CELERIAC_INI_VAR=text)  # for children that are started without a fork
+
     if "loggers" in sections and not celery_app.conf.without_defaults().get("worker_hijack_root_logger"):
         setup_logging.connect(
             lambda **_: plaster.get_loader(path).setup_logging(variables), weak=False, dispatch_uid=__name__

@@ -43,6 +43,7 @@ def lifespan(app: Celeriac, inner: Lifespan | None = None) -> Lifespan:
                 await asyncio.to_thread(app._celeriac.producer.broker)
             except errors.BrokerUnavailable as error:
                 log.warning("Starting without a connection to the broker: %s", error)
+
             try:
                 async with nullcontext() if inner is None else inner(web_app) as state:
                     yield state

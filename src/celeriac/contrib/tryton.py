@@ -68,13 +68,16 @@ class TrytonIntegration(Integration):
 
         if (request.is_eager or request.called_directly) and Transaction().database is not None:
             return body()
+
         database, user, context = self._sender_of(request)
         pool = self._load_pool(database)
+
         locks: dict[str, Any] = {}
         conflicts = 0
         value = None
         replaced = None
         queued = Transaction().tasks  # one list per thread
+
         while True:
             queued.clear()  # left by an attempt that was rolled back
             try:
@@ -92,9 +95,11 @@ class TrytonIntegration(Integration):
                 if conflicts > config.getint("database", "retry"):
                     raise
                 time.sleep(_RETRY_DELAY_S * conflicts)
+
         # Without a worker for Tryton's own queue, the process that fills that queue must run its entries.
         while queued:
             run_task(pool, queued.pop())
+
         if replaced is not None:
             raise replaced
         return value
@@ -117,9 +122,11 @@ class TrytonIntegration(Integration):
 
         if request.args and isinstance(request.args[0], Context):  # an error callback, with the failed task's request
             request = request.args[0]
+
         if header := (request.headers or {}).get(HEADER):
             database, user, context = json.loads(header, object_hook=JSONDecoder())
             return database, user, context
+
         database = self.database or self.app.conf.get("TRYTON_DATABASE")
         if not database:
             raise ImproperlyConfigured(
@@ -173,6 +180,7 @@ class _DeferredSends:
 
 
 def _header_of(transaction: Any) -> str:
+    """Return the database, the user and the context as JSON, such as ``["shop", 1, {"language": "en"}]``."""
     from trytond.protocols.jsonrpc import JSONEncoder
 
     # This must not raise: the error of a signal receiver is only logged, and a task without the header runs as root.
@@ -184,6 +192,7 @@ def _header_of(transaction: Any) -> str:
             log.warning("The key %r of the Tryton context is not sent with the task: %s", key, error)
         else:
             context[key] = value
+
     context.pop("_request", None)
     return json.dumps([transaction.database.name, transaction.user, context], cls=JSONEncoder)
 

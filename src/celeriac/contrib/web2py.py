@@ -51,9 +51,11 @@ class Web2pyIntegration(Integration):
         """Call `body` in a new environment. An eager run or a plain call uses the caller's, if there is one."""
         if (request.is_eager or request.called_directly) and getattr(current, "response", None) is not None:
             return body()
+
         try:
             # With import_models, `env` would exit instead of raising an error in a model.
             run_models_in(env(self.application, import_models=False))
+
             try:
                 value = body()
             except Replaced:  # counts as success
@@ -95,6 +97,7 @@ class _CommitThenSend:
         except Exception as error:
             self.error = error
             raise
+
         if adapter is None and self.error is None:
             for send in self.sends:
                 try:

@@ -110,6 +110,7 @@ def _convert(name: Any, fields: Any, app: AppLike) -> PeriodicEntry:
         meant = nearest(str(key), FIELDS)
         hint = f"did you mean {meant}?" if meant else f"the fields are {', '.join(sorted(FIELDS))}"
         raise ValueError(f"unknown field {key!r}; {hint}")
+
     task = fields.get("task")
     args = fields.get("args") or ()
     if not isinstance(task, str) or not task:
@@ -118,14 +119,17 @@ def _convert(name: Any, fields: Any, app: AppLike) -> PeriodicEntry:
         raise ValueError(f"task={task!r} is a workflow; schedule a task that starts it")
     if not isinstance(args, (list, tuple)):
         raise TypeError(f"args={args!r} is not a list or tuple")
+
     options = _mapping(fields, "options")
     if options:
         _check_options(name, options)
+
     policies = _EMPTY if POLICY_FIELDS.isdisjoint(fields) else _policies(fields)
     when = _schedule(fields, policies.get("timezone"), app)
     entry = PeriodicEntry(
         name, task, schedule=when, args=args, kwargs=_mapping(fields, "kwargs"), options=options, **policies
     )
+
     if not entry.is_predictable:
         if entry.missed != "once" or entry.deadline_s is not None:
             raise ValueError("missed and deadline_s cannot be used with a schedule that has its own is_due or nowfun")
@@ -226,12 +230,14 @@ def coming_runs(entry: PeriodicEntry, cursor: float, now: float, count: int) -> 
     of its next check.
     """
     zone: tzinfo = getattr(entry.schedule, "tz", None) or get_zone("UTC")
+
     if not entry.is_predictable:
         is_due, next_s = entry.schedule.is_due(datetime.fromtimestamp(cursor, zone))
         if not (is_due or next_s):
             return []
         check_at = now if is_due else now + next_s
         return [datetime.fromtimestamp(check_at, zone)][:count]
+
     runs: list[datetime] = []
     at = max(cursor, now)
     while len(runs) < count:

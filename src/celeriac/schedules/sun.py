@@ -42,12 +42,14 @@ def next_solar_event(event: str, lat: float, lon: float, after: float) -> float 
     """Return the first such event later than `after` in whole POSIX seconds, or None if there is none within a year."""
     ephem = load_ephem()
     method, altitude = SOLAR_EVENTS[event]
+
     observer = ephem.Observer()
     observer.lat = math.radians(lat)
     observer.lon = math.radians(lon)
     observer.pressure = 0  # refraction is part of the horizon below
     observer.horizon = math.radians(-_REFRACTION_DEGREES if altitude is None else altitude)
     options = {} if altitude is None else {"use_center": True}
+
     # The result depends slightly on where the search starts, so searches start at fixed times. Otherwise one event
     # could be found twice, a second apart.
     first = int(after // _WINDOW_S)
@@ -57,6 +59,7 @@ def next_solar_event(event: str, lat: float, lon: float, after: float) -> float 
             day = getattr(observer, method)(ephem.Sun(), **options)
         except ephem.CircumpolarError:  # polar day or night
             continue
+
         at = math.floor((day - _POSIX_EPOCH_DAY) * _DAY_S)
         if after < at < (window + 1) * _WINDOW_S:
             return float(at)

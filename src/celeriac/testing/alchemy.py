@@ -60,6 +60,7 @@ class UncommittedSends:
         def commit_with_sends(transaction: Transaction) -> None:
             sends = self._sends_on(transaction.connection)
             commit(transaction)
+
             outer = _innermost(transaction.connection)
             for send in sends:
                 if outer is None:

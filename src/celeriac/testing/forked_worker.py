@@ -66,14 +66,18 @@ class ForkedWorker:
         """Start the worker and wait until it is ready. Raises RuntimeError if it ends or takes over a minute."""
         test_pid = os.getpid()
         self._relay = SignalRelay(self.controller)
+
         reader, writer = socket_pair()
         with reader:
             with writer:
                 self._pid = fork()
                 if self._pid == 0:
                     run_and_exit(lambda: self._run(test_pid, writer))
+
             self._relay.open(on_exit=self._request_stop)
+            # This process has closed its `writer`, so the wait also ends if the worker dies.
             is_ready = wait_readable([reader.fileno()], _START_TIMEOUT_S) and reader.recv(1)
+
         if not is_ready:
             self.stop(0.0)
             raise RuntimeError("the test worker did not start; see its log") from self.error

@@ -97,12 +97,14 @@ class AwaitingLoop:
 
         with suppress(RuntimeError):  # the loop is closed, which the wait notices
             self.loop.call_soon_threadsafe(self._start, report, context=context_with(None))
+
         while not outcome.done():
             try:
                 call = calls.get(timeout=_CHECK_S)
             except Empty:
                 call = partial(self._give_up_if_stalled, outcome)
             call()
+
         return context_with(None).run(run_elsewhere, coroutine) if outcome.cancelled() else outcome.result()
 
     def _start(self, body: Callable[[], Coroutine[Any, Any, None]]) -> None:

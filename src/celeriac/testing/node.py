@@ -185,19 +185,23 @@ class SandboxNode:
         self._clock = resources.clock
         self._crashes = crashes
         self._on_ran = on_ran
+
         self._committer = Committer(self._broker, self._backend, log_server_error)
         self._state = new_state(config.policy, LivePolicies(tasks))
         configure_limits(self._state.limits, self._broker.facts, config.results.accept)
         self._permits = PermitStore(self._backend.kv, config.lease_s, self._clock)
+
         self._children: dict[int, _Child] = {}
         self._events: list[ev.Event] = []
         self._held: dict[Receipt, Message] = {}
         self._demand = 0
         self._revoked = RevokedTasks(keeps_ids=False)
+
         self.only_timers_since = inf
         """The monotonic time since which only the timers of waiting durable tasks have been delivered."""
         self.is_dead = False
         """True after the node itself has crashed. The sandbox must then replace it."""
+
         self._apply_effects(start(self._state, self._now()))
 
     # ------------------------------------------------------------ public interface
@@ -209,8 +213,10 @@ class SandboxNode:
                 if child.jobs and not child.running:
                     self._run(child, child.jobs.popleft())
                     return True
+
         events = self._events[:]
         del self._events[: len(events)]  # a coroutine on the test's loop may have added one meanwhile
+
         if (paused := LimitTable(self._backend.kv).paused_tasks()) != self._state.limits.paused:
             events.append(ev.PausesChanged(paused))
         due_at = self._state.wake_at
@@ -218,11 +224,14 @@ class SandboxNode:
             events += [*self._started_events(), ev.Tick()]
         if not events and self._permits.is_watching and (changed := self._permits.read_changes()):
             events = [changed]
+
         if not events and self._wants_messages():
             events = self._claim()
+
         if events:
             self._apply_effects(step(self._state, events, self._now()))
             return True
+
         return any(map(self._run_batch, tuple(self._children.values())))
 
     def _wants_messages(self) -> bool:
@@ -260,14 +269,17 @@ class SandboxNode:
         child = max((one for one in self._children.values() if one.running), key=lambda one: one.running, default=None)
         if child is None:
             return
+
         if child.limits and child.limits[0].at <= self._clock.monotonic():
             raise child.limits.pop(0).error
+
         error = child.pending_interrupt
         if error is not None and not child.slot.postponement_s(error):
             child.pending_interrupt = None
             if isinstance(error, SandboxKill):
                 error = begin_kill()
             child.slot.break_in(error)
+
         if limits := child.step_limits():
             limits.raise_if_due()
 
@@ -319,6 +331,7 @@ class SandboxNode:
         due_at = child.batch_due_at()
         if child.batch is None or child.running or due_at is None or due_at > self._clock.monotonic():
             return False
+
         jobs = [job for _, job in child.members[: child.batch.size]]
         del child.members[: len(jobs)]
 
@@ -351,11 +364,14 @@ class SandboxNode:
         child.pending_interrupt = None  # the previous job may have ended before it was raised
         child.start_reported = bool(child.batch)
         child.began_at = self._clock.monotonic()
+
         results = self._perform_or_crash(child, frames, perform)
         child.running = 0
+
         if self.is_dead:
             child.slot.close()
             return  # the child died with its node
+
         if results is None:
             waiting = [job for _, job in child.members]
             self._died(child, tuple(job.seq for job in (*jobs, *waiting)), "killed in the sandbox")
@@ -383,12 +399,14 @@ class SandboxNode:
         asking = threading.Lock()
         child.slot.env.dies_after_body = is_killed
         child.context.run(borrowed_loop.set, borrowed_loop.get())
+
         try:
             with self._crashes.inside(messages[0] if messages else None):
                 results = child.context.run(perform, frames)
         except SandboxKill:
             self._crashes.pop_killed()
             return None
+
         if self._crashes.pop_killed():  # the task has caught the exception
             return None
         if dies_after_body():
@@ -480,7 +498,9 @@ class SandboxNode:
         env.propagates = (SandboxKill, KeyboardInterrupt)  # Ctrl-C must stop the test
         child = _Child(number, JobSlot(self._tasks, env, waiting=waiting))
         child.slot.run_coroutine = self._resources.runner_class()
+
         self._children[number] = child
+
         if pool.startswith(BATCH_POOL):
             child.batch = (
                 Batching(1, 0.0) if is_alone else self._tasks[pool.removeprefix(BATCH_POOL)]._celeriac.policy.batch
@@ -525,14 +545,17 @@ class SandboxNode:
             if item.confirm and item.receipt is not None:
                 confirm.append(item.receipt)
             settlements.append(Settlement(item.receipt, item.verdict, records, item.follow_ups))
+
         messages = [
             self._held.pop(one.receipt) for one in settlements if one.receipt is not None and one.receipt in self._held
         ]
         if self._dies("before_commit", messages):
             return
+
         settled = self._committer.commit(settlements, None).settled
         if self._dies("after_commit", messages):
             return
+
         if confirm or settled.stale:
             done = tuple(receipt for receipt in confirm if receipt not in settled.stale)
             self._events.append(ev.Confirmed(done, settled.stale))
@@ -574,6 +597,7 @@ def perform_batch(
 
     with lent_connections(), closing(asyncio.new_event_loop()) as loop:
         tasks = loop.run_until_complete(begin())
+
         if joined:
             runs, items, futures = zip(*joined, strict=True)
             try:
@@ -583,7 +607,9 @@ def perform_batch(
                 returned = Raised(reported_error(error), error.__traceback__)
             for done, outcome in zip(futures, outcomes_of(runs[0].task.name, len(runs), returned), strict=True):
                 done.set_result(outcome)
+
         loop.run_until_complete(asyncio.wait(tasks))
+
     results: list[JobResult] = []
     for task in tasks:
         if isinstance(result := task.result(), BaseException):

@@ -121,9 +121,11 @@ class Sandbox:
         self._propagates = propagate
         self._failures: list[_Failure] = []
         """The exceptions that are still to be raised."""
+
         self._has_schedules = schedules
         self._scheduler: StoreScheduler | None = None
         self._declared: Mapping[str, Any] = {}
+
         self.clock = SandboxClock()
         self.sent: list[SentMessage] = []
         """All messages that the broker received, in order: calls, workflow steps and retries.
@@ -132,6 +134,7 @@ class Sandbox:
         """
         self.ran: list[SandboxRun] = []
         """All runs, in order."""
+
         self._worker = worker
         self._store_name = f"sandbox-{next(_names)}"
         self._url = get_memory_store(self._store_name, self.clock).store_id
@@ -142,17 +145,22 @@ class Sandbox:
             is_consumed=self._is_consumed,
             lock=threading.RLock(),
         )
+
         self._transactions: SandboxTransactions | None = None
         self._uncommitted: UncommittedSends | None = None
         self._with_test_connections: Callable[[], AbstractContextManager[None]] = nullcontext
         self._runner_class = CoroutineRunner
+
         self._crashes = CrashInjector()
+
         self._lock = threading.RLock()
         self._task_locks: defaultdict[int, threading.RLock] = defaultdict(threading.RLock)
         self._helper = threading.local()
         """Has the attribute `lock` on the threads of `_call_exclusively`."""
+
         self._depth = 0
         """The number of task bodies in progress. They nest when a task waits for another."""
+
         self._broker: SandboxBroker | None = None
         self._node: SandboxNode | None = None
         self._results: SandboxResultConsumer
@@ -163,6 +171,7 @@ class Sandbox:
     def __enter__(self) -> Sandbox:  # noqa: PYI034 - typing.Self needs Python 3.11
         if self._undo is not None:
             raise RuntimeError("this sandbox is open already")
+
         app = self.app
         self._transactions = self._make_transactions()
         self._uncommitted = None
@@ -183,9 +192,11 @@ class Sandbox:
             "producer": producer,
         }
         others = {"times": self.clock, "make_broker": make_broker, "make_state_store": make_backend, "_schedules": None}
+
         with ExitStack() as undo:
             undo.enter_context(use_as_current(app))
             undo.enter_context(brokers_blocked(app))
+
             # Changing a setting also clears the resolved options that were cached for the previous producer.
             undo.callback(self._restore_eager, app.conf.changes.get("task_always_eager"))
             for name, value in {**connections, **others}.items():
@@ -196,15 +207,20 @@ class Sandbox:
                 setattr(app._celeriac, name, value)
             for connection in connections.values():
                 undo.callback(connection.close)
+
             app.conf["task_always_eager"] = False
+
             undo.enter_context(preloads.for_sandbox())
             if self._transactions is not None:
                 undo.enter_context(self._transactions.watching())
             if is_testing():
                 self._join_django_test(undo)
+
             if self._propagates:
                 task_failure.connect(self._note_failure)
                 undo.callback(task_failure.disconnect, self._note_failure)
+
+            # If a step above raises, the stack undoes the earlier ones. From here on, `__exit__` does.
             self._undo = undo.pop_all()
         return self
 
@@ -240,6 +256,7 @@ class Sandbox:
         name = broker_row(broker_url(app.conf, for_writing=True)).name
         if name not in _JOINING_BROKERS:
             raise transaction_refused(name or "configured")
+
         with self._hooks.lock:
             if self._uncommitted is None:
                 from celeriac.testing.alchemy import UncommittedSends  # imported lazily: an optional dependency
@@ -249,6 +266,7 @@ class Sandbox:
                     lambda committed: app._celeriac.producer.broker().publish(committed)
                 )
                 self._undo.enter_context(self._uncommitted.watching())
+
         self._uncommitted.add(transaction, messages)
 
     def _restore_eager(self, value: object) -> None:
@@ -264,15 +282,19 @@ class Sandbox:
         """
         if self._undo is None:
             return
+
         unreached = self._crashes.unreached()
         undo = self._undo
         self._undo = None
         with blocking_the_loop():
             undo.close()
+
         self._crashes.clear()
         if self._node is not None:
             self._call_exclusively(self._node.close)
         discard_memory_store(self._store_name)
+
+        # An exception from the block itself must not be replaced.
         if error is None:
             self._raise_failure()
         if unreached and error is None:
@@ -337,15 +359,18 @@ class Sandbox:
     def _advance(self, seconds: float) -> list[SandboxRun]:
         first = len(self.ran)
         until = self.clock.monotonic() + seconds
+
         while True:
             self._send_periodic()
             self._drain()
             if self._depth:
                 self._worker_node().raise_pending_interrupt()
+
             at = min(self._send_periodic(), self._next_at() or inf)  # a task may have changed a schedule
             if at > until + _SOON_S:
                 break
             self.clock.move_to(at)
+
         self.clock.move_to(until)
         return self.ran[first:]
 
@@ -477,6 +502,7 @@ class Sandbox:
         if found or wait_s <= 0:  # without disturbing a task or a preload on the test's loop
             self._forget_received(found, len(self._failures))
             return found
+
         run = partial(self._run_until, poll, wait_s, mode)
         context = copy_context()
         if mode is WaitMode.SHARED:  # on the thread of the result listener
@@ -484,6 +510,7 @@ class Sandbox:
             loop = self._results.awaiting_loop
             if loop is not None and get_worker_run() is None and running_loop() is None:
                 context = context_with(AwaitingLoop(loop))
+
         found = context.run(self._call_exclusively, run)
         if not found and mode is WaitMode.SHARED:
             time.sleep(_OTHERS_S)
@@ -492,6 +519,7 @@ class Sandbox:
     def _run_until(self, poll: Callable[[], Sequence[T]], wait_s: float, mode: WaitMode) -> Sequence[T]:
         ends_at = self.clock.monotonic() + wait_s
         failed_before = len(self._failures)
+
         while True:
             found = poll()
             self._forget_received(found, failed_before)
@@ -499,18 +527,22 @@ class Sandbox:
                 return found
             if self._turn():
                 continue
+
             if mode is WaitMode.SHARED and self._worker_node().is_busy:
                 return ()  # a coroutine has not released its slot yet, so no time passes
+
             idle_s = self.clock.monotonic() - self._worker_node().only_timers_since
             at = None if mode is WaitMode.NO_TIMEOUT and idle_s > _ENDLESS_S else self._next_at()
             if at is not None and (at <= ends_at or mode is not WaitMode.TIMEOUT):
                 self.clock.move_to(at)
                 continue
+
             if at is None and mode is WaitMode.NO_TIMEOUT:
                 raise RuntimeError(
                     "this wait would never end: no message is left that could produce the result. Check sandbox.sent, "
                     "sandbox.ran and sandbox.dead(), or give the wait a timeout"
                 )
+
             if mode is not WaitMode.SHARED:
                 self.clock.move_to(ends_at)
             return ()
@@ -552,16 +584,20 @@ class Sandbox:
         """Send the periodic tasks that are due. Return the monotonic time at which to do so again, or infinity."""
         if not self._has_schedules or self._depth:
             return inf
+
         if self._scheduler is None:
             self._worker_node()  # raises if the sandbox is closed
             self._scheduler = StoreScheduler(self.app, lease_s=LEASE_S)
+
         declared = self.app._celeriac.load_schedule()
         if declared != self._declared:
             self._declared = dict(declared)
             self._scheduler.merge_inplace(declared)
+
         sent = len(self.sent)
         self._scheduler.tick()
         ahead_s = self._scheduler.next_check_at - self.clock.wall()
+        # A tick sends only one batch, so more may be due if it has sent something.
         return self.clock.monotonic() + (0.0 if len(self.sent) > sent else max(ahead_s, 0.0))
 
     def _note_failure(self, sender: Any, exception: BaseException, **_: Any) -> None:
@@ -609,12 +645,14 @@ class Sandbox:
     def _turn(self) -> bool:
         if (borrowed := borrowed_loop.get()) is not None and borrowed.is_cancelled:
             raise asyncio.CancelledError
+
         node = self._worker_node()
         self._depth += 1
         try:
             moved = node.turn()
         finally:
             self._depth -= 1
+
         if node.is_dead:
             self._discard_node(node)
             if self._depth:
@@ -659,19 +697,23 @@ class Sandbox:
     def _worker_node(self) -> SandboxNode:
         if self._undo is None:
             raise RuntimeError("this sandbox is not open: use it as `with Sandbox(app) as sandbox:`")
+
         if self._node is None:
             app = self.app
             tasks = app._celeriac.load_tasks()
+
             options = {"hostname": "celery@sandbox", "pool": "prefork", "concurrency": 1, "prefetch_multiplier": 1}
             config = app._celeriac.worker_config(**{**options, **self._worker})
             config = replace(config, results=replace(config.results, is_disabled=False))  # the store is the sandbox's
             config = replace(config, policy=replace(config.policy, unfit_wait_s=0.0))  # there is no other worker
             config = with_pools_of(config, (task._celeriac.policy for task in tasks.values()))
             queues = config.queues if "queues" in self._worker else None
+
             broker = self._worker_broker()
             revive_known(broker, tasks)
             backend = app._celeriac.result_consumer.backend()
             assert isinstance(backend, SandboxBackend)
+
             resources = SandboxResources(
                 broker=broker,
                 backend=backend,
@@ -723,6 +765,7 @@ def brokers_blocked(app: object) -> Generator[None]:
             if (broker := reference()) is not None:
                 block(broker)
         yield
+
     finally:
         is_open = False  # the class may come back if sandboxes end out of order
         BROKER_HOOKS.remove(block)

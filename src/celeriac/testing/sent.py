@@ -238,14 +238,17 @@ class MessageMatcher:
         wanted = signature.bind_partial(*args, **kwargs)
         actual = signature.bind(*sent.args, **sent.kwargs)
         actual.apply_defaults()
+
         if self._args is not None and self._kwargs is not None:
             wanted = signature.bind(*args, **kwargs)
             wanted.apply_defaults()
+
         for name, parameter in signature.parameters.items():
             if parameter.kind is Parameter.VAR_POSITIONAL and self._args is not None:
                 wanted.arguments.setdefault(name, ())
             if parameter.kind is Parameter.VAR_KEYWORD and self._kwargs is not None:
                 wanted.arguments.setdefault(name, {})
+
         return [(value, actual.arguments[name]) for name, value in wanted.arguments.items()]
 
     def _compare(self, name: str, wanted: Any, sent: SentMessage) -> tuple[Any, bool]:

@@ -65,14 +65,17 @@ def start_worker(
     """
     needs_processes = _needs_processes(app, pool)
     importlib.import_module("celeriac.testing.tasks")
+
     worker.pop("without_gossip", None)  # it is off anyway
     worker.setdefault("mingle", False)
     worker.setdefault("grace_s", shutdown_timeout * _GRACE_PART)
     worker.setdefault("without_heartbeat", True)
     worker.setdefault("hostname", app._celeriac.producer.origin)
+
     with use_as_current(app), _logging(app, loglevel):
         test_worker_starting.send(app)
         app._celeriac.load_tasks()
+
         worker.update(logfile=logfile, startup_outage_max_s=0.0)
         own_class = worker.pop("WorkController", None)
         running: EmbeddedWorker | ForkedWorker
@@ -81,6 +84,7 @@ def start_worker(
             running = ForkedWorker((own_class or AppWorker)(app=app, **worker))
         else:
             running = _make_embedded(app, own_class, concurrency, {**worker, "pool": "solo"})
+
         running.start()
         try:
             if perform_ping_check:
@@ -91,6 +95,7 @@ def start_worker(
         finally:
             ended = running.stop(shutdown_timeout)
             test_worker_stopped.send(app, worker=running)
+
         if running.error is not None:
             raise RuntimeError("the test worker failed") from running.error
         if not ended:

@@ -34,14 +34,17 @@ class _Parameter(NamedTuple):
         """Return the value to send. Raises RequestError."""
         if self.convert is None or (value is None and self.declared.default is None):
             return value
+
         try:
             converted = self.convert(_THROUGH_JSON(value))  # as the worker will read it
         except (ValueError, TypeError, RecursionError, EncodeError, DecodeError) as exc:
             raise RequestError(name[:100] or self.declared.name, str(exc)[:300]) from None
         except Exception:  # noqa: BLE001 - a model's validator may need what only a worker has
             return value
+
         if models_in(self.annotation):  # the worker builds those from plain data
             return value
+
         codec = codec_of(self.annotation)
         try:
             typed = _THROUGH_JSON(value if codec is None else codec.dump_if_fitting(converted, _THROUGH_JSON))
@@ -60,14 +63,17 @@ class TaskParameters:
         self._serializer = task.serializer or task.app.conf["task_serializer"]
         if self._serializer == "encrypted":  # it carries the same types
             self._serializer = "json"
+
         hints = resolved_hints(function) if self._is_checked else {}
         own: Mapping[str, Converter] = {}
         if getattr(task, "pydantic", False):
             own = pydantic_validators(hints, vars(type(task)), {"celery_app": task.app, "celery_task_name": task.name})
+
         self.all: list[_Parameter] = []
         for name, declared in signature_of(task.run).parameters.items():
             convert = (own.get(name) or _converter(hints[name])) if name in hints else None
             self.all.append(_Parameter(declared, hints[name], convert) if convert else _Parameter(declared))
+
         self._positional = self._of_kind(Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
         self._named = {
             one.declared.name: one for one in self._of_kind(Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
@@ -104,6 +110,7 @@ class TaskParameters:
             found = of_annotation.get(id(one.annotation), {})
             if found and one.declared.default is None and {"type": "null"} not in found.get("anyOf", ()):
                 found = {"anyOf": [found, {"type": "null"}]}
+
             is_required = one.declared.default is Parameter.empty and one not in (self._more_args, self._more_kwargs)
             remark = {"description": "Required, in args or kwargs."} if is_required else {}
             return {"title": one.declared.name, **remark, **found}
@@ -113,6 +120,7 @@ class TaskParameters:
             args["prefixItems"] = [schema(one) for one in self._positional]
         if self._is_checked and not self._more_args:
             args["maxItems"] = len(self._positional)
+
         kwargs = {
             "type": "object",
             "properties": {name: schema(one) for name, one in self._named.items()},

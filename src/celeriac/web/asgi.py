@@ -52,6 +52,7 @@ def status_app(
         return json_response(*status_response(app, task_id, view, tracebacks=tracebacks))
 
     views: dict[str, _View] = {name: partial(show_status, name) for name in ("status", "done")}
+
     if streams:
         if not callable(authorize):
             raise ImproperlyConfigured(
@@ -59,6 +60,7 @@ def status_app(
                 "allow it; otherwise anyone with an id could read the output"
             )
         views["stream"] = _stream_view(app, stream_timeout_s)
+
     return Router(
         [Route(f"/{{task_id}}/{name}/", partial(_respond, view, authorize), name=name) for name, view in views.items()]
     )

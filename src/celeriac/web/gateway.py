@@ -69,6 +69,7 @@ def gateway_app(
     """
     if not 0 < key_ttl_s < inf:
         raise ImproperlyConfigured(f"key_ttl_s: expected a positive number of seconds, not {key_ttl_s!r}")
+
     gateway = _Gateway(app, exposed_tasks(app, expose), tracebacks, body_bytes_max, key_ttl_s, caller)
     return Starlette(
         routes=[
@@ -114,10 +115,12 @@ class _Gateway:
                 "the gateway does not run on PyPy, because it checks arguments with msgspec's JSON schemas; "
                 "run it on CPython, with the same broker"
             )
+
         self._app = app
         self._tasks = tasks
         self._parameters = {name: TaskParameters(task) for name, task in tasks.items()}
         self._exposure = Exposure(app, tasks.keys(), self._name_of)
+
         self._key_ttl_s = key_ttl_s
         self._caller = caller
         self._tracebacks = tracebacks
@@ -151,9 +154,11 @@ class _Gateway:
         if name not in self._tasks:
             raise RequestError("name", f"{name[:100]!r} is not exposed; GET /tasks lists the tasks that are", 404)
         task = self._tasks[name]
+
         wait_s = _read_wait(request)
         key = read_key(request)
         body = await read_body(request, CallBody, self._body_bytes_max)
+
         send = partial(_send, task, self._parameters[name], body)
         if key is not None:
             with server_errors("encryption_digest_key"):
@@ -163,14 +168,18 @@ class _Gateway:
             result = await send()
         else:
             result = await send(task_id=new_marked_id(name))
+
+        # An id without the task's checksum does not show that it belongs to an exposed task, so that is recorded.
         if not is_marked(result.id, name):
             await run_in_threadpool(self._exposure.remember, result.id, name)
+
         status = status_to_dict(TaskStatus(result.id, PENDING))
         if isinstance(result, EagerResult):
             status = status_to_dict(TaskStatus(result.id, result.state, result.result))
         elif wait_s and not result.ignored:
             with suppress(RequestError):  # the task was sent, and an error would make the client send it again
                 status = await self._wait(result.id, wait_s)
+
         response = json_response(status, 200 if status["ready"] else 202)
         response.headers["Location"] = f"{request.scope.get('root_path', '')}/results/{result.id}"
         return response
@@ -222,6 +231,7 @@ async def _send(task: Task[Any, Any], parameters: TaskParameters, body: CallBody
     for name, value in options.items():
         if isinstance(value, datetime) and not 1970 <= value.year < 9999:  # another time zone must be able to hold it
             raise RequestError(name, "expected a year from 1970 to 9998")
+
     args, kwargs = parameters.checked(body.args, body.kwargs)
     with server_errors("broker_url"):
         try:

@@ -68,17 +68,20 @@ async def send_once(
             if type(exc) is not ImproperlyConfigured:  # a store is named, but cannot be used
                 raise
             raise RequestError(KEY_HEADER, str(exc), 501) from exc
+
     if state == "other_call":
         raise RequestError(KEY_HEADER, "it was used for another task or body; use a new key for each call", 422)
     if state == "in_progress":
         raise RequestError(KEY_HEADER, "a request with this key is in progress; repeat this one in a moment", 409)
     if state == "sent":
         return task.app.AsyncResult(call.task_id, ignored=task._celeriac.policy.ignore_result)
+
     try:
         with call.sending() as options:
             result = await send(**options)
     except RequestError as error:
         await run_in_threadpool(call.end, None, is_refused=error.status == 400)
         raise
+
     await run_in_threadpool(call.end, result.id, is_refused=False)
     return result

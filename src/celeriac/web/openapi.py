@@ -133,6 +133,7 @@ def openapi_document(
     _, bodies = msgspec.json.schema_components((CallBody, RevokeBody), ref_template="#/components/schemas/{name}")
     any_call = bodies.pop("CallBody")
     of_annotation, components = annotation_schemas(tasks.values())
+
     calls = {}
     for task, parameters in tasks.items():
         properties = {**any_call["properties"], **parameters.schemas(of_annotation)}
@@ -146,6 +147,7 @@ def openapi_document(
             requestBody={"content": {"application/json": {"schema": body}}},
         )
         calls[f"/tasks/{quote(task.name)}"] = {"post": call}
+
     listing = _operation("listTasks", "List the tasks that can be called.", "TaskList", {"200": "The tasks."})
     read = _operation(
         "getResult", "Read the state of a task.", "Status", {"200": "The state."}, parameters=[_TASK_ID, _WAIT]
@@ -158,6 +160,7 @@ def openapi_document(
         parameters=[_TASK_ID],
         requestBody=_content("RevokeBody"),
     )
+
     return {
         "openapi": "3.1.0",
         "info": {"title": title, "version": __version__},

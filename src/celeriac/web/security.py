@@ -128,6 +128,7 @@ class Access:
             if self.trusted_proxies:
                 raise ImproperlyConfigured("trusted_proxies: name the user's header with --user-header or user_header")
             return
+
         if not _HEADER_NAME.fullmatch(self.user_header):
             raise ImproperlyConfigured(f"user_header: {self.user_header!r} is not a name such as X-Forwarded-User")
         if not self.trusted_proxies:
@@ -139,6 +140,7 @@ class Access:
                 "user_header: it is the only login, so leave out token and authenticated_elsewhere; "
                 "for Prometheus, set --metrics-token or metrics_token"
             )
+
         for proxy in self.trusted_proxies:
             try:
                 network = ipaddress.ip_network(proxy)
@@ -158,17 +160,21 @@ class Access:
         method = scope["method"]
         path = route_path(scope)
         authorization = headers.get("authorization", "")
+
         if self.admits_monitor(method, path, authorization):
             return Visitor(address, is_monitor=True)
+
         self._check_host(headers.get("host", ""))
         # Browsers send an Origin for scripts too. These hold no data, and they show the reason of a later refusal.
         if method not in READING_METHODS or not path.startswith("/static/"):
             self._check_origin(headers)
+
         if self.user_header is None:
             self._check_token(authorization, address)
             visitor = Visitor(address, _enclosing_user(scope))
         else:
             visitor = self._visitor_behind_proxy(scope, self.user_header, headers.get("x-forwarded-for", ""))
+
         if self.read_only and method not in READING_METHODS:
             raise RequestError("method", f"{method} is not allowed, because this server is read-only", 403)
         return visitor
@@ -194,13 +200,15 @@ class Access:
         origin = headers.get("origin")
         if origin is None:
             return
-        authority = origin.partition("://")[2].lower()
+
+        authority = origin.partition("://")[2].lower()  # "example.com:8443" for "https://example.com:8443"
         # Behind a proxy, the Host header may be the internal address while the origin is the public name.
         if authority and authority in {headers.get("host", "").lower(), *self.allowed_hosts}:
             return
         # Scripts cannot set this header. Browsers send it over HTTPS and to their own machine.
         if headers.get("sec-fetch-site") == "same-origin":
             return
+
         text = f"requests from {origin[:100]!r} are not allowed"
         if authority:
             text += f"; if that is this server's address, add {authority[:100]} with --allow-host or allowed_hosts"
@@ -215,16 +223,18 @@ class Access:
 
     def _visitor_behind_proxy(self, scope: Scope, header: str, forwarded_for: str) -> Visitor:
         peer, port = scope.get("client") or ("", None)
-        hops = [hop.strip() for hop in forwarded_for.split(",")]
+        hops = [hop.strip() for hop in forwarded_for.split(",")]  # such as "203.0.113.7, 10.0.0.5"
         if port == 0 or f"{peer}:{port}" in hops or f"[{peer}]:{port}" in hops:
             text = "the server has replaced the connection's address with this header; pass it --no-proxy-headers"
             raise RequestError("X-Forwarded-For", text, 403)
+
         address = _ip_address(peer)
         if address is None or not any(address in ipaddress.ip_network(proxy) for proxy in self.trusted_proxies):
             text = (
                 f"{peer or 'a Unix socket'} is not a trusted proxy; log in through one, or add it with --trusted-proxy"
             )
             raise RequestError(header, text, 403)
+
         names = [value.strip() for name, value in scope["headers"] if name.lower() == header.lower().encode()]
         if len(names) != 1 or not names[0]:
             raise RequestError(header, "the proxy must send it once, with the name of the user who has logged in", 403)
@@ -232,6 +242,7 @@ class Access:
             user = names[0].decode()
         except UnicodeDecodeError:
             raise RequestError(header, "the user's name must be in UTF-8", 403) from None
+
         # The proxy has added the last hop. A client can invent the earlier ones.
         return Visitor(hops[-1] if _ip_address(hops[-1]) else peer, user)
 
@@ -330,7 +341,10 @@ def _has_secret(authorization: str, secret: str) -> bool:
 
 
 def _credentials(authorization: str) -> tuple[bytes, bytes]:
-    """Return the user name and the bearer token or Basic password of an Authorization header. Either may be empty."""
+    """Return the user name and the bearer token or Basic password of an Authorization header. Either may be empty.
+
+    ``Basic YW5uOnNlY3JldA==`` gives ``(b"ann", b"secret")``, and ``Bearer secret`` gives ``(b"", b"secret")``.
+    """
     scheme, _, value = authorization.partition(" ")
     if scheme.lower() == "bearer":
         return b"", value.strip().encode("latin-1", errors="replace")
@@ -396,6 +410,7 @@ def serve(
                 f"--host {host} can be reached from other machines, so {option} needs at least {_TOKEN_CHARS_MIN} "
                 "characters; use a random one, as from `openssl rand -hex 16`"
             )
+
     ipv6 = ":" in host
     try:
         listener = socket.create_server((host, port), family=socket.AF_INET6 if ipv6 else socket.AF_INET)
@@ -403,6 +418,7 @@ def serve(
         raise ImproperlyConfigured(
             f"cannot listen on {host}:{port}: {exc.strerror or exc}; choose another --port or --host"
         ) from exc
+
     config = uvicorn.Config(
         AccessMiddleware(asgi_app, access),
         log_level="warning",
@@ -411,6 +427,7 @@ def serve(
         ws="none",
         timeout_graceful_shutdown=_SHUTDOWN_TIMEOUT_S,
     )
+
     with listener, suppress(KeyboardInterrupt):  # uvicorn raises the signal again after its shutdown
         if on_listening is not None:
             _, bound_port, *_ = listener.getsockname()

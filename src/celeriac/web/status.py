@@ -105,12 +105,14 @@ def status_to_dict(status: TaskStatus, *, tracebacks: bool = False) -> dict[str,
         "result": _error_text(value, tracebacks) if isinstance(value, BaseException) else as_json_value(value),
         "progress": None if progress is None else progress.as_meta(),
     }
+
     if isinstance(value, BaseException):
         data["exc"] = type(value).__name__
     if tracebacks and status.traceback:
         data["traceback"] = status.traceback
     if status.group is not None:
         data |= msgspec.structs.asdict(status.group)
+
     if status.content_type in RUNS_CODE:
         data["unreadable"] = "pickled results are not read over HTTP; set result_serializer to json"
     elif status.unreadable is not None:

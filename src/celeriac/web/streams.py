@@ -36,6 +36,7 @@ def stream_response(app: Celeriac, request: Request, task_id: str, *, timeout_s:
         return Response(status_code=204, headers=RESPONSE_HEADERS)  # tells a browser to stop reconnecting
     if not _OFFSET.fullmatch(last_id):
         raise RequestError("Last-Event-ID", "expected the id of an event; leave it out to read from the start")
+
     with server_errors("result_backend"):
         reader = app._celeriac.operations.without_pickle.results.stream(task_id, after=int(last_id))
         try:
@@ -43,6 +44,7 @@ def stream_response(app: Celeriac, request: Request, task_id: str, *, timeout_s:
         except OperationalError:
             # A browser gives up for good after any status but 200. The response reads again, and waits or reports.
             stored_events = []
+
     messages = _messages(reader, stored_events, timeout_s)
     return EventSourceResponse(messages, headers=RESPONSE_HEADERS, send_timeout=_SEND_TIMEOUT_S)
 
@@ -52,17 +54,21 @@ async def _messages(
 ) -> AsyncIterator[ServerSentEvent]:
     deadline = time.monotonic() + timeout_s
     yield ServerSentEvent(retry=_RECONNECT_MS)
+
     while True:
         for event in events:
             yield ServerSentEvent(json.dumps(_data_of(event)), event=event.kind, id=str(event.offset))
             if event is not events[-1] and time.monotonic() >= deadline:
                 return
+
         if reader.is_finished:
             yield ServerSentEvent(json.dumps({"status": reader.state}), event="end", id=_END_ID)
             return
+
         remaining_s = deadline - time.monotonic()
         if remaining_s <= 0:
             return
+
         try:
             with server_errors("result_backend"):
                 events = await reader.await_events(remaining_s)

@@ -113,6 +113,7 @@ class HttpDispatch:
         self._app = app or get_current_app()
         self._target = _parse_url(url)
         self._shown = f"{self.method} {_without_secrets(url)}"
+
         if self.method not in _METHODS:
             raise ValueError(f"method: expected one of {', '.join(_METHODS)}, not {method!r}")
         for name, value in self.headers.items():
@@ -132,17 +133,21 @@ class HttpDispatch:
         """
         _check_host(self._target, self._app.conf["webhook_allowed_hosts"])
         timeout_s = self.timeout or self._app.conf.seconds("webhook_timeout_s") or SETTINGS["webhook_timeout_s"].default
+
         try:
             code, body = _Exchange(timeout_s).run(self._request)
         except httpx.TimeoutException:
             raise WebhookUnavailable(f"{self._shown}: Timeout after {timeout_s:g} s (webhook_timeout_s)") from None
         except httpx.TransportError as exc:
             raise WebhookUnavailable(f"{self._shown}: {type(exc).__name__}: {exc}") from None
+
         try:
             answer = json.loads(body)
         except (ValueError, RecursionError):
             answer = None
         status = answer.get("status") if isinstance(answer, dict) else None
+
+        # A reported failure comes before the HTTP status, so that one with the status 500 is not tried again.
         if isinstance(answer, dict) and status == "failure":
             raise RemoteExecuteError(answer.get("reason"))
         if code >= 500 or code in _TRY_AGAIN:
@@ -150,6 +155,7 @@ class HttpDispatch:
         if code >= 300:
             advice = "; redirects are not followed, so use the final URL" if code < 400 else ""
             raise InvalidResponseError(f"{self._shown}: HTTP status {code}{advice}")
+
         if not isinstance(answer, dict) or status is None:
             raise InvalidResponseError(f'{self._shown}: expected a JSON object with "status", got {body[:80]!r}')
         if status != "success":
@@ -162,6 +168,7 @@ class HttpDispatch:
         url, form = (self._target.copy_merge_params(fields), None) if self.method == "GET" else (self._target, fields)
         # The response is read without decompression, which the size limit could not bound.
         headers = {"User-Agent": self.user_agent, "Accept": "application/json", "Accept-Encoding": "identity"}
+
         body = bytearray()
         with (
             httpx.Client(
@@ -197,6 +204,7 @@ class _Exchange:
         """Return or raise as `request` does, or raise httpx.TimeoutException at the deadline."""
         context = copy_context()
         context.run(_in_request.set, True)
+
         try:
             outcome = run_within(self.timeout_s, lambda: context.run(request, self), "webhook")
             if not outcome.done():

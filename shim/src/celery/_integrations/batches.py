@@ -78,6 +78,7 @@ class _Buffering(TaskInternals):
             # `Batches.apply` has already built the batch, except in a workflow.
             is_batch = args and isinstance(args[0], list) and args[0] and isinstance(args[0][0], SimpleRequest)
             return super().perform(args if is_batch else ([_request_of(context, self.task)],), {})
+
         run = get_worker_run()
         assert run is not None
         request = _request_of(context, self.task)
@@ -85,6 +86,7 @@ class _Buffering(TaskInternals):
             return self._add(run, request)
         if _can_wait():
             self._wait_on_thread(run, request)
+
         if not self._has_warned:
             self._has_warned = True
             logger.warning("Task %s gets batches of one message: a solo worker cannot buffer", self.task.name)

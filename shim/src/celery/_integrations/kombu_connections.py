@@ -35,18 +35,21 @@ def connect(app: Celeriac, url: str | None, for_writing: bool, options: Mapping[
     given = {name: value for name, value in options.items() if value is not None}
     given["transport_options"] = {**conf["broker_transport_options"], **given.get("transport_options", {})}
     address = BrokerAddress(url, given["transport_options"], given.get("ssl", conf["broker_use_ssl"]))
+
     url_parts = sorted(_URL_PARTS.intersection(given))
     driver = _KOMBU_SCHEMES.get(url.partition("://")[0])
     if driver is None or find_spec(driver) is None or conf["broker_transport_options"].get("cluster"):
         if url_parts:
             raise TypeError(f"{url_parts[0]} cannot be applied to a connection to {mask_url(url)}; write it in the URL")
         return AdapterConnection(make_broker_at(conf, address), address)
+
     defaults = {
         "ssl": conf["broker_use_ssl"],
         "connect_timeout": conf["broker_connection_timeout"],
         "login_method": conf["broker_login_method"],
         "failover_strategy": conf["broker_failover_strategy"] or "round-robin",
     }
+
     connection = KombuConnection(url, **{**defaults, **given})
     if not url_parts:  # otherwise the address is read from the connection, as kombu has combined them
         connection.set_address(address)

@@ -159,13 +159,16 @@ def _in_result_backend(app: Celeriac) -> Iterator[Override]:
     """Yield what has no effect in the class of the app's result backend, or in those that stand for its store."""
     if "celery.backends.base" not in sys.modules:
         return
+
     stand_in = results.celery_class(app.conf)
     if stand_in is not None:
         yield from _in_built_in_store(app, stand_in)
         return
+
     backend = app._celeriac.result_consumer.user_backend()
     if backend is None:
         return
+
     cls = type(backend)
     names = inventory.uncalled_methods(cls) - {*results.STORING}
     is_new_store = not any(one.__name__ in {"DatabaseBackend", "RedisBackend"} and _is_own(one) for one in cls.__mro__)
@@ -180,15 +183,18 @@ def _in_built_in_store(app: Celeriac, stand_in: type) -> Iterator[Override]:
         applied.update(results.ENCODING)
     if results.stores_through_class(app.conf):
         applied.update(results.STORING)
+
     # Programs reach these through `app.backend`.
     of_app = STORE_CLASSES.get(results.store_name(app.conf), ResultStore)
     uncalled = (inventory.uncalled_methods(stand_in) | inventory.uncalled_methods(of_app)) - {*results.STORING}
     names = {*uncalled, *results.ENCODING, *results.STORING}
+
     for owner, name, method in _foreign_in({*stand_in.__mro__, *of_app.__mro__}, names):
         if name in uncalled:
             yield _uncalled(ResultStore, owner, name, method)
         elif name not in applied or getattr(stand_in, name, None) is not getattr(owner, name):
             yield Override(owner, name, method, _NOT_ON_STORE)
+
     instance = vars(app).get("_backend")
     if isinstance(instance, ResultStore):
         for name in names & vars(instance).keys():
@@ -218,11 +224,13 @@ def require_effect(worker: Any, logged: Mapping[str, Override]) -> dict[str, Ove
     classes = [pool.class_path for pool in config.policy.pools]
     classes += [config.autoscaler, *map(type, (worker, *worker.steps, *worker.consumer.steps))]
     found = {one.name: one for one in (*find_overrides(app, classes), *_replaced_too_late(app, config))}
+
     for name, one in found.items():
         if name not in logged:
             place = f"{one.code.co_filename}:{one.code.co_firstlineno}" if one.code else one.owner.__module__
             level = logging.WARNING if one.is_allowed(app) else logging.ERROR
             logger.log(level, "%s: %s", place, one, extra={"action": "override_without_effect"})
+
     refused = [name for name, one in found.items() if not one.is_allowed(app)]
     if refused:
         raise ImproperlyConfigured(

@@ -69,6 +69,7 @@ def _wrap_serializer(conf: Settings, name: str) -> str:
 
 def _register_serializer(wanted: str) -> None:
     """Register the serializer with this name or content type, if it is one that calls the replaced methods."""
+    # For example, "application/x-backend+json" has the name "backend+json", and wraps "json".
     name = wanted.removeprefix("application/x-")
     inner = registry.SERIALIZERS.get(name.removeprefix(PREFIX))
     if not name.startswith(PREFIX) or inner is None:

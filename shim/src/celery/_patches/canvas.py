@@ -64,6 +64,7 @@ def _tasks(attribute: Any, field: str, build: Callable[[Any], Any]) -> property:
         nodes = tuple(map(as_node, parts))
         own_parts = {id(part) for part in attribute.fget(self)}
         rearrange(self, replace(self.node, **{field: build(nodes)}))
+
         position = 0
         for part, node in zip(parts, nodes, strict=True):
             if id(part) not in own_parts:

@@ -247,11 +247,13 @@ def _init_from_message(
     args, kwargs, links = (message.body if body is None else body) if decoded else message.payload
     given = {**(message.headers if headers is None else headers), **(links or {}), "args": args, "kwargs": kwargs}
     context = Context(given, hostname=hostname or socket.gethostname(), delivery_info=message.delivery_info or {})
+
     for name in ("id", "root_id", "parent_id", "group", "argsrepr", "kwargsrepr", "hostname", "delivery_info"):
         setattr(request, name, context.get(name))
     request.message, request.context, request._fields = message, context, context
     request.app = app or get_current_app()
     request.task = task or request.app.tasks[context.task]
+
     request.type, request.task_id, request.correlation_id = context.task, context.id, context.id
     request.name = request.task_name = context.shadow or context.task
     request.time_limits = tuple(context.timelimit or (None, None))

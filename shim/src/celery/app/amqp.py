@@ -329,13 +329,16 @@ class AMQP:
         args, kwargs = args or (), kwargs or {}
         options["argsrepr"] = options.get("argsrepr") or saferepr(args, self.argsrepr_maxsize)
         options["kwargsrepr"] = options.get("kwargsrepr") or saferepr(kwargs, self.kwargsrepr_maxsize)
+
         call = prepare(
             defaults, args, kwargs, options, None if run is None else run.context, self.app._celeriac.times.wall(), uuid
         )
+
         headers, event = headers_of(call), None
         if create_sent_event:
             event = {key: headers[key] for key in ("root_id", "parent_id", "retries", "eta", "expires")}
             event.update(uuid=task_id, name=name, args=headers["argsrepr"], kwargs=headers["kwargsrepr"])
+
         properties = {"correlation_id": task_id, "reply_to": call.reply_to}
         return task_message(headers, properties, (args, kwargs, links_of(call)), event)
 

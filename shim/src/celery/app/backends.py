@@ -33,10 +33,12 @@ def by_name(backend: Any = None, loader: Any = None, extension_namespace: str = 
         **BACKEND_ALIASES,
         **(overrides or {}),
     }
+
     if backend not in aliases and any(backend in row.schemes for row in BACKENDS):
         raise ImproperlyConfigured(
             f"the result store {backend!r} has no class of its own; use Celery(backend=URL).backend"
         )
+
     found = symbol_by_name(backend or "disabled", aliases)
     if isinstance(found, ModuleType):
         raise ImproperlyConfigured(f"the result backend {backend!r} is a module; name a class, as module:Class")

@@ -237,16 +237,20 @@ class Celery(celeriac.Celeriac):
         self.log_cls = log or self.log_cls
         self.loader_cls = loader or os.environ.get("CELERY_LOADER") or self.loader_cls or _DEFAULT_LOADER
         self.task_cls = task_cls or self.task_cls
+
         self._pending: dict[tuple[Any, Any], PromiseProxy] = {}
         self._finalize_mutex = threading.RLock()
         self._is_creating_all = False
         self.set_as_current = set_as_current
+
         super().__init__(main, backend=backend or self.backend_cls, set_as_current=set_as_current, **options)
         self.add_defaults(DEFAULTS)
         self._celeriac.has_own_results = type(self).AsyncResult is not Celery.AsyncResult
+
         registry = tasks if hasattr(tasks, "register") else resolve(self.registry_cls)(tasks or {})
         registry.update(self._tasks)
         self._tasks = registry
+
         if self.amqp_cls != _DEFAULT_AMQP:
             from celery.app.amqp import send_through_amqp
 
@@ -255,6 +259,7 @@ class Celery(celeriac.Celeriac):
             from celery.app.log import call_overrides
 
             call_overrides(self)
+
         self.fixups = set(fixups or ())
         self._fixups = [resolve(fixup)(self) for fixup in self.fixups]
         self.on_init()
@@ -309,6 +314,7 @@ class Celery(celeriac.Celeriac):
             create = partial(self.__create_task, function, options)
             if self.finalized or not lazy:
                 return create()
+
             # A shared task is declared again each time that it is used.
             key = (id(function), options.get("name"))
             if key not in self._pending:

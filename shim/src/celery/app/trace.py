@@ -104,13 +104,16 @@ def build_tracer(name: str, task: Any, *_args: Any, propagate: bool = False, **_
     def trace(uuid: str, args: Any, kwargs: Any, request: Any = None) -> trace_ok_t:
         run = _worker_run.get()
         if run is not None:
+            # Cleared, so that a tracer which the task's body calls makes an eager run.
             _worker_run.set(None)
             job = run()
             return trace_ok_t(None, None if job.state == states.SUCCESS else TraceInfo(job.state), job.runtime_s, None)
+
         given, started = request or {}, time.monotonic()
         options = {"task_id": uuid, "headers": given.get("headers"), "ignore_result": given.get("ignore_result")}
         options.update(link=given.get("callbacks"), link_error=given.get("errbacks"))
         done = run_eagerly(task, tuple(args or ()), dict(kwargs or {}), options, given.get("retries") or 0, propagate)
+
         if done.state == states.SUCCESS:
             return trace_ok_t(done.result, None, time.monotonic() - started, None)
         value = ExceptionInfo(done.result, done.traceback) if done.traceback else done.result
@@ -169,6 +172,7 @@ def _run_traced(run: Run, perform: Callable[[], JobResult]) -> JobResult:
     task, context = run.task, run.context
     if build_tracer is _original_build_tracer or inspect.iscoroutinefunction(task.run):
         return perform()
+
     ended: list[JobResult | BaseException] = []
 
     def perform_and_keep() -> JobResult:
@@ -182,6 +186,7 @@ def _run_traced(run: Run, perform: Callable[[], JobResult]) -> JobResult:
 
     headers = dict(context.headers or {})
     request = {**headers, **{name: context.get(name) for name in _REQUEST_FIELDS}, "headers": headers}
+
     token = _worker_run.set(perform_and_keep)
     try:
         _tracer_of(task)(context.id, context.args, context.kwargs, request)
@@ -190,6 +195,8 @@ def _run_traced(run: Run, perform: Callable[[], JobResult]) -> JobResult:
             logger.exception("The tracer of task %s[%s] failed", task.name, context.id)
     finally:
         _worker_run.reset(token)
+
+    # The outcome is that of the run, not of the tracer. If the tracer has not started the run, it happens here.
     if not ended:
         return perform()
     if isinstance(ended[0], BaseException):

@@ -64,6 +64,7 @@ class CeleryBackendAdapter(KeyValueBackend):
         self._app = options["app"]
         self._make_user_backend = options.get("make_user_backend", self._instantiate)
         self._thread = threading.local()
+
         self.facts = BackendFacts(
             cls.__name__,
             shared=True,
@@ -72,6 +73,7 @@ class CeleryBackendAdapter(KeyValueBackend):
             pushes=False,
             store_id=f"{cls.__name__}+{url}",
         )
+
         self.chords = _ChordsInStateStore(self._app, fallback=self.chords)
         if _is_django_db(cls):
             from celery.backends._django_chords import DjangoChords  # imported lazily: an optional dependency
@@ -90,7 +92,10 @@ class CeleryBackendAdapter(KeyValueBackend):
         return self._cls(app=self._app, url=self._store_url() or None)
 
     def _store_url(self) -> str:
-        """Return the URL without the name of the class, or "" if there is only that name."""
+        """Return the URL without the name of the class, or "" if there is only that name.
+
+        ``shop.stores:Store+redis://localhost/0`` gives ``redis://localhost/0``.
+        """
         scheme, separator, _ = self.url.partition("://")
         url = self.url.partition("+")[2] if "+" in scheme else self.url
         return url if separator else ""
@@ -152,18 +157,22 @@ class CeleryBackendAdapter(KeyValueBackend):
         if task_id.startswith(SAVED_GROUP):
             group = self.user_backend().restore_group(task_id.removeprefix(SAVED_GROUP))
             return None if group is None else encode_group(RecordHead(task_id, serializer=serializer), group.as_tuple())
+
         meta = self.user_backend().get_task_meta(task_id)
         state, result, done = meta["status"], meta.get("result"), meta.get("date_done")
         if state == states.PENDING and result is None:
             return None
+
         done = datetime.fromisoformat(done) if isinstance(done, str) else done
         name, extended = meta.get("name") or meta.get("task_name"), None
         if name:
             extended = ExtendedFields(name, *map(meta.get, ("args", "kwargs", "worker", "retries", "queue")))
         head = RecordHead(task_id, children=meta.get("children"), extended=extended, serializer=serializer)
+
         if done and isinstance(self.user_backend(), STORE_CLASSES.get("sql", ())):
             done = done.replace(tzinfo=done.tzinfo or timezone.utc)  # its table has naive times in UTC
         done_at = done.timestamp() if done else None
+
         if isinstance(result, BaseException):
             return encode_failure(head, result, meta.get("traceback"), done_at, state)
         return encode_state(head, state, result, done_at, meta.get("traceback"))
@@ -246,6 +255,7 @@ def _store(backend: Any, meta: ResultMeta, request: Context) -> None:
     if name is None or not has_foreign(type(backend), [name]):
         backend.store_result(task_id, meta.result, state, meta.traceback, request=request)
         return
+
     mark = getattr(backend, name)
     if state == states.STARTED:
         mark(task_id, **(meta.result if isinstance(meta.result, dict) else {}))

@@ -108,18 +108,22 @@ class DjangoChords(ChordStore):
         header = ((part.group_id, None), json.loads(counter.sub_tasks))
         task_ids = task_ids_of(header)
         self._ensure_stored(part)
+
         positions = {position for position, task_id in enumerate(task_ids) if task_id == part.task_id}
         counter.count -= len(positions - progress.counted)
         progress.counted |= positions
+
         records: Sequence[Record | None] = ()
         if counter.count <= 0:  # too early, if Celery has counted a task that ran twice
             records = self._backend.read(task_ids)
             unfinished = {position for position, record in enumerate(records) if not _is_ready(record)}
             counter.count = len(unfinished - progress.counted)
+
         if counter.count:
             counter.save(update_fields=["count"])
             self._write_progress(part.group_id, progress)
             return None
+
         counter.delete()
         self._write_progress(part.group_id, _Progress(completed_by=part.task_id, header=header))
         return self._completed(part.group_id, header, records)
@@ -129,10 +133,12 @@ class DjangoChords(ChordStore):
         (record,) = self._backend.read([part.task_id])
         if _is_ready(record):
             return
+
         entry = part.entry
         if entry.startswith(OFFLOADED):
             entry = self._app.conf.derived(make_blobs).restore_bytes(entry.removeprefix(OFFLOADED))
         _, state, value = decode_part(part.group_id, entry, self._formats)
+
         head = RecordHead(part.task_id, part.group_id, serializer=result_serializer(self._app.conf))
         if state == states.SUCCESS:
             record = encode_success(head, value, time.time())

@@ -385,6 +385,7 @@ class BaseKeyValueStoreBackend(BaseBackend):
         return self._key(self.chord_keyprefix, group_id, key)
 
     def _strip_prefix(self, key: str | bytes) -> str:
+        # "celery-task-meta-42" and "celery-taskset-meta-42" both give "42".
         text = _text(key)
         return text.removeprefix(_text(self.get_key_for_task(""))).removeprefix(_text(self.get_key_for_group("")))
 

@@ -158,6 +158,7 @@ def _replaced_unpacking() -> UnpackEntry | None:
     cls = celery_class(app.conf) if backend is None else type(backend)
     if cls is None or not issubclass(cls, RedisBackend) or not has_foreign(cls, ["_unpack_chord_result"]):
         return None
+
     instance: Any = backend or BuiltInRedisBackend(app)
 
     def unpack(entry: HeaderEntry) -> Any:

@@ -57,15 +57,18 @@ def jsonify(
     """
     if obj is None or isinstance(obj, builtin_types):
         return obj
+
     if isinstance(obj, (list, tuple)):
         return [jsonify(one, builtin_types, key, keyfilter, unknown_type_filter) for one in obj]
     if isinstance(obj, dict):
         names = filter(keyfilter, obj) if keyfilter else obj
         return {name: jsonify(obj[name], builtin_types, name, keyfilter, unknown_type_filter) for name in names}
+
     if isinstance(obj, (datetime, time)):
         return obj.isoformat(timespec="milliseconds" if obj.microsecond else "seconds").replace("+00:00", "Z")
     if isinstance(obj, (date, timedelta)):
         return str(obj)
+
     if unknown_type_filter is None:
         raise ValueError(f"cannot convert the {type(obj).__name__} at the key {key!r}; pass unknown_type_filter")
     return unknown_type_filter(obj)

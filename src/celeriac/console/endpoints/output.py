@@ -44,13 +44,17 @@ def _last_parts(events: Sequence[StreamEvent]) -> tuple[list[_Part], bool]:
     for event in reversed(events[-_EVENTS_MAX:]):
         part = _part_of(event)
         later_part = newest_first[-1] if newest_first else None
+
         chars_left -= len(part.text)
         if chars_left < 0:
+            # The part is too long by that many characters, and keeps its end.
             part.text = part.text[-chars_left:]
+
         if later_part is not None and (later_part.source, later_part.gap) == (part.source, part.gap):
             later_part.text = part.text + later_part.text
         else:
             newest_first.append(part)
+
         if chars_left < 0:
             break
     return newest_first[::-1], chars_left < 0 or len(events) > _EVENTS_MAX

@@ -122,6 +122,7 @@ def _selected(
     """Return an action on the selection of a request. A `match` without a queue holds for all but `except_in`."""
     if bool(ids) == (match is not None):
         raise InvalidArgument("ids", "give either a list of task ids, or `match`, which may be {} for all")
+
     if match is not None:
         kind = DelayedFilter if match.state == "delayed" else WaitingFilter
         selection = kind(**asdict(match))
@@ -131,6 +132,7 @@ def _selected(
             each.queue for each in cluster.operations.queues.list() if each.queue not in {except_in, DELETING_QUEUE}
         ]
         return InEachQueue(names, lambda name: make_action(name, selection))
+
     if isinstance(ids, dict) and queue is None:
         return InEachQueue(sorted(ids.keys() - {except_in}), lambda name: make_action(name, ids.get(name, ())))
     if isinstance(ids, dict) or queue is None:

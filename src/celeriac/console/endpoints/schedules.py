@@ -82,11 +82,13 @@ def _describe_entry(cluster: Cluster, info: EntryInfo) -> dict[str, Any]:
     data: dict[str, Any] = {"name": info.name, "source": info.source, "error": info.error, "next_runs_at": []}
     if info.entry is None:
         return data
+
     if info.entry.enabled:
         with suppress(CeleriacError):  # it was removed or changed meanwhile
             data["next_runs_at"] = [
                 at.timestamp() for at in cluster.app._celeriac.schedules.next(info.name, _NEXT_RUNS)
             ]
+
     return {
         **data,
         "task": info.entry.task,

@@ -59,8 +59,10 @@ def tasks(
         release=release,
         outcome=outcome,
     )
+
     page = cluster.operations.task_list.page(tab, selection, limit=limit, cursor=cursor)
     answer = {**asdict(page), "tasks": [task_to_dict(cluster, each) for each in page.tasks]}
+
     if tab in {"waiting", "delayed"}:
         answer["can_change"] = cluster.operations.queues.can_search()
     if tab in {"succeeded", "runs"}:
@@ -115,6 +117,7 @@ def values(
         release=release,
         outcome=outcome,
     )
+
     found = cluster.operations.task_list.count_by(tab, selection, by)
     rows = [{"value": value, "count": count} for value, count in islice(found.counts.items(), _VALUES_SHOWN)]
     return {**asdict(found), "counts": rows, "values": len(found.counts)}

@@ -28,6 +28,7 @@ def workers(cluster: Cluster) -> dict[str, Any]:
     with suppress(BackendError):  # the overview reports it
         records = cluster.operations.workers.records()
     latest = {each.name: sum(each.runs.values(), RunCounts()) for each in records}
+
     found = []
     running = cluster.running.get()
     for worker in cluster.workers.get():
@@ -50,6 +51,7 @@ def workers(cluster: Cluster) -> dict[str, Any]:
                 "running": [task_to_dict(cluster, listed_running(task)) for task in own[:PROGRESS_READS_MAX]],
             }
         )
+
     names = {each["name"] for each in found}
     silent = [
         {
@@ -61,6 +63,7 @@ def workers(cluster: Cluster) -> dict[str, Any]:
         for each in records
         if not each.has_stopped and each.name not in names
     ]
+
     return {"workers": found, "silent": silent}
 
 

@@ -67,10 +67,12 @@ class CeleriacBackend(_backends.BaseTaskBackend):  # type: ignore[misc,name-defi
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Send a task and return its `TaskResult`. Raises as `Task.apply_async` does."""
         self.validate_task(task)
+
         task_id = random_id()
         args = _normalize(args)
         kwargs = _normalize(kwargs)
         header = _header(task, self.alias)
+
         options = _routing(task)
         fields = {**header, "args": args, "kwargs": kwargs, "worker_ids": []}
         if task.run_after:
@@ -78,9 +80,11 @@ class CeleriacBackend(_backends.BaseTaskBackend):  # type: ignore[misc,name-defi
         app = get_current_app()
         if options["queue"] is None and _registered[task.module_path].queue_name != "default":
             options["queue"] = app.conf["task_default_queue"]  # None would select the queue of the definition
+
         _save(app, task_id, fields)  # first, because the worker updates it
         headers = {_HEADER: JSON.dumps(header).decode()}
         app.tasks[task.module_path].apply_async(args, kwargs, task_id=task_id, headers=headers, **options)
+
         result = _result(task_id, fields, task)
         _signals.task_enqueued.send(type(self), task_result=result)
         return result
@@ -91,9 +95,11 @@ class CeleriacBackend(_backends.BaseTaskBackend):  # type: ignore[misc,name-defi
         fields = _load(app, str(result_id))
         if fields is None:
             raise _exceptions.TaskResultDoesNotExist(result_id)
+
         meta = app.backend.get_task_meta(str(result_id))
         if meta["status"] in states.READY_STATES and not fields["worker_ids"]:
             fields = _load(app, str(result_id)) or fields  # it may have started and ended between the two reads
+
         result = _result(str(result_id), fields)
         if meta["status"] in states.READY_STATES:
             done_at = datetime.fromisoformat(meta["date_done"]).timestamp() if meta["date_done"] else None
@@ -142,12 +148,14 @@ def _run(self: Task[Any, Any], /, *args: Any, **kwargs: Any) -> Any:
     request = self.request
     now = timezone.now().timestamp()
     assert request.id is not None, "only a worker or an eager run calls this"
+
     defined = _registered[self.name]
     header = (request.headers or {}).get(_HEADER)
     # A task that was sent by its name, as the scheduler does, has no header.
     fields = JSON.loads(header.encode()) if header else _header(defined, defined.backend)
     fields |= {"args": args, "kwargs": kwargs}
     fields |= {"started_at": now, "last_attempted_at": now, "worker_ids": [request.hostname]}
+
     try:
         if (
             self.app._celeriac.result_consumer.keeps_keys()
@@ -158,10 +166,12 @@ def _run(self: Task[Any, Any], /, *args: Any, **kwargs: Any) -> Any:
         _save(self.app, request.id, fields)
     except BackendError as exc:
         log.warning("Task %s[%s] runs without the status RUNNING: %s", self.name, request.id, exc)
+
     result = _result(request.id, fields)
     task = result.task
     sender = type(task.get_backend())
     _signals.task_started.send(sender, task_result=result)
+
     context = [_api.TaskContext(task_result=result)] if task.takes_context else []
     try:
         value = _normalize(task.call(*context, *args, **kwargs))
@@ -169,6 +179,7 @@ def _run(self: Task[Any, Any], /, *args: Any, **kwargs: Any) -> Any:
         _finish(result, timezone.now().timestamp(), error=exc, traceback=traceback.format_exc())
         _signals.task_finished.send(sender, task_result=result)
         raise
+
     _finish(result, timezone.now().timestamp(), value=value)
     _signals.task_finished.send(sender, task_result=result)
     return value
