@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import FrameType
-from typing import TYPE_CHECKING, Any, get_args
+from typing import TYPE_CHECKING, get_args
 
 import click
 
@@ -139,7 +139,22 @@ _COUNT = click.IntRange(min=1)
 @click.option("--json", "wants_json", is_flag=True, help="Print the report as a JSON object.")
 @click.pass_context
 def chaos(
-    ctx: click.Context, /, wants_json: bool, worker_command: str | None, seed: int | None, **params: Any
+    ctx: click.Context,
+    /,
+    tasks: int,
+    workers: int,
+    concurrency: int,
+    pool: str,
+    workload: Workload,
+    kill_each_s: float,
+    task_s: float,
+    backlog: int | None,
+    recovery_max_s: float,
+    stall_timeout_s: float,
+    seed: int | None,
+    keep: bool,
+    worker_command: str | None,
+    wants_json: bool,
 ) -> DeferredRun:
     """Check that no task is lost while worker processes are killed at random."""
     invocation: Invocation = ctx.obj
@@ -147,7 +162,17 @@ def chaos(
         url=_selected_broker_url(ctx, invocation),
         seed=secrets.randbelow(1_000_000) if seed is None else seed,
         command=tuple(shlex.split(worker_command)) if worker_command else COMMAND,
-        **params,
+        tasks=tasks,
+        workers=workers,
+        concurrency=concurrency,
+        pool=pool,
+        workload=workload,
+        kill_each_s=kill_each_s,
+        task_s=task_s,
+        backlog=backlog,
+        recovery_max_s=recovery_max_s,
+        stall_timeout_s=stall_timeout_s,
+        keep=keep,
     )
     return DeferredRun(lambda: _run(invocation, plan, wants_json))
 
