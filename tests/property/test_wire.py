@@ -195,9 +195,10 @@ def test_a_call_comes_back_from_its_message_as_it_was(call):
     assert (message.lane, message.ordered) == (call.lane, call.ordered)
     assert request.root_id == head.root_id == (call.root_id or call.id)
     assert (request.eta, request.expires) == (call.eta, call.expires)
-    for name in ("argsrepr", "kwargsrepr"):
+    # As in Celery, a call without positional arguments shows a tuple, even if it was given a list.
+    for name, value in (("argsrepr", call.args or ()), ("kwargsrepr", call.kwargs)):
         told = getattr(call, name)
-        assert getattr(request, name) == (saferepr(getattr(call, name[:-4])) if told is None else told)
+        assert getattr(request, name) == (saferepr(value) if told is None else told)
     for name in (
         "id",
         "task",
