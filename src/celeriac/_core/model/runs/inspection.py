@@ -9,7 +9,7 @@ from contextlib import suppress
 import msgspec
 from msgspec import Struct
 
-PACKAGE_DIR = os.path.dirname(os.path.dirname(os.path.dirname(__file__))) + os.sep  # noqa: PTH120 - pathlib is slow to import
+PACKAGE_DIR = __file__.removesuffix(__name__.partition(".")[2].replace(".", os.sep) + ".py")
 """The start of the file names of Celeriac's own code, whose lines and calls are not those of a task."""
 LOG_BYTES_MAX = 8192
 """The size of the encoded log lines of one run."""
