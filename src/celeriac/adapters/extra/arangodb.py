@@ -48,7 +48,8 @@ class ArangoBackend(AtomicKeyValueBackend):
             **{name: value for name, value in in_url.items() if value},
         }
 
-        # A flag is harmless without HTTPS, and Celery's users set it for both. A path asks for a verified server.
+        # A TLS option that would have no effect is refused. `verify` is exempt if it is applied, which needs HTTPS, or
+        # if it is only a flag, which Celery's users also set for plain HTTP. A path asks for a verified server.
         is_applied = self._given.get("http_protocol") == "https" or not isinstance(self._given.get("verify"), str)
         unused = {**self._given, "verify": None} if is_applied else self._given
         refuse_tls_options(

@@ -101,6 +101,7 @@ class CassandraBackend(AtomicKeyValueBackend):
         )
 
     def _member(self, owner: Any, setting: str, default: str = "") -> Any:
+        """Return the attribute of the driver's class or module `owner` whose name is the value of a setting."""
         name = self.options.get(setting, default)
         if not hasattr(owner, name):
             raise StoreMisconfigured(f"{setting}: {owner.__name__} has no {name!r}")
@@ -155,6 +156,7 @@ class CassandraBackend(AtomicKeyValueBackend):
         return StoreMisconfigured if any(isinstance(each, wrong) for each in causes) else StoreUnavailable
 
     def _run(self, query: str, *values: Any) -> Any:
+        """Run a query, in which ``{tasks}`` stands for Celery's table and ``{keys}`` for the table of keys."""
         level = self._reads if query.startswith("SELECT") else self._writes
         query = query.format(tasks=self._table, keys=f"{self._table}_celeriac")
         return self._session.execute(SimpleStatement(query, consistency_level=level), values)
@@ -168,6 +170,7 @@ class CassandraBackend(AtomicKeyValueBackend):
         return self._run(query, task_id).one()
 
     def _write(self, record: Record) -> None:
+        """Write a record to the table of keys, and then copy the task's current state to Celery's table."""
         with self._calling():
             last = self._last_row(record.id)
             if last is not None and last.status == SUCCESS:
@@ -215,6 +218,11 @@ class CassandraBackend(AtomicKeyValueBackend):
             return [self._read(task_id) for task_id in ids]
 
     def _read(self, task_id: str) -> Record | None:
+        """Return the current state of a task, of which each of the two tables may have one.
+
+        Celeriac's own value applies if it is a SUCCESS or if Celery's table has no row. It also applies if that row is
+        neither a SUCCESS nor newer than the value. Otherwise the record is built from the row.
+        """
         # In this order, a row that Celeriac has copied is never newer than the value that is read.
         row = self._last_row(task_id)
         stored = self._get(self._record_key(task_id))

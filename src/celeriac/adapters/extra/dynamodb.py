@@ -101,9 +101,10 @@ class DynamoBackend(AtomicKeyValueBackend):
         item = self._client.get_item(TableName=self._table, Key=_id(key), ConsistentRead=True).get("Item")
         if item is None:
             return None
-        # DynamoDB may take days to delete an expired item.
         value = item["result"]["B"]
+        # DynamoDB may take days to delete an expired item, so the caller needs the expiry to ignore it.
         expiry = item.get(EXPIRY) or item.get("ttl")
+        # The value is also its own version: `_set_if` compares the stored bytes.
         return Stored(value, value, float(expiry["N"]) if expiry else None)
 
     def _set(self, key: str, value: bytes, ttl_s: float | None, **condition: Any) -> None:

@@ -117,6 +117,7 @@ class ElasticsearchBackend(AtomicKeyValueBackend):
 
     def _document(self, key: str, value: bytes, ttl_s: float | None) -> dict[str, Any]:
         now = datetime.now(timezone.utc).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+        # `result` becomes None if the value cannot go into Celery's field. The value is then stored as base64.
         result: Any = None if key.startswith(self.prefix + KV_PREFIX) else to_json(value)
         if not isinstance(result, str):
             result = None

@@ -65,8 +65,9 @@ class MemcachedBackend(AtomicKeyValueBackend):
         self._ring = RendezvousHash(list(self._servers))
         self._clients: dict[str, Any] = {}
         self._down_since: dict[str, float] = {}
+        """For each server that does not answer while another one does, the monotonic time of its first failure."""
         self._retry_at: dict[str, float] = {}
-        """Both are monotonic times, for the servers that do not answer while another one does."""
+        """For each lost server, the monotonic time before which it is not asked again."""
 
         self.facts = BackendFacts(
             "memcached",
@@ -126,6 +127,7 @@ class MemcachedBackend(AtomicKeyValueBackend):
                     raise
                 now = time.monotonic()
                 if now < self._down_since.setdefault(server, now) + self.timeout_s:
+                    # It is too early to call the server lost. If no other one answers either, this resets its time.
                     self._substitute(server)
                     raise
                 self._retry_at[server] = now + _PAUSE_FACTOR * (now - began)
@@ -133,6 +135,7 @@ class MemcachedBackend(AtomicKeyValueBackend):
                 self._down_since.pop(server, None)
                 return reply
 
+        # The server is lost: it has just failed again after the timeout, or it is not yet due for another attempt.
         lost = _ServerLost(f"the memcached server {server} is lost; restart it, or remove it from result_backend")
         lost.substitute = self._substitute(server)
         raise lost

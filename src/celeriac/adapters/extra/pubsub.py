@@ -298,6 +298,11 @@ class PubSubBroker(LongPollBroker):
         return self._claim(queue, 1, lease_s, wait_s)
 
     def _claim(self, queue: str, limit: int, lease_s: float, wait_s: int = 0) -> list[Received]:
+        """Pull messages, set their leases, and give each the number of its deliveries.
+
+        Pub/Sub counts deliveries only under a dead-letter policy. Without one, those of task queues are counted in the
+        state store, if there is one.
+        """
         subscription = self._subscription(queue)
         pulled = self._pull(subscription, limit, wait_s)
         # A pull has the subscription's deadline, whatever the lease is.
@@ -404,7 +409,10 @@ def _routing_key(subscription: Any, queue: str) -> str:
 
 
 def _is_for_another(message: Any, subscription: _Subscription) -> bool:
-    """A message that a dead-letter policy has forwarded names another topic, and must be kept."""
+    """Return whether a message was sent to another subscription of the same topic.
+
+    A message that a dead-letter policy has forwarded names another topic, and must be kept.
+    """
     address = message.attributes.get(_ADDRESS, "")
     return bool(address != subscription.address and address.startswith(f"{_id_of(subscription.topic)} "))
 

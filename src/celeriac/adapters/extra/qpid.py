@@ -70,6 +70,7 @@ class _Connection:
         self._receivers: dict[str, Any] = {}
         self._receiving: dict[str, threading.Lock] = defaultdict(threading.Lock)
         self._claimed: dict[int, Any] = {}
+        """By handle, Proton's unsettled deliveries."""
 
         host = url.host or "localhost"
         context = tls and tls.context()
@@ -179,6 +180,7 @@ class _Connection:
 
     @contextmanager
     def _using(self) -> Iterator[None]:
+        """Hold the lock. Before and after the block, send the engine's output and raise if the connection failed."""
         with self._changed:
             self._wait(lambda: True)
             yield

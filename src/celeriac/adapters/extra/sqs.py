@@ -109,6 +109,7 @@ class SqsBroker(LongPollBroker):
         self._predefined: Mapping[str, Mapping[str, Any]] = options.get("predefined_queues") or {}
         self._urls: dict[str, str] = {}
         self._clients: dict[tuple[Any, ...], tuple[Any, float]] = {}
+        """By region, wait and keys, a client and the monotonic time at which it needs new credentials."""
         self._creating = threading.Lock()
         self._policies: dict[str, _Policy] = {}
         self._unblocked: set[str] = set()
@@ -308,12 +309,25 @@ class SqsBroker(LongPollBroker):
     # ---------------------------------------------------------------- returning messages
 
     def _bury(self, claim: HeldMessage, verdict: Bury) -> bool:
+        """Move a message to the queue of dead letters, or leave it to SQS. Return whether it was still held.
+
+        It is left if that queue is not among the predefined ones, or if its task has failed or rejected it and its own
+        queue has a redrive policy.
+        """
         has_queue = not self._predefined or self._entry(PARKED_QUEUE if verdict.parked else DEAD_QUEUE)
         if has_queue and not (verdict.by_task and self._policy(claim.source).redrives):
             return super()._bury(claim, verdict)
         return self._leave(claim, self._policy(claim.source).visibility_s)
 
     def _return(self, claim: HeldMessage, verdict: Release) -> bool:
+        """Release a message for a further delivery. The first case that applies decides how.
+
+        - The task was requeued or reached its time limit, under a redrive policy: SQS delivers the message again, so
+          that the policy counts the failure.
+        - The message has no place in a FIFO group: the base class returns it.
+        - The release records nothing, and no policy would count the receive: SQS delivers the message again.
+        - Otherwise this process keeps the message, which preserves its place in the group.
+        """
         if verdict.cause in {Cause.REQUEUED, Cause.TIME_LIMIT} and self._policy(claim.source).redrives:
             return self._leave(claim, verdict.after_s)
         if not _is_in_order(claim):

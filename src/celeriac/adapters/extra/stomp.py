@@ -62,6 +62,7 @@ class _Queue:
     pushed: list[Received] = field(default_factory=list)
     """Messages that have arrived in free slots."""
     polled_until: float = 0.0
+    """The monotonic time at which the last poll ended. During a poll, it is in the future."""
     may_push: bool = False
     """Whether this connection has done something to which the server may still respond with a message."""
 
@@ -87,7 +88,9 @@ class _Connection:
         self._queues: dict[str, _Queue] = defaultdict(_Queue)
         self._slot_queues: dict[str, str] = {}
         self._browsed: dict[str, list[Any]] = {}
+        """By the id of its subscription, the frames of each listing in progress."""
         self._answered: set[str] = set()
+        """The ids of the receipts that have arrived and of the listings that have ended, until their waits end."""
         self._server: str | None = None
         self._ended = threading.Event()
         self._client: Any = None
@@ -254,6 +257,7 @@ class _Connection:
         return [("BEGIN", dict(name), b""), *inside, ("COMMIT", dict(name), b"")]
 
     def receive(self, queue: str, limit: int, wait_s: float) -> Sequence[Received]:
+        """Open free slots for up to `limit` messages, and claim what the server has pushed into them."""
         deadline = time.monotonic() + wait_s
         with self._writing:
             with self._changed:
@@ -268,7 +272,8 @@ class _Connection:
         if receipt is not None:
             self._wait_for(receipt)
         if (slots or state.may_push) and not state.pushed and not wait_s:
-            # The server ends a listing only after it has filled the free slots.
+            # The caller does not wait, but a message may be about to be pushed. The server ends a listing only after it
+            # has filled the free slots, so a listing that matches no message waits for just that.
             state.may_push = False
             self._list(queue, {"selector": "JMSPriority < 0"})
 

@@ -88,6 +88,7 @@ class ZooKeeperBroker(SimpleBroker):
         self._password = urls[0].password or ""
         self._client: Any = None
         self._listings: dict[str, tuple[float, list[str]]] = {}
+        """By queue, the monotonic time of its last listing, and the names in it that have not been tried yet."""
         super().__init__(url, options, _TRAITS, f"zookeeper://{self._hosts}{self._root}")
 
     def _connect(self) -> None:
@@ -158,6 +159,7 @@ class ZooKeeperBroker(SimpleBroker):
         folder, hidden_folder = self._folders(queue)
         now = time.time()
         hidden = sorted(self._hidden(queue))
+        # A hidden message with deliveries is claimed, and one without is delayed. A read gives (data, node status).
         claimed = [name for name in hidden if name.deliveries and self._outages.leases_may_end()]
         leases = dict(zip(claimed, self._read(f"{hidden_folder}/{name}/lease" for name in claimed), strict=True))
         due = [name for name in hidden if not name.deliveries and name.due_ms <= now * 1000]
@@ -168,6 +170,7 @@ class ZooKeeperBroker(SimpleBroker):
             if found:
                 move, lost = self._client.transaction(), f"#{name.deliveries}-" if name.deliveries else ""
                 if name.deliveries:
+                    # With the version, the move fails if the lease was renewed after it was read.
                     move.delete(f"{hidden_folder}/{name}/lease", leases[name][1].version)
                 move.delete(f"{hidden_folder}/{name}")
                 move.create(f"{folder}/entry-{name.rank:03}-{lost}", found[0], sequence=True)

@@ -124,6 +124,8 @@ class RedisAdmin(BrokerAdmin):
         found: list[Depth] = []
         for name, response in zip(names, counted, strict=True):
             due, later, dead, parked, paused, elsewhere, failed, placeholders, *lengths = response
+            # A list can hold messages that are not due, which only reading it reveals. Under limits, that search stops
+            # after enough ready ones, unless delayed ones are to be counted and the lists are short enough.
             ready_max = inf
             if limits is not None and (not limits.delayed or sum(lengths) > SCANNED_MAX):
                 ready_max = limits.ready
@@ -274,14 +276,15 @@ class RedisAdmin(BrokerAdmin):
     def _ready(self, queue: str, limit: int) -> list[PeekedMessage]:
         """Return the next `limit` ready messages.
 
-        Those with the priority "high" come first. Within any other priority step, delayed messages that are due come first, then the first message of each lane, and then
-        the list. The other messages of the lanes come last.
+        Those with the priority "high" come first. Within any other priority step, delayed messages that are due come
+        first, then the first message of each lane, and then the list. The other messages of the lanes come last.
         """
         keys = self._keys
         now = self._shared.server_time()
         due = list(self._read_due_set(queue, 0, min(limit, self._due_by(queue, now))))
 
         views: list[PeekedMessage] = []
+        # `firsts` and `listed` record what is shown early, so that the later reads of lanes and lists leave it out.
         firsts: set[bytes] = set()
         for entry, raw in self._lanes.high(queue, limit):
             firsts.add(entry)
@@ -309,6 +312,7 @@ class RedisAdmin(BrokerAdmin):
                     break
                 last -= size
 
+        # `after` is the last entry that was read. The empty one sorts before all others, and None means the end.
         after: bytes | None = b""
         while after is not None and len(views) < limit:
             found, after = self._lanes.read(queue, after, _PEEK_CHUNK_MIN)

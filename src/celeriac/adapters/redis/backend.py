@@ -102,8 +102,10 @@ class RedisBackend(StateBackend):
                 args += (value, expires_ms)
 
             if all(record.state == REVOKED for record in some):  # deleting tasks must work on a full server
+                # Given a key prefix as a further argument, the script runs even at ``maxmemory``.
                 args.append(keys[0] + b"\0")
 
+            # A report of progress may be lost in a failover, so it does not wait for the replicas.
             is_progress = shared.address.replicas and all(map(_is_progress, some))
             evaluate = shared.eval if is_progress else shared.eval_write
             unsure = evaluate(self._layout.script("write_records"), keys, args)

@@ -69,12 +69,17 @@ _lanes_cursor = re.compile(r"lanes,((?:[0-9a-f]{2}){0,300})").fullmatch
 
 
 class _Cursor(NamedTuple):
+    """A position in the due set or in a list. The meaning of `place` and `last` depends on which of them it is."""
+
     part: Index = 0
     """0 for the due set, else the number of the list."""
     place: float = 0
-    """The due time of the last message, or the number of messages up to it."""
+    """In the due set, the due time of the last message read. In a list, the number of messages up to that one."""
     last: Index = 0
-    """Its number in the due set, or its checksum. In a rotation, the checksum of the first message that was rotated."""
+    """In the due set, the sequence number of the last message read. In a list, its checksum, or 0 for none.
+
+    In a rotation, it is the checksum of the first message that was rotated, whose return to the front ends it.
+    """
     deep: Index = 0
     """The number of slow removals so far."""
     to_rotate: Index = 0
@@ -124,6 +129,7 @@ class RedisBacklog(Backlog):
         if not start.part:
             return ScanStep(self._apply(queue, start, len(entries), chosen, change), after)
 
+        # The cursor is in a list. After too many slow removals, change nothing, and start a rotation at its front.
         if chosen and start.place > DEEP_FROM:
             length = self._shared.call("LLEN", self._list(queue, start))
             if length - start.place > DEEP_FROM:
@@ -211,6 +217,7 @@ class RedisBacklog(Backlog):
         is_due, in_set, *lengths = self._run([("ZCOUNT", due, "-inf", now), ("ZCARD", due), *sizes])
 
         first, last = (0, is_due) if state == "ready" else (is_due, in_set)
+        # The parts are the due set, then each list, and last the lanes. Each gets its share of the sample.
         counts = [last - first, *(lengths if total > last - first else ())]
 
         entries: list[_Entry] = []
@@ -285,6 +292,8 @@ class RedisBacklog(Backlog):
         if in_lanes:  # their messages leave in another order than they came
             return QueueMeasure(waiting, None, None)
 
+        # All messages of a list that was empty at the last call are new. An index of -1 means that the marked message
+        # was not found, so that the number of arrivals is unknown.
         counts = [index if before else length for before, (length, _, index) in zip(marks, lists, strict=True)]
         return QueueMeasure(
             waiting, sum(counts) if any(marks) and -1 not in counts else None, [last for _, last, _ in lists]
@@ -337,7 +346,12 @@ class RedisBacklog(Backlog):
         return start, entries, self._next_part(queue, start.part)
 
     def _read_list(self, key: str, start: _Cursor, limit: int) -> tuple[_Cursor, list[bytes], bool]:
-        """Return the present position of `start`, the messages after it, and whether they are the last."""
+        """Return the present position of `start`, the messages after it, and whether they are the last.
+
+        Places count from the front, where workers take messages, so the last message read may have moved forward. Its
+        checksum is the *anchor*. The window from `near` to `far` starts around the old place, and moves towards the
+        front until it contains the anchor. Without an anchor, reading starts at the old place.
+        """
         place = int(min(max(start.place, 0), 2**40))
         anchor = 0 if start.to_rotate else start.last
         near, far = (max(0, place - _SLACK), place + limit + _SLACK) if anchor else (place, place + limit)
@@ -414,6 +428,8 @@ class RedisBacklog(Backlog):
         end = next((index for index, raw in enumerate(raws) if _checksum(raw) == start.last), None)
         names = [self._keys.own_prefix, self._list(queue, start)]
         count, first = self._shared.eval(script("rotate"), names, raws[:end])
+        # `end` is the index of the first rotated message, if that is at the front again. The rotation is complete once
+        # all before it have been moved or changed.
         left = start.to_rotate - max(1, count + changed)
         if left > 0 and not (count == end and has_all):
             return encode_cursor(*start._replace(to_rotate=left, last=start.last or (_checksum(first) if first else 0)))

@@ -352,6 +352,7 @@ class RedisBroker(Broker):
     def _step(self, settlements: Sequence[Settlement], queues: Sequence[str], limit: int) -> SettleResult:
         self._consumed.update(queues)
         listener = self.wakeups.listener if limit > 0 else None
+        # A *partial* claim leaves out some of the queues on which the listener waits.
         is_partial = listener is not None and not listener.begin_claim(queues)
         notice = None if listener is None else listener.idle_notice()
 

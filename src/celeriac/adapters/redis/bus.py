@@ -52,6 +52,7 @@ _UNSUBSCRIBE_S = 1.0
 _BLOCK_MIN_S = 0.002
 """Shorter waits do not block, because the server treats a timeout of 0 as infinite."""
 _NONE_LEFT = 0
+"""The confirmation of an unsubscribe ends with the number of remaining subscriptions."""
 _MESSAGE_KINDS = ("message", "pmessage")
 
 
@@ -346,6 +347,11 @@ class _Replies(_Subscription):
                 return got
 
     def _pop(self, wait_s: float) -> Sequence[tuple[str, bytes]]:
+        """Return the replies that arrive within `wait_s`.
+
+        A blocking read may outlast the call that has sent it. While it is outstanding, `_overdue_at` is set, and the
+        next call waits for its answer instead of sending another.
+        """
         conn = self._conn
         if not conn.is_open:
             self._overdue_at = None

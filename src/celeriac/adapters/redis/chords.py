@@ -43,6 +43,7 @@ _TTL_S_MAX = 10**9
 _PARTS_PER_SCRIPT = 500
 """A script blocks the server, and Lua's stack is small."""
 _SUFFIXES = (".j", ".t", ".s", ".d", ".c", "", ".celeriac:1:failures")
+"""The keys of a chord: its results, added size, size, counted members, claim, saved group and failures."""
 _FAILED_CHORDS = ("celeriac:1:failed-chords", "celeriac:1:failed-chord-bytes")
 _RESULTS = ".celeriac:1:results:"
 _COMPLETED_BY = ".celeriac:1:completed-by:"
@@ -112,6 +113,7 @@ class RedisChordStore(ChordStore):
         ]
 
         status, *rest = self._connection.shared.eval_write(script("chord_add_result"), keys, args)
+        # The status is 0 while results are missing, and -1 if another task has taken them.
         if status != 1:
             return None
 

@@ -156,9 +156,11 @@ class RedisClaims:
         """Receipts settled by a step whose reply was lost, and whether each was stale. Kept until the caller retries.
         """
         self._done_without_receipt: list[Settlement] = []
+        """The settlements without a receipt that such a step has stored, which must not be stored again."""
         self._not_due: dict[str, tuple[HeldClaim, float]] = {}
         """By tag, messages that were claimed before their ETA, with that ETA."""
         self._lost: list[UnconfirmedClaim] = []
+        """The requests of waiting connections whose replies were not read. The next step recovers them."""
         self._unprocessed: dict[int | str, HeldClaim] = {}
         """Claims that were never handed to the caller. The next step returns them to their queues."""
 
@@ -238,6 +240,13 @@ class RedisClaims:
 
     def step(self, settlements: Sequence[Settlement], demand: ClaimDemand) -> SettleResult:
         """Settle messages and claim new ones in one atomic script.
+
+        The script can decline a request without settling anything. It is then built anew and repeated:
+
+        - If the lease was lost, under a new owner. All receipts are then stale.
+        - If the server lacks the set of skipped lanes that the request builds on, with the whole set.
+        - If a result's key holds a compressed value, which the script cannot check for SUCCESS. That value is decoded
+          here, and `inspected` carries the finding into the next attempt.
 
         Raises:
             StoreUnavailable: The step either did not run, or the next step will find out whether it did.
@@ -423,6 +432,7 @@ class RedisClaims:
             key = receipt.key
             claim = held.get(key)
             if claim is None or claim.delivery.receipt != receipt or key in seen:
+                # The claim is not held. The receipt is stale, unless a step whose reply was lost has settled it.
                 if self._done.get(receipt, True):
                     stale.append(receipt)
                 continue

@@ -62,6 +62,7 @@ _LANE_BACKOFF_S = 0.1
 `needs_poll`. Otherwise every idle consumer would make a request for each message."""
 _MAY_UNBLOCK = Unblocking.ALLOWED  # a global is found faster than a member of an enum
 _REPLIES = 2
+"""A wait has the reply of its BLMOVE and that of its step."""
 
 
 class _ListWaiter:
@@ -73,12 +74,14 @@ class _ListWaiter:
         self.inbox = Inbox(step, queue)
 
         self.is_armed = False
+        """Whether a BLMOVE and its step have been sent, and their replies are outstanding."""
         self.owner: RedisLeaseOwner | None = None
         self.queues: Sequence[str] = ()
         self.number = 0
         self.is_unconfirmed = False
         """Whether the reply to its last claim is still unread."""
         self.is_paused = False
+        """Whether it must not block again before the next poll, because the step said so or BLMOVE was refused."""
         self.armed_at = 0.0
         self.replies: list[Any] = []
         self.waits = 0
@@ -401,6 +404,7 @@ class RedisQueueListener:
         waiter.is_unconfirmed = False
         # If the key is not a list or ACL rules forbid BLMOVE, poll the list like a paused one.
         waiter.is_paused = cannot_wait or (bool(answer.due) and answer.due[0] == POLL_LATER)
+        # This reply means that the list shows the backlog of a limit, so its producers' wakeups replace the blocking.
         if list(answer.due) == [POLL_LATER, AWAIT_WAKEUPS]:
             step, queue = waiter.inbox
             self._wakeup.watch(self._keys.list_of(queue, step), queue)
@@ -508,6 +512,7 @@ class RedisQueueListener:
             self._drop(waiter)
 
     def _drop(self, waiter: _ListWaiter) -> None:
+        """Close a waiter's connection. If a reply is unread, the next step requeues what its request has claimed."""
         waiter.is_armed = False
         if waiter.is_unconfirmed and waiter.owner is not None:
             self._claims.abandon_claim(UnconfirmedClaim(waiter.owner, waiter.slot, waiter.number, waiter.inbox))

@@ -134,6 +134,8 @@ class RedisDeadLetters:
             [what, keys.sep, result_prefix, result_db, broker_db, until, len(ids), *ids, *tasks],
         )
 
+        # The script returns the keys and values of the results whose state it cannot read. Each is decoded here, and
+        # deleted unless it is a SUCCESS or has changed since.
         for key, value in zip(unsure[::2], unsure[1::2], strict=True):
             if failures is not None and record_of("", value, failures.formats).state != SUCCESS:
                 self._shared.eval_write(script("delete_if_equal"), [key], [value, result_db, broker_db])

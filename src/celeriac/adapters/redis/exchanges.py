@@ -170,6 +170,8 @@ class RedisExchanges(Topology):
         keys = self._keys
         bound = RedisBindings(self._shared, keys).of(exchange)
 
+        # Celeriac's workers bind their broadcast queues with the empty key. If one of those is alive, the exchange
+        # counts as a fanout, even if the settings do not say so.
         own = [each.queue for each in bound if not each.key and not each.is_topic]
         found = set(self._live_queues(exchange, own)) if own else set[str]()
         others: set[str] = set()

@@ -218,6 +218,7 @@ class ClaimDemand(NamedTuple):
 
 NO_DEMAND = ClaimDemand((), 0)
 NONE_SKIPPED = 0, frozenset[str]()
+"""The value of `RedisLeaseOwner.skipped` while the server is not known to have a set for the owner."""
 
 
 class StepReply(NamedTuple):
@@ -349,6 +350,7 @@ class RedisLeaseOwner:
         self.is_registered = False
         """Whether the server has registered this owner. From then on, being unknown there means the lease is lost."""
         self.held: dict[int | str, HeldClaim] = {}
+        """The claims of this owner, by the key of their receipts."""
         self.skipped: tuple[int, frozenset[str]] = NONE_SKIPPED
         """The version and the members of the set of skipped lanes that the server has for this owner."""
 

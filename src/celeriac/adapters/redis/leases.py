@@ -34,6 +34,7 @@ class RedisLeases:
         self._seen_error_epoch = claims.error_epoch
         self._check_at = 0.0
         self._idle_until = 0.0
+        """The monotonic time until which the idle lease needs no renewal, or 0 without such a lease."""
         self._idle_key = 0
         """The owner's last claim key when it got the idle lease. Any later claim has shortened that lease."""
         self._alive_s = _FAILOVER_ALIVE_S if maintenance.address.can_fail_over else _ALIVE_S
@@ -97,6 +98,7 @@ class RedisLeases:
             self._claims.run(self._maintenance, ("PING",))
 
     def _must_check(self, now: float) -> bool:
+        """Return True once when `_CHECK_S` have passed since the last server error or reconnect was noticed."""
         error_epoch = self._claims.error_epoch
         if error_epoch != self._seen_error_epoch:
             self._seen_error_epoch = error_epoch

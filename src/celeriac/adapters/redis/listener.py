@@ -84,15 +84,16 @@ class RedisResultListener:
         self._succeeded = ""
         """The id of the latest SUCCESS that was published."""
         self._spent: list[bytes] = []
-        """At most one channel that is given up with the next request."""
+        """The channel of a task that has succeeded, if any. It is unsubscribed from together with the next request."""
         self._shard_exits = 0
         """The number of shard channels that have been given up without a confirmation so far."""
 
         self._seen: list[Record] = []
         """The records found while the current connection was being opened."""
         self._queue: deque[tuple[list[str], int]] = deque()
-        """Lookups that have not been sent yet."""
+        """The lookups that have not been sent yet, each as the `ids` and the `number` of a `_Lookup`."""
         self._lookups: deque[_Lookup] = deque()
+        """The lookups in flight, in the order in which their replies arrive."""
 
         self._round: list[str] = []
         """The ids that the current recheck round has yet to look up."""
@@ -266,6 +267,7 @@ class RedisResultListener:
         Nothing is read between two waits, and the task may have been retried since. The current wait has its own lookup.
         """
         if record.state in PROPAGATE_STATES:
+            # A failure counts only once the lookup that was sent with the current subscription has been answered.
             is_looked_up = record.id in self._subscribed and not any(record.id in each.new for each in self._lookups)
             if not is_looked_up:
                 return

@@ -81,8 +81,11 @@ class RedisWakeups(Wakeups):
         self.listener: RedisQueueListener | None = None
         self._buffered: list[Delivery] = []
         self._demand = _INITIAL_DEMAND
+        """How many more messages the caller last wanted, which limits what a wait may claim."""
         self._caller_rearms = False
+        """Whether the caller has ever called `rearm`. If not, a wakeup makes `drain_wakeups` start the next waits."""
         self._is_rearm_due = False
+        """Whether starting the next waits has been left to a call of `rearm`."""
         self._polled_at = 0.0
 
     def listen(self, queues: Sequence[str]) -> int | None:

@@ -96,9 +96,11 @@ class SendQueue:
 
     def __init__(self, store: Callable[[Sequence[PendingSend]], None]) -> None:
         self._store = store
-        # Both change only by single dict operations, so that there is no lock that an interrupt could leave locked.
+        # Both dictionaries change only by single operations, so there is no lock that an interrupt could leave locked.
         self._sends: dict[PendingSend, None] = {}
+        """The sends in the order of their calls. The dictionary serves as an ordered set."""
         self._roles: dict[str, PendingSend] = {}
+        """Empty, or the send of the leader under the key "leader". `setdefault` elects it atomically."""
 
     def is_led_by(self, thread: int) -> bool:
         """Return whether a thread is in the middle of a request, as that of a signal handler or a finalizer can be."""

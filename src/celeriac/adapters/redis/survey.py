@@ -75,6 +75,7 @@ class SurveyedQueues:
 
     def step(self, settlements: Sequence[Settlement], limit: int, idle_notice: IdleNotice | None) -> SettleResult:
         """Settle and claim like `RedisClaims.step`. Fewer than `limit` messages are returned only after a new survey."""
+        # First claim from the queues of the last survey, if that is still valid.
         is_valid = time.monotonic() < self._survey.valid_until
         likely_queues = self._next_queues(limit, limit + _SPARE_QUEUES) if is_valid else ()
         settled = SettleResult()
@@ -88,6 +89,7 @@ class SurveyedQueues:
         if missing_count <= 0:
             return settled
 
+        # That was not enough, so make a new survey, and claim the rest from all the queues that it finds.
         try:
             self._survey = self._new_survey()
             demand = ClaimDemand(self._next_queues(limit, len(self.queues)), missing_count, idle_notice=idle_notice)

@@ -158,6 +158,7 @@ def _redelivered(envelope: dict[str, Any]) -> bytes:
     properties = envelope["properties"]
     headers["redelivered"] = True
     properties["delivery_info"]["redelivered"] = True
+    # The mark of a new message is ``[1, null, 0, 0, 0]``. Its third element counts the deliveries.
     mark = envelope.get("celeriac")
     if isinstance(mark, list) and len(mark) == _MARK_LENGTH and isinstance(mark[2], int):
         mark[2] += 1
@@ -202,6 +203,7 @@ _REST_S = 4.2
 _FAILOVER_REST_S = 0.7
 # A rest ends this long before the lease of a worker that has started meanwhile can end.
 _REST_MARGIN_S = 1.8
+# The role that ``janitor.lua`` returns to a janitor that may rest. It is 1 for any other janitor, and 0 for the others.
 _MAY_REST = 2
 
 
@@ -269,11 +271,13 @@ class RedisJanitor:
         self._swept_at = 0.0
         self._dead_letters_at = 0.0
         self._batches = _BATCHES_MAX
+        """The number of batches that the current sweep may still requeue."""
         self._ends_at = 0.0
 
         rest_max_s = _FAILOVER_REST_S if shared.address.can_fail_over else _REST_S
         self._rest_s = min(rest_max_s, lease_s - _REST_MARGIN_S)
         self._rest_until = 0.0
+        """The monotonic end of a *rest*, during which the only worker skips its sweeps for as long as it is idle."""
 
         self.is_janitor = False
         """Whether this process was the janitor at the last sweep."""

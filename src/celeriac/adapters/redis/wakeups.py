@@ -70,8 +70,11 @@ class RedisWakeupSubscriber:
 
         self._rotation = f"{keys.own_prefix}rotation:{sha256(repr(sorted(lists)).encode()).hexdigest()[:16]}"
         self._is_member = False
+        """Whether this consumer has joined the rotation."""
         self._is_standing_by = False
+        """Whether it has unsubscribed from the wakeups for lists, because another member has the turn."""
         self._was_list_named = False
+        """Whether a wakeup for one of its lists, or a call for help, has arrived since the last claim."""
         self._join_at = 0.0
         self._action: _Action | None = None
         """What the last claim means for the rotation."""
@@ -175,6 +178,10 @@ class RedisWakeupSubscriber:
         """Record how many messages a claim has returned, and return whether `rotate` has something to do.
 
         `is_poll` marks the regular claim, which no wakeup has caused.
+
+        - A consumer that stands by, and finds messages in a regular poll, removes the member whose turn it is ("skip").
+        - A member that has received messages goes last ("pass"). If its claim was full, it leaves instead ("leave").
+        - A consumer that was woken for a list and got nothing, because another was faster, joins ("join").
         """
         if count < limit and self._is_subscribed:
             self._unreported_queues.clear()
@@ -255,6 +262,10 @@ class RedisWakeupSubscriber:
         return notified
 
     def _is_wakeup(self, reply: Any) -> bool:
+        """Handle one reply of the subscription, and return whether it calls for a claim at once.
+
+        A wakeup that only sets `is_lane_ready` does not count, because the caller may put that claim off.
+        """
         if isinstance(reply, ServerError):
             self.close()
             error = self.conn.translate_error(reply)
@@ -274,12 +285,15 @@ class RedisWakeupSubscriber:
             return False
 
         if not data:
+            # This wakeup for a lane goes to all consumers, on the channel of its queue.
             self.is_lane_ready = True
             self._note_lane(channel.decode().removeprefix(f"{self._keys.wakeup_channel}:"))
         elif channel == self._own_channel and data.startswith(_LANE_WAKEUP):
+            # The sender has chosen this consumer for a lane.
             self._note_lane(data.removeprefix(_LANE_WAKEUP).decode())
             return True
         elif channel == self._own_channel:
+            # The rotation sends "turn" to the member whose turn begins, and "help" to a further one if a member leaves.
             if self._is_standing_by:  # otherwise it has received every wakeup
                 self._is_standing_by = False
                 self._was_list_named = data == b"help"

@@ -72,11 +72,14 @@ class MessageWriter:
         self._exchanges = exchanges
         self._marker_s = int(shared.address.timeout_s) + _MARKER_EXTRA_S
         self._generation = -1
+        """The connection's generation in which `_declared` holds. Setting it to -1 has all queues declared again."""
         self._polled_lists: frozenset[bytes] = frozenset()
         self._polled_lists_at = 0.0
         self._unanswered_at = 0.0
+        """The deadline of the last request whose first attempt found the server unavailable (monotonic)."""
         self._can_kill = True
         self._declared: set[str] = set()
+        """The queues that this connection has declared, and the keys of those of their lists that it has pushed to."""
         self._begin()
         _writers.add(self)
 
@@ -111,6 +114,7 @@ class MessageWriter:
         request = sends[0].request
         try:
             if request is not None and not request.is_refused:
+                # The previous leader was interrupted during this request, so it is treated as if its reply were lost.
                 sends = request.sends
                 text = f"{self._shared.conn.where} did not answer in time"
                 self._confirm_or_resend(request, connection_error(text, maybe_done=True))
@@ -118,6 +122,7 @@ class MessageWriter:
                 request = StoreRequest(sends, sends[0].number, time.monotonic() + timeout_s)
                 self._make_request(request, timeout_s)
             else:
+                # The oldest send has used up its time while it waited behind a request that got no reply.
                 sends = sends[:1]  # the others were called later
                 sends[0].error = StoreUnavailable(
                     f"{self._shared.conn.where or 'Redis'} did not answer in time; try again"
@@ -127,6 +132,8 @@ class MessageWriter:
             is_shared = len(sends) > 1
             is_refused_as_whole = is_shared and not request.is_in_doubt and not isinstance(exc, StoreUnavailable)
             if is_refused_as_whole:
+                # Nothing was stored. The sends stay unfinished and are repeated one by one, so that each gets its own
+                # outcome.
                 request.is_refused = True
                 return
             for send in sends:
@@ -204,6 +211,8 @@ class MessageWriter:
                 self._check(replies, push_at)
         except STORE_ERRORS:
             self._generation = -1  # the declarations in this request may have failed too
+            # A list is the reply of a transaction that has run, and shows which pushes have failed. Only a shared
+            # request with such a reply can fail in part.
             if not (is_shared and isinstance(replies[push_at], list)):
                 self._roll_back(pushes, replies[push_at])
                 raise

@@ -35,6 +35,7 @@ _COUNTED = (
 _COUNTS = ", ".join(f"(select count(*) from {rows})" for _, rows in _COUNTED)  # noqa: S608 - our own text
 _COUNTS_UP_TO = ", ".join(f"(select count(*) from (select 1 from {rows} limit :{state}))" for state, rows in _COUNTED)  # noqa: S608
 _DEPTH = "select q.name, q.paused, ifnull((select count from failed_queue where queue=q.id), 0), {} from queue q"
+# The letters with a task id. If the second parameter is a time, those that were buried after it are left out.
 _NAMED = "task_id=? and ifnull(position<=round(?*1e6), 1)"
 # Maximum number of rows that one `purge` call deletes from each table.
 _PURGE_MAX = 1000
@@ -190,7 +191,8 @@ def _purge(conn: ClockedConnection, queue: str) -> int:
     keys = conn.execute(
         "select key from ordered where queue=? and is_blocked=1 limit ?", (queue_id, _PURGE_MAX)
     ).fetchall()
-    # The first message of an ordered lane is deleted last, because that makes the next one ready.
+    # Deleting the first message of an ordered lane would make the next one ready. So while blocked messages are left, a
+    # batch takes only those.
     batch = (queue_id, 0 if keys else _PURGE_MAX)
     ready = conn.execute("select queue, rank, key from ready where queue=? limit ?", batch).fetchall()
     due = conn.execute("select queue, due_at, key from due where queue=? limit ?", batch).fetchall()

@@ -317,6 +317,7 @@ def _sample(conn: ClockedConnection, queue: str, state: WaitingState, size: int,
     until = now if state == "ready" else math.inf
 
     found: list[ScannedMessage] = []
+    # `starts` has the place from which to read on in each remaining part, and `passed` counts the messages before it.
     passed = 0
     for index in spread(total, size):
         while starts:

@@ -200,7 +200,9 @@ class SqliteBroker(Broker):
         searched = None
         try:
             while True:
-                # Passing over many skipped lanes is slow, so do it only after a change.
+                # Passing over many skipped lanes is slow. While lanes are skipped, the search is therefore repeated
+                # only if the database or those lanes have changed since `searched`, or if a delayed message is about to
+                # be due.
                 skipped = self._owner.turns.skipped
                 state = (self._store.data_version(), skipped) if skipped else None
                 is_unchanged = state is not None and state == searched

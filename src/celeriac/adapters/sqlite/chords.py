@@ -5,8 +5,17 @@ hidden immediately and removed a few rows per write and by each sweep.
 
 The row of a completed chord is renamed and expires with its results. A new row remembers which task completed the chord.
 
-Failures and the hold of a failed chord are marked by parts without an entry, whose ids start with a line break. The position
-of a failure's mark is its `keep_s`, and that of a hold is its offset. The log of holds has the chords' keys as positions.
+A chord that has all its results is *held* if one of them is a failure that can be retried: it keeps the results for
+that retry. A hold adds one to the chord's size, so that no further result completes it. To bound their storage, holds
+are logged with an *offset* that grows with each of them, and the oldest are dropped.
+
+Besides the header tasks, the table ``chord_part`` has *marks*, which are rows without an entry. Its columns therefore
+depend on the kind of row:
+
+- A header task has its id in ``task_id``, and its index in the header in ``position``.
+- The mark of a failure has `_FAILED` and the task's id, and the seconds for which the task can be retried.
+- The mark of a hold has `_HELD` and the id of the task that completed the chord, and the offset of the hold.
+- The log of holds is the chord `HOLD_LOG_ID`. Each of its marks has an offset, and the key of the held chord.
 """
 
 from __future__ import annotations
@@ -79,6 +88,7 @@ _HELD = "\nheld "
 """The prefixes of markers. A task id follows: that of the failed task, or of the task that completed the chord."""
 _MARK = "insert into chord_part(chord, task_id, position) values(:key, :mark, :position)"
 _UNMARK = "delete from chord_part where chord=:key and task_id=:mark"
+# The marks with the prefix `:mark`. A prefix ends with a space, and "!" is the next character.
 _MARKS = "from chord_part where chord=:key and task_id>=:mark and task_id<rtrim(:mark) || '!'"
 _KEEP_S = f"select coalesce(max(coalesce(position, {KEEP_S_DEFAULT})), 0) {_MARKS}"
 _SET_LIFE = f"update chord set {_LIFE} where key=:key"  # noqa: S608
@@ -192,6 +202,7 @@ def _add_result(conn: ClockedConnection, part: HeaderResult) -> int | CompletedH
     results_id = part.group_id + _RESULTS
     row = _get_or_create(conn, part.group_id, part.expires_s, now)
     if row.completed_by == part.task_id:
+        # The task that completed the chord has run again, and gets the same results while they last.
         results = _find(conn, results_id, now)
         return results.key if results is not None and results.is_alive else _NO_RESULTS
     if row.completed_by is not None:
@@ -210,6 +221,7 @@ def _add_result(conn: ClockedConnection, part: HeaderResult) -> int | CompletedH
     if outcome is ChordOutcome.HOLD:
         return _hold(conn, row, part, keep_s, now)
 
+    # The chord is complete. Its row is renamed and keeps the results, and a new row records who completed it.
     conn.execute(_END, {"id": results_id})  # an earlier chord with this id may not have been removed yet
     conn.execute(_COMPLETE, {**now, "key": row.key, "id": results_id, "ttl": results_ttl_s(part.expires_s)})
     conn.execute(_NEW, {**now, "id": part.group_id, "task": part.task_id, "ttl": COMPLETED_CHORD_TTL_S})
@@ -236,6 +248,7 @@ def _count(conn: ClockedConnection, row: _Row, part: HeaderResult, now: Clocks) 
 
 
 def _keep_s(conn: ClockedConnection, row: _Row) -> float:
+    """Return the longest time for which one of the chord's failures can be retried, or 0 if it has no failures."""
     return float(conn.execute(_KEEP_S, {"key": row.key, "mark": _FAILED}).fetchone()[0])
 
 
@@ -262,6 +275,11 @@ def _hold(conn: ClockedConnection, row: _Row, part: HeaderResult, keep_s: float,
 
 
 def _add_results(conn: ClockedConnection, parts: Sequence[HeaderResult]) -> list[str]:
+    """Count the results that do not complete the chord, and return the ids of those that `_add_result` has to handle.
+
+    Those are an uncounted result that would complete the chord, and a repetition by the task that has completed it or
+    begun its hold. A result replaces an earlier failure of its task.
+    """
     now = clocks(conn)
     row = _get_or_create(conn, parts[0].group_id, parts[0].expires_s, now)
     if row.completed_by is not None:
@@ -314,7 +332,8 @@ def _withdraw_failures(
 
     if reopens(failures):
         conn.execute(_RENEW, {**now, **key, "ttl": REOPENED_CHORD_TTL_S})
-    if hold_mark is not None and hold_mark.removeprefix(_HELD) in failed:  # its next run is no repetition
+    # If the task that began the hold is retried, its next run must not count as a repetition, so the mark loses its id.
+    if hold_mark is not None and hold_mark.removeprefix(_HELD) in failed:
         conn.execute("update chord_part set task_id=? where chord=? and task_id=?", (_HELD, row.key, hold_mark))
     for task_id in failed:
         _withdraw(conn, row, task_id)

@@ -234,6 +234,7 @@ def _read_in_turns(conn: ClockedConnection, turns: lanes.LaneTurns, queue: int, 
     ordered_rank = None
     if lanes.ORDERED in priorities:
         ordered_rank = turns.ordered_rank
+        # Ordered lanes are stored under a rank of their own, but are served with the priority `ordered_rank`.
         priorities = priorities - {lanes.ORDERED} | {ordered_rank}
     found: list[TakenRow] = []
     for priority in sorted(priorities):
@@ -246,7 +247,11 @@ def _read_in_turns(conn: ClockedConnection, turns: lanes.LaneTurns, queue: int, 
 def _read_priority(
     conn: ClockedConnection, turns: lanes.LaneTurns, queue: int, priority: int, limit: int, *, has_ordered: bool
 ) -> list[TakenRow]:
-    """Read up to `limit` messages of one priority, plain and keyed ones alternately. A side gets what the other leaves."""
+    """Read up to `limit` messages of one priority, plain and keyed ones alternately. A side gets what the other leaves.
+
+    *Keyed* messages are those in fair lanes. *Plain* ones are those without a lane and, with `has_ordered`, the first
+    messages of ordered lanes.
+    """
     sides = turns.sides[queue, priority]
     has_plain = has_ordered or lanes.head_of(conn, queue, priority) is not None
     keyed_share = sides.keyed_share(limit) if has_plain else limit
@@ -321,6 +326,7 @@ def _retries(conn: ClockedConnection, taken: Iterable[TakenRow]) -> frozenset[in
 
 
 def _cancelled(conn: ClockedConnection, taken: Iterable[TakenRow]) -> dict[int, dict[str, float]]:
+    """Return the value of `ClaimedRows.cancelled`. A key is a time in microseconds, so it compares with `until_at`."""
     query = "select revoked_at from cancellation where id=? and (last_key>=? or until_at*1e6>?)"
     times: dict[int, dict[str, float]] = {}
     for row in taken:

@@ -151,7 +151,9 @@ class SqliteConnection:
         self._writer_lock = WriterLock(f"{path}-lock")
         self._conn: ClockedConnection | None = None
         self._file = (0, 0)
+        """The inode and the device of the file that was opened."""
         self._recheck_at = 0.0
+        """Until this monotonic time, `_conn` is used without checking the file. It is 0 while there is no `_conn`."""
         self._closed_permanently = False
 
     @shielded
@@ -230,6 +232,7 @@ class SqliteConnection:
         conn = self._conn
         if conn is not None:
             if self._is_same_file():
+                # A process that upgrades the schema sets the size of the lock file to the new version.
                 if os.fstat(self._writer_lock.fd).st_size > len(self._migrations):
                     check_version(conn, self._migrations)
                 self._recheck_at = now + _RECHECK_S

@@ -85,6 +85,8 @@ class GroupCommit:
             self._write([packed for batch in batches for packed in batch.packed_messages])
         except STORE_ERRORS as exc:
             error = exc
+        # A rejection may concern a single batch. Each is then committed alone, so that only its own caller gets the
+        # error.
         is_one_rejected = len(batches) > 1 and error is not None and not isinstance(error, StoreUnavailable)
         for batch in batches:
             if is_one_rejected:

@@ -29,6 +29,7 @@ _FIRST: tuple[tuple[str, MessageState], ...] = (
     (f"null, 0 from {_READY} and rank=:rank order by key", "ready"),
     (f"due_at, 0 from {_DUE} and rank=:rank order by due_at", "delayed"),
 )
+"""Where a lane's first message may be, in the order of the search. The columns are its due time and if it is parked."""
 _IS_READY = "select exists(select 1 from ready where queue=:queue and rank=:rank)"
 _HAS_LANES = f"""
 select exists(select 1 from ready indexed by ready_in_lane where queue=:queue and {HAS_LANE})
@@ -100,6 +101,7 @@ def _largest_lanes(conn: ClockedConnection, queue: str, limit: int) -> list[Lane
     """Return up to `limit` lanes, the longest first. Among very many lanes, only the first ones are compared."""
     number = _queue_id(conn, queue)
     counts = Counter[float]()
+    # The last source adds nothing to a count. It only reveals the ordered lanes in which no message waits.
     for source in (*_WAITING, "ordered where queue=:queue and is_blocked=0"):
         query = f"select rank, count(*) from (select rank from {source} and rank>:rank order by rank limit :most) group by 1"  # noqa: S608
         rank = 0.0

@@ -117,6 +117,7 @@ class LaneTurns:
         self.ordered_rank = LEVELS - 1 - priority_level(ordered_priority)
         """The rank of the messages without a lane with which ordered lanes share a turn."""
         self.skipped = frozenset[float]()
+        """The fractions of the lanes that get no turn."""
         self.sides: defaultdict[tuple[int, int], Alternation] = defaultdict(Alternation)
         """By queue and whole rank, whether the lanes or the other messages go next."""
 
@@ -130,6 +131,7 @@ class LaneTurns:
         self._shortlists: dict[tuple[int, int], set[float]] = {}
         """By queue and whole rank, the ranks of all lanes that are not known to be empty, paused or skipped."""
         self._last_entry = 0
+        """The id of the last row of ``lane_entry`` that the shortlists take into account."""
         self._generation = -1
         """The connection's generation in which `_last_entry` and the shortlists hold."""
 
@@ -187,6 +189,7 @@ class LaneTurns:
         self.sides[key].give_back(is_keyed=is_keyed)
         if is_keyed and key not in self._given_back:
             self._given_back.add(key)
+            # The round continues after the rank in `_last`, so the rank just before this lane makes it the next.
             self._last[key] = turn - _FIRST_FRACTION
 
     def next_lanes(self, conn: ClockedConnection, queue: int, priority: int, limit: int) -> list[LaneHead]:
@@ -197,6 +200,7 @@ class LaneTurns:
             heads = self._read_all(conn, queue, priority, last, limit)
         else:
             heads = self._read_shortlist(conn, queue, shortlist, last, limit)
+        # The lanes after `last` come first, and then the round starts again at the lowest rank.
         return sorted(heads, key=lambda head: (head.rank <= last, head.rank))[:limit]
 
     def _read_all(self, conn: ClockedConnection, queue: int, priority: int, last: float, limit: int) -> list[LaneHead]:
@@ -239,6 +243,7 @@ class LaneTurns:
             return None
         query = "select id, queue, rank from lane_entry where id>? order by id"
         for number, its_queue, rank in conn.execute(query, (self._last_entry,)).fetchall():
+            # A gap means that rows were deleted before this owner read them, so its shortlists may lack lanes.
             if number != self._last_entry + 1:
                 self._shortlists.clear()
             self._last_entry = number

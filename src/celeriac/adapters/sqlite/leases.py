@@ -116,7 +116,9 @@ class SqliteLeaseOwner:
         self.node = 0
         """Id of this owner's row in the `node` table, or 0 before it has one."""
         self.region = -1
+        """Where this owner's region of the nodes file starts, in units of `UNIT_BYTES`, or -1 if it has none."""
         self.units = 0
+        """The length of that region."""
 
         self._path = path
         self._lock_fd = -1
@@ -201,6 +203,7 @@ class SqliteLeaseOwner:
         return not found.st_ino or (found.st_ino, found.st_dev) == (held.st_ino, held.st_dev)
 
     def _free_region(self, conn: ClockedConnection, lock_fd: int, units: int) -> int:
+        """Lock `units` consecutive units in the first gap between the regions of other owners, and return the start."""
         start = 0
         rows = conn.execute("select region, units from node where region is not null order by region").fetchall()
         for region, its_units in [*rows, (_UNITS_MAX, 0)]:

@@ -154,6 +154,7 @@ class SqliteResultListener:
         self._reading = False
 
         self._wanted: dict[str, int] = {}
+        """By task id, the number of calls of `wait` that are waiting for it."""
         self._arrived: dict[str, Record | None] = {}
         """Received records by id. None means that the record must be read from the database."""
         self._watches: list[WatchState] = []
@@ -235,7 +236,7 @@ class SqliteResultListener:
         arrived = self._arrived
         if not arrived:
             return None
-        # Records are kept as long as any thread waits for them.
+        # A record is kept for as long as any thread waits for it. A None is removed, so that it causes only one read.
         available = [task_id for task_id in ids if task_id in arrived]
         records = [arrived[task_id] or arrived.pop(task_id) for task_id in available]
         found = [record for record in records if record is not None and (not final or record.state in READY_STATES)]
@@ -253,6 +254,8 @@ class SqliteResultListener:
         guard = shield.mine
         while True:
             if guard.pending_interrupt is not None:
+                # Leave the shield for a moment, so that the pending interrupt is raised. `bool` is a call without
+                # effect.
                 guard.opened(bool)
 
             with self.lock:

@@ -321,7 +321,7 @@ def _next_position_and_group(conn: ClockedConnection, now: float, task: str, ver
 
 
 def count_start(conn: ClockedConnection, key: int | str, cause: Cause) -> None:
-    """Add one start to the run history of a message."""
+    """Add one attempt, which has ended by `cause`, to the run history of a message."""
     (history,) = conn.execute("select ifnull(max(history), 0) from message where key=?", (key,)).fetchone()
     conn.execute("update message set history=? where key=?", (after(history, cause), key))
 
@@ -373,7 +373,8 @@ def delete_dead(conn: ClockedConnection, keys: Collection[int]) -> None:
 def start_cancellation_expiry(conn: ClockedConnection, keys: Iterable[int | str]) -> None:
     """Start the expiry period of the cancellations of these messages, which are about to be deleted.
 
-    A task that was running may have a retry or a next step. A message that came after a cancellation does not renew it.
+    A task that was running may have sent a retry or a next step, to which its cancellation must still apply. So the
+    cancellation is kept for its whole period from now on. Only a message that was stored before it has this effect.
     """
     if not any_cancellation(conn):
         return

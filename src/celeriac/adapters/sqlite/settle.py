@@ -64,10 +64,12 @@ class SettleTransaction:
         self._receipts: list[Receipt] = []
         self._packed: list[PackedMessage] = []
         self._packed_by_index: dict[int, list[PackedMessage]] = {}
+        """The follow-ups in `_packed`, by the index of their settlement."""
         self.only_acks = True
         """True if every settlement is an acknowledgement, and none may be a retry in an ordered lane."""
         self.records: list[Record] = []
         self.all_stored = True
+        """False if one of `records` was not written, because its task already has a SUCCESS."""
         self.stale: list[Receipt] = []
         self.claimed_rows = NOTHING_CLAIMED
 
@@ -127,6 +129,8 @@ class SettleTransaction:
         self.stale = []
         released: set[str] = set()
         freed = self._queues_with_ordered(conn) if self._owner.turns.is_used else None
+        # `effective` has the indexes of the settlements that are not stale. `retries` maps such an index to that of the
+        # follow-up which has replaced the message in its ordered lane, and so must not be inserted too.
         effective: list[int] = []
         retries: dict[int, int] = {}
 

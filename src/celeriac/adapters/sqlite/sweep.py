@@ -110,8 +110,9 @@ class SqliteSweeper:
         def work(conn: ClockedConnection) -> tuple[int, set[str]]:
             requeued = 0
             queues: set[str] = set()
-            # Check again: an owner may have renewed its lease while this process waited for the writer lock.
-            # If this process could not write, no owner could, so each gets another lease period.
+            # The owners are looked up again below, because one may have renewed its lease while this process waited for
+            # the writer lock. If this process could not write lately, no owner could, so each gets another lease
+            # period.
             stalled_at = max(self._store.main.stalled_at, self._store.renewal.stalled_at)
             was_stalled = time.monotonic() - stalled_at < self._lease_s
 

@@ -137,7 +137,8 @@ class SqliteTransfer(BrokerTransfer, BackendTransfer):
     def cancellations(self) -> Iterator[tuple[str, float]]:
         """Yield the cancellations that still have an effect."""
         yield from self._rows("id, until_at-:wall", "cancellation", "until_at>:wall", ["id"])
-        # An expired one stays as long as any older message, and does not apply to a later call with its id.
+        # An expired cancellation is kept for as long as any older message, and does not apply to a later call with its
+        # id. It is therefore yielded, with no time left, only if a stored message that it covers has that id.
         last_key = "(select max(max(last_key, until_at*1e6)) from cancellation where until_at<=:wall {})"
 
         def is_covered(conn: ClockedConnection, key: int, task_id: str) -> bool:

@@ -29,6 +29,7 @@ class _Place(NamedTuple):
 
     key: str
     lease: str = ""
+    """The key of its lease, or an empty string if it has none."""
 
 
 class _Handle(NamedTuple):
@@ -74,8 +75,10 @@ class ConsulBroker(DocumentBroker):
         return operation("get", key)
 
     def _enqueue(self, queue: str, message: QueueItem) -> list[Operation]:
+        """Return the operations that add a message to a queue: none for a large one, which is stored at once."""
         write = self._write(self._key(queue, f"msg/{self._new_entry(message).name}"), message.data)
-        # A message that is already stored may have been taken since.
+        # For a large message, `_write` returns a read. That would fail the transaction if a consumer had already taken
+        # the message, so it is left out.
         return [write] if write["KV"]["Verb"] == "set" else []
 
     def _send(self, queue: str, messages: Sequence[QueueItem]) -> None:
@@ -95,6 +98,7 @@ class ConsulBroker(DocumentBroker):
                 yield entry._replace(due_ms=int(lease.rpartition("~")[2] or entry.due_ms), is_claimed=True)
 
     def _claim(self, queue: str, entries: Sequence[Entry], lease_s: float) -> Sequence[Received]:
+        """Move each listed message to a new key below ``held/`` and create its lease key, atomically per message."""
         moves: list[tuple[str, bytes, int]] = []
         groups: list[list[Operation]] = []
         for entry, pair in zip(entries, self._client.get_many([each.place.key for each in entries]), strict=True):
@@ -112,6 +116,7 @@ class ConsulBroker(DocumentBroker):
             if pairs is not None:
                 got.append(Received(_Handle(name, pairs[key].modify_index), data, deliveries))
             elif len(data) > TRANSACTION_VALUE_BYTES_MAX:
+                # Another consumer was faster, but `_write` has stored the large copy outside the transaction.
                 self._client.delete(key)
         return got
 
@@ -124,6 +129,7 @@ class ConsulBroker(DocumentBroker):
         return [*self._end_lease(queue, handle), operation("delete", self._key(queue, f"held/{handle.name}"))]
 
     def _lost(self, handles: Sequence[Any], groups: Sequence[Sequence[Operation]]) -> list[Any]:
+        """Apply one group of operations for each handle, and return the handles whose group failed."""
         return [handle for handle, done in zip(handles, self._client.transact(groups), strict=True) if done is None]
 
     def _ack(self, queue: str, handles: Sequence[Any]) -> Collection[Any]:
@@ -138,6 +144,7 @@ class ConsulBroker(DocumentBroker):
         return self._lost(handles, groups)
 
     def _move(self, queue: str, handle: Any, target: str, message: QueueItem) -> bool:
+        # A large message is stored before the transaction, so a renewal first checks that the claim is still held.
         if len(message.data) > TRANSACTION_VALUE_BYTES_MAX and self._renew(queue, [handle], self._lease_s):
             return False
         return not self._lost([handle], [[*self._delete(queue, handle), *self._enqueue(target, message)]])

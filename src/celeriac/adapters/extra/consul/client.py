@@ -92,6 +92,7 @@ class ConsulClient:
         for batch in _batches(groups):
             numbers = batch
             while numbers:
+                # An error names the position of an operation. This list has the group of each position.
                 owners = [number for number in numbers for _ in groups[number]]
                 operations = [each for number in numbers for each in groups[number]]
                 answer = self._http.request("PUT", "txn?consistent", {409}, json=operations).json()

@@ -121,6 +121,7 @@ class CouchBroker(DocumentBroker):
 
     def _change(self, handles: Sequence[Any], change: Callable[[Document], Document]) -> list[Any]:
         """Replace the documents that are still held, and return the handles of the others."""
+        # A handle is the id of a document and the random value that the claim wrote into its field `claim`.
         lost: list[Any] = []
         # Another thread of this process may be renewing the same lease, so a conflict does not mean that it is lost.
         for _ in range(_CONFLICTS_MAX):

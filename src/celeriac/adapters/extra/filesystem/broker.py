@@ -92,6 +92,7 @@ class FileBroker(DocumentBroker):
         return True
 
     def _list(self, queue: str) -> Iterable[Entry]:
+        """List a queue's claimed and waiting files. Those whose lease has ended are first moved back to the queue."""
         ending = f"{escape_queue(queue)}.msg"
         entries = list[Entry]()
         for claim in map(_CLAIM.fullmatch, os.listdir(self._claimed)):
@@ -117,6 +118,7 @@ class FileBroker(DocumentBroker):
         return got
 
     def _claim_file(self, queue: str, entry: Entry, lease_s: float) -> list[Received]:
+        """Claim one file and return it as a list of one. The list is empty while Celery is still writing the file."""
         path = self._in / entry.place
         with path.open("rb") as opened:
             if path.name.startswith(f"{entry.stem}."):  # Celery writes in place, under a lock

@@ -50,8 +50,9 @@ _DELAYS_COUNTED_MAX = 20_000
 _DELAYS_POLL_S = 0.2
 _GATHERED_MAX = 2000
 _RECORD_S = 5.0
+"""The least time between two copies of the commits to the state store."""
 _RECORD_S_MAX = 3.0
-"""The least time between two copies of the commits, and the time for making them at a stop."""
+"""The time allowed for making those copies at a stop."""
 _OFFSETS_EXPIRE = (
     "Kafka forgets which tasks have run when a queue has no worker for offsets.retention.minutes, by default a week, "
     "and those that its topic retains then run again; set state_backend, which keeps a copy"
@@ -94,14 +95,19 @@ class KafkaBroker(SimpleBroker):
         super().__init__(url, options, traits, f"kafka://{config.servers}/{config.prefix}")
 
         self._members: dict[str, Member] = {}
+        """By topic, this process's member of the topic's consumer group."""
         self._joining = threading.Lock()
         self._existing: set[str] = set()
+        """The topics that are known to exist."""
         self._inspected: set[str] = set()
+        """The queues whose topics have been checked for settings that can lose tasks."""
         self._delays = DelayTopics(self._current)
         self._delays_poll_at: dict[str, float] = {}
+        """By queue, the monotonic time from which its delay topic is read again."""
         self._record_at = 0.0
         self._purging: set[str] = set()
         self._consumable: set[str] = set()
+        """The topics for which the user's rights to consume have been confirmed."""
         self._denials: dict[str, tuple[str, float]] = {}
         """By topic, why it cannot be consumed, and the monotonic time until which that is assumed."""
 
@@ -310,7 +316,7 @@ class KafkaBroker(SimpleBroker):
         if queue in _LETTERS:
             self._current().require(self._config.topic_of(queue), "Write", "Delete")  # or the search could not end
             return self._receive_alone(queue, limit, lease_s)
-        # Only the first step may raise, because the others would leave claimed records behind.
+        # Only the first step may raise. After it, an error would lose hold of the records that it has claimed.
         got = self._receive_shared(queue, limit, lease_s)
         got = self._move_countdowns(queue, got)
         if time.monotonic() >= self._delays_poll_at.get(queue, 0.0):
@@ -479,6 +485,8 @@ class KafkaBroker(SimpleBroker):
         reports = {holder: cluster.reports(topic, holder, bounds) for holder in holders}
         has_members = bool(holders) and cluster.has_members(topic)
 
+        # A record has *returned* if it is unfinished and its claim has ended. While the group has members, all
+        # unfinished records count as claimed. Without members, the lease in the holder's report decides.
         claimed: dict[int, list[int]] = {number: [] for number in bounds}
         returned: dict[int, list[int]] = {number: [] for number in bounds}
         for number, state in states.items():
@@ -513,6 +521,11 @@ class KafkaBroker(SimpleBroker):
         )
 
     def _count_topic(self, queue: str) -> Depth:
+        """Count the messages of one topic.
+
+        The commits tell which records are unfinished, but only a record's content tells whether it is delayed. So the
+        claimed and returned records are read, and a sample of those never delivered. The rest count as ready.
+        """
         topic = self._config.topic_of(queue)
         claimed, returned, fresh = self._unfinished(topic)
         sample_size = _DELAYS_COUNTED_MAX if queue.endswith(DELAYED_SUFFIX) else _COUNTED_MAX
@@ -521,6 +534,7 @@ class KafkaBroker(SimpleBroker):
         found = self._current().read(topic, {number: sorted(offsets) for number, offsets in sample.items()})
 
         held = {(number, offset) for number, offsets in claimed.items() for offset in offsets}
+        # `delayed[True]` counts the delayed records that a worker holds, and `delayed[False]` those that nobody holds.
         delayed = Counter(position in held for position, data in found.items() if _is_delayed(data))
 
         # The markers of transactions and aborted records have offsets too. The unread part is assumed to have as many.

@@ -36,7 +36,7 @@ _REPLICAS = 3
 _UNUSED_S = 90.0
 """Longer than the usual interval between two requests for metrics."""
 _FIRST_WAITS = (0.05, 0.1, 0.25, 0.6)
-"""Fractions of the timeout."""
+"""The waits of the first requests of a new consumer, as fractions of the timeout."""
 _SOON_OVER = {
     KafkaError.COORDINATOR_LOAD_IN_PROGRESS,
     KafkaError.COORDINATOR_NOT_AVAILABLE,
@@ -148,7 +148,7 @@ class KafkaCluster:
         self._reader: kafka.Consumer | None = None
         self._reading = threading.Lock()
         self._outsiders: dict[str, tuple[kafka.Consumer, float]] = {}
-        """By group, a consumer that reads and writes its offsets, and the time of its last use."""
+        """By group, an *outsider*, which reads and writes its offsets without joining, and the time of its last use."""
         self._asking_groups = threading.Lock()
 
     def close(self) -> None:
@@ -173,6 +173,7 @@ class KafkaCluster:
         return self._current().admin
 
     def _retrying(self, request: Callable[[], Any]) -> Any:
+        """Return the result of a request, which is repeated after transient errors until the timeout."""
         deadline = time.monotonic() + self.timeout_s
         while True:
             self._admin.poll(0)  # errors wait in memory until then
@@ -509,6 +510,7 @@ class KafkaCluster:
     def _read_next(
         self, reader: kafka.Consumer, topic: str, left: Mapping[int, deque[int]], found: dict[tuple[int, int], bytes]
     ) -> None:
+        """Read one event. Remove the offsets up to it from `left`, and add its value to `found` if it was wanted."""
         record = reader.poll(self.timeout_s)
         if record is None:
             raise StoreUnavailable(f"Kafka did not send the records of {topic} (broker_connection_timeout)")
@@ -518,6 +520,7 @@ class KafkaCluster:
         partition, offset = position_of(record)
         offsets = left[partition]
         if record.error():
+            # This is the end of the partition, so the remaining offsets have no records.
             offsets.clear()
         elif offsets:
             while offsets and offsets[0] <= offset:

@@ -63,6 +63,11 @@ class DelayTopics:
         return rest if delayed and self.store(topic, delayed) else items
 
     def _belongs(self, topic: str, delay_s: float, is_new: bool) -> bool:
+        """Return whether a message goes to the delay topic.
+
+        A copy that a worker sends goes there unless its delay is short. A new message goes there only if the queue's
+        topic would delete it before it is due, and the delay topic already exists and can be used.
+        """
         if not is_new:
             return delay_s > SHORT_DELAY_S
 

@@ -75,7 +75,7 @@ class _Owned:
     expected: int
     """The offset of the next record that the consumer should return."""
     values: dict[int, bytes] = field(default_factory=dict)
-    """Those of the unfinished records, for a further delivery."""
+    """By offset, the values of the unfinished records, which are kept for a further delivery."""
 
 
 class Member:
@@ -121,12 +121,14 @@ class Member:
         self._paused: list[TopicPartition] = []
 
         self._asked_at = 0.0
+        """The monotonic time of the last `receive`. The member counts as *busy* since then."""
         self._announce_at = math.inf
         self._own_demand: Demand | None = None
         """The announcement that the thread is to write."""
         self._seen_demand: Demand | None = None
         """The last announcement that was read since this member became busy."""
         self._standby_warning_at: float | None = None
+        """When to warn that the last rebalance left this member without a partition. None if it did not."""
         self._has_warned = topic.endswith(DELAYED_SUFFIX)  # the warning about its queue is enough
 
         self._closed = threading.Event()
@@ -200,6 +202,11 @@ class Member:
         return 1 < self._partitions == len(self._owned)
 
     def _note_demand(self, got: Sequence[Received]) -> None:
+        """Prepare this member's announcement of demand, if one is due. The thread writes it.
+
+        The announcement says after how long a busy member should leave its partitions. That is soonest if this member
+        has no partition, later if its partitions gave it nothing, and latest if it has just got records.
+        """
         now = self._asked_at
         if now < self._announce_at or self._is_alone():
             return
@@ -314,11 +321,14 @@ class Member:
 
             owned.expected = offset + 1
             if offset >= owned.progress.next:
+                # The record was never delivered.
                 self._fresh.append((number, offset, record.value() or b""))
             elif offset in owned.progress.unfinished:
+                # It was delivered before and is unfinished. The next review finds out whether its claim has ended.
                 owned.values[offset] = record.value() or b""
                 self._review_at = 0.0
             elif (wanted := owned.progress.wanted_from(offset)) - offset > SEEK_RECORDS:
+                # It is finished, and so are many after it, which are skipped.
                 owned.expected = wanted
                 self._consumer.seek(TopicPartition(self._topic, number, wanted))
 
@@ -352,11 +362,17 @@ class Member:
         return int(start)
 
     def _review(self) -> None:
-        """Learn what became of the claims that were not settled through this owner."""
+        """Learn what became of the claims that were not settled through this owner.
+
+        Each unfinished record of an owned partition has a holder, which may be another member. If the holder has
+        acknowledged it in a report, it is removed from the partition's state, which is then committed. If its lease has
+        ended, it is added to `_returned`, to be delivered again.
+        """
         self._review_at = time.monotonic() + _REVIEW_S
         holders = {span.holder for owned in self._owned.values() for span in owned.progress.unfinished.spans}
         reports = {holder: self._cluster.reports(self._topic, holder, self._owned) for holder in holders - {self._id}}
 
+        # After an outage, no lease may end. Minus infinity is earlier than the end of every lease.
         now = time.time() if self._leases_may_end() else -math.inf
         reviews_own = not self._are_claims_reviewed or min(self._claims.values(), default=math.inf) <= now
         self._are_claims_reviewed = True
@@ -390,6 +406,8 @@ class Member:
         finished = offsets & report.finished
         finished.update(offset for partition, offset in self._finished if partition == number and offset in offsets)
         if now > -math.inf:
+            # A claim has ended if the holder's lease has, or if its report does not list the record. The record can be
+            # delivered again only once its value has been fetched.
             ended = offsets if report.until_at <= now else offsets - report.held
             fetched = self._owned[number].values.keys() & (ended - finished)
             self._returned.extend((number, offset) for offset in sorted(fetched))
@@ -466,7 +484,12 @@ class Member:
             self._review_at = 0.0
 
     def _commit_owned(self, numbers: set[int], handles: Sequence[RecordHandle], finishes: bool) -> set[int]:
-        """Commit those of the partitions that this member still owns, and return them."""
+        """Commit those of the partitions that this member still owns, and return them.
+
+        With `finishes`, the records of `handles` are committed as acknowledged. The commit also proves the ownership,
+        because Kafka refuses that of a former owner. The caller writes reports for the partitions that are not
+        returned.
+        """
         owned = {number: self._owned[number] for number in numbers if number in self._owned}
         self._drop_lost({number: each.progress for number, each in owned.items()}, handles)
 
@@ -504,6 +527,7 @@ class Member:
 
         states = self._cluster.progress(self._topic, numbers)
         self._drop_lost(states, handles)
+        # A report replaces the one before, so it repeats each acknowledgement until the owner has committed that.
         done = {(n, offset) for n, offset in self._finished if n not in states or not states[n].is_finished(offset)}
         if finishes:
             done.update(each[:2] for each in handles if each in self._claims and each.partition in numbers)

@@ -95,6 +95,7 @@ class MongoBackend(AtomicKeyValueBackend):
         documents: dict[str, dict[str, Any]] = {}
         for record in records:
             value = value_of(record, self.formats)
+            # Repeated ids, saved groups and oversized values are handled by `_write`, one record at a time.
             if record.id in documents or record.id.startswith(SAVED_GROUP) or len(value) > VALUE_BYTES_MAX:
                 super().write(records)
                 return
@@ -112,6 +113,7 @@ class MongoBackend(AtomicKeyValueBackend):
             self._write_tasks([document])
 
     def _write_tasks(self, documents: Sequence[Mapping[str, Any]]) -> None:
+        """Insert documents. Where an id exists, replace that document unless it is a SUCCESS that has not expired."""
         with self._calling():
             try:
                 if documents:

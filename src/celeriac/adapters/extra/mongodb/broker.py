@@ -104,7 +104,7 @@ class MongoBroker(SimpleBroker):
                 "$unset": {"queue": 1},
                 "$inc": {"deliveries": 1},
             }
-            # Otherwise another consumer was faster.
+            # If this changes nothing, another consumer has claimed them all, and the next ones are tried.
             if self._messages.update_many({"_id": {"$in": ids}, **ready}, change).modified_count:
                 found = self._messages.find({"_id": {"$in": ids}, "claim": claim}, batch_size=limit + 1)
                 held = {each["_id"]: each for each in found}
@@ -115,7 +115,8 @@ class MongoBroker(SimpleBroker):
         return set(handles) - {(each["_id"], each["claim"]) for each in self._messages.find(_held(handles), ["claim"])}
 
     def _ack(self, queue: str, handles: Sequence[Any]) -> Collection[Any]:
-        # A deletion tells only how many documents it matched, not which.
+        # A deletion tells only how many documents it matched, not which. For several handles, the lost ones are
+        # therefore looked up first.
         lost = self._lost(handles) if len(handles) > 1 else ()
         return lost if self._messages.delete_many(_held(handles)).deleted_count else handles
 
@@ -131,6 +132,7 @@ class MongoBroker(SimpleBroker):
         count = self._messages.count_documents
         later = {"home": queue, "due_at": {"$gt": time.time()}}
         ready = count({"queue": queue, "due_at": None}) + count(_due(queue))
+        # A delayed document has no `claim`, and a claimed one has no `queue`.
         return Depth(queue, ready, count(later | {"claim": None}), count(later | {"queue": None}))
 
     def _purge(self, queue: str) -> int:

@@ -35,6 +35,7 @@ def tls_arguments(url: str, options: Mapping[str, Any]) -> dict[str, Any]:
     own: dict[str, Any] = {}
 
     def without_own(given: Mapping[str, Any]) -> dict[str, Any]:
+        """Move PyMongo's options to `own` and return the rest. A nested dictionary that is left empty becomes True."""
         own.update({name: value for name, value in given.items() if _OWN_TLS_OPTION.match(name)})
         rest = {name: value for name, value in given.items() if name not in own}
         return {

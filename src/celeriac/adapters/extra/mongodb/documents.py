@@ -57,6 +57,7 @@ def _celery_fields(record: Record, value: bytes, formats: ResultFormats) -> dict
         result = bytes(parts.pop("result"))
         if len(value) - len(result) > _COPIED_BYTES_MAX:
             return {}
+        # The result is stored only once: `celeriac` keeps the bytes around it, and `to_record` joins the three.
         before, _, after = value.partition(result)
         fields = {"result": result.decode(), "celeriac": [before, after]}
         meta = msgspec.json.decode(msgspec.json.encode(parts))

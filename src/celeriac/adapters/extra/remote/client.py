@@ -85,9 +85,11 @@ class RemoteStore(BaseAdapter):
     def _disconnect(self) -> None:
         with suppress(IndexError):
             while True:
+                # Another thread may take the last connection, so the end of the list is found by popping.
                 self._idle.pop().close()
 
     def _connection(self) -> calls.RemoteConnection:
+        """Return an idle connection that is still usable, or else a new one."""
         with suppress(IndexError):
             while not (connection := self._idle.pop()).is_usable():
                 connection.close()
@@ -108,6 +110,7 @@ class RemoteStore(BaseAdapter):
             connection.close()
             raise
 
+        # A closed store keeps no connections. The ping is sent while the store is being opened.
         if len(self._idle) < _IDLE_CONNECTIONS_MAX and (self._is_open or method == "ping"):
             self._idle.append(connection)
         else:
@@ -166,13 +169,15 @@ class RemoteBroker(RemoteStore, Broker):
         self._held: set[Receipt] = set()
         """The claims that this object has received and not settled."""
         self._claiming: set[object] = set()
-        """The calls in progress that may return claims."""
+        """A token for each `take` or `settle` in progress, since the replies of those calls may contain claims."""
         self._unknown: set[Receipt] = set()
+        """The claims that the server listed at the last check for orphans, and that were not in `_held` then."""
         self._awaited: set[object] = set()
-        """Claims that the server listed but were not received, and the calls that may still bring them."""
+        """The tokens that were in `_claiming` at that check. Only their calls can still deliver one of `_unknown`."""
 
     @contextmanager
     def _receiving(self) -> Iterator[None]:
+        """Enclose a call that may return claims. They must be in `_held` before the block ends; see `extend`."""
         token = object()
         with self._lock:
             self._claiming.add(token)
@@ -212,15 +217,26 @@ class RemoteBroker(RemoteStore, Broker):
         return settled
 
     def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
-        """Renew the lease, and release the claims whose reply was lost: the lease would keep them for ever."""
+        """Renew the session's lease, release its orphans, and return those of `receipts` that are no longer held.
+
+        One lease covers all claims of the session, and the server lists them at each renewal. If the reply to a
+        `take` or `settle` is lost, this process never learns of the claims in it, and yet keeps renewing them. Such a
+        claim is an *orphan*, and its task would not run for as long as the session lasts.
+
+        A listed claim that is not in `_held` need not be an orphan, because its reply may be on its way to another
+        thread. So it is first noted in `_unknown`, with the calls then in progress in `_awaited`. It is an orphan if,
+        at a later renewal, all those calls have ended and it is still listed and still not in `_held`.
+        """
         with self._lock:
             held_before = set(self._held)
         claims = set(self.call("renew", lease_s))
 
         with self._lock:
+            # Forget the claims that have ended. One that arrived during the renewal may be too new to be listed.
             self._held -= held_before - claims
             unknown = claims - self._held
             orphans = set[Receipt]()
+            # Once all awaited calls have ended, judge the claims of the last check, and note those for the next.
             if not self._awaited & self._claiming:
                 orphans = self._unknown & unknown
                 self._unknown = unknown

@@ -52,6 +52,7 @@ class _Session:
         self.calls_running = 0
         self.used_at = time.monotonic()
         self._subscriptions: dict[str, tuple[Subscription, float]] = {}
+        """By name, each subscription and the monotonic time of its last use."""
         self._lock = threading.Lock()
 
     def ping(self) -> None:
@@ -114,6 +115,7 @@ class StoreServer:
         self._any_name = any_name
         self._sessions: dict[calls.Session, _Session] = {}
         self._opened: set[str] = set()
+        """The names of the stores that were opened since the server started. Their leases are prolonged only once."""
         self._lock = threading.Lock()
         self._expire_at = 0.0
         self._listener = listener_class(self.address, self.handle)

@@ -144,6 +144,7 @@ class ZeromqListener:
         self._close()
 
     def _answer(self, frames: list[bytes]) -> None:
+        """Handle a request on a thread of the pool. The frames before the last are the address for the reply."""
         self._replies.append([*frames[:-1], self._handle(frames[-1])])
         self._wakeup.notify()
 

@@ -56,6 +56,8 @@ class Reader:
         """Return the next complete reply. Raises `HiredisError`."""
         try:
             while (value := self._element()) is not _INCOMPLETE:
+                # A complete value joins the innermost open aggregate. If that fills it, the aggregate is in turn a
+                # complete value for the next outer one.
                 while value is not _OPENED:
                     if not self._open:
                         return value

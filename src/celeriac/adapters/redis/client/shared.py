@@ -65,8 +65,9 @@ class SharedRedisConnection:
         codes = NOT_SERVING if address.is_failover_list else _NOT_MASTER
         self._is_reason_to_leave = re.compile("|".join(f"{code} " for code in codes)).search
         self._suspect_until = 0.0
+        """Until this monotonic time, the master is checked often and thoroughly. A connect or a slow reply sets it."""
         self._check_at = 0.0
-        """The end of the period of frequent Sentinel checks, and the time of the next check (monotonic)."""
+        """The monotonic time of the next check whether another server has become the master."""
 
         self._hooks: list[Hook] = []
         _shared_connections.add(self)
@@ -227,7 +228,11 @@ class SharedRedisConnection:
     def _exchange_and_wait(
         self, commands: Sequence[Command], data: bytes, deadline: float, needs_wait: ReplyTest | None
     ) -> list[Any]:
-        """Do the work of `write` while holding the lock, so that no other thread can reconnect before the wait."""
+        """Do the work of `write` while holding the lock, so that no other thread can reconnect before the wait.
+
+        The wait is normally sent in the same write as the commands. It is a request of its own if `needs_wait` has to
+        see the replies first, or if a command got an error reply.
+        """
         replica_wait = self._replica_wait
         if replica_wait.has_failed:
             self.generation += 1  # the caller may have cached what these commands were to declare
@@ -245,7 +250,8 @@ class SharedRedisConnection:
             replica_wait.check(all_replies[len(commands) :])
             return replies
 
-        # After an error, a command may have been loaded or redirected, and so have run after the wait.
+        # A command that failed for a missing script or a redirection was repeated, and so has run after any wait that
+        # was sent with it. That wait proves nothing about it.
         if (needs_wait or _is_accepted)(replies):
             replica_wait.wait(self._run_on_same_server, left_s)
         return replies
@@ -338,6 +344,7 @@ class SharedRedisConnection:
         """
         conn = self.conn
         errors = [reply for reply in replies if type(reply) is ServerError and reply.code in _REDIRECTED]
+        # A transaction can only be repeated as a whole. `again` has the positions of the commands to repeat.
         whole = any(isinstance(c[0], str) and c[0].upper() == "MULTI" for c in commands)
         again = [
             i for i, reply in enumerate(replies) if whole or (type(reply) is ServerError and reply.code in _REDIRECTED)

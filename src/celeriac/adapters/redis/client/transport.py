@@ -104,9 +104,12 @@ class RedisTransport:
     def __init__(self) -> None:
         self._kernel_timeouts = False
         self._spins = False
+        """Whether an exchange busy-polls briefly for its reply before it blocks."""
         self._spin_pause = 0
+        """The number of further exchanges that skip the busy-poll, after one that found nothing."""
         self._spin_misses = 0
         self._wait_s = 0.0
+        """The timeout that is set on the socket."""
 
         self._chunk = bytearray()
         """The buffer for reads. It is allocated once a socket is open, so that a refused attempt to connect needs none."""
@@ -214,6 +217,7 @@ class RedisTransport:
                     replies.append(reply)
                     continue
 
+                # The clock is first read when a reply has to be waited for. Each byte received extends the deadline.
                 if not deadline:
                     deadline = time.monotonic() + timeout_s
                 elif time.monotonic() > deadline:
