@@ -437,9 +437,8 @@ class SqsBroker(LongPollBroker):
         """Call a batch method, and return the handles that SQS does not accept."""
         lost: list[Any] = []
         for batch in _batches([{"ReceiptHandle": handle, **fields} for handle in handles]):
-            for failed in getattr(self._client(queue), method)(QueueUrl=self._url(queue), Entries=batch).get(
-                "Failed", ()
-            ):
+            reply = getattr(self._client(queue), method)(QueueUrl=self._url(queue), Entries=batch)
+            for failed in reply.get("Failed", ()):
                 if not failed["SenderFault"]:
                     raise StoreUnavailable(f"SQS failed on a message of {queue!r}: {failed['Code']}")
                 lost.append(batch[int(failed["Id"])]["ReceiptHandle"])

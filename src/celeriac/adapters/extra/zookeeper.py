@@ -168,12 +168,13 @@ class ZooKeeperBroker(SimpleBroker):
         moves: list[Any] = []
         for name, found in zip(due, self._read(f"{hidden_folder}/{name}" for name in due), strict=True):
             if found:
-                move, lost = self._client.transaction(), f"#{name.deliveries}-" if name.deliveries else ""
+                move = self._client.transaction()
+                lost_deliveries = f"#{name.deliveries}-" if name.deliveries else ""
                 if name.deliveries:
                     # With the version, the move fails if the lease was renewed after it was read.
                     move.delete(f"{hidden_folder}/{name}/lease", leases[name][1].version)
                 move.delete(f"{hidden_folder}/{name}")
-                move.create(f"{folder}/entry-{name.rank:03}-{lost}", found[0], sequence=True)
+                move.create(f"{folder}/entry-{name.rank:03}-{lost_deliveries}", found[0], sequence=True)
                 moves.append(move.commit_async())
         if not all(self._results(moves)):
             self._create_folders(queue)  # Celery may have deleted the queue

@@ -374,7 +374,10 @@ class _Replies(_Subscription):
 
         self._overdue_at = None
         popped = conn.check(first)
-        return self._topics(popped and [popped[1], *(conn.check(conn.run([more])[0]) or ())])
+        if not popped:  # the blocking read has timed out
+            return []
+        others = conn.check(conn.run([more])[0]) or ()
+        return self._topics([popped[1], *others])
 
     def _topics(self, found: Sequence[bytes] | None) -> list[tuple[str, bytes]]:
         return [(self._topic, data) for data in found or ()]

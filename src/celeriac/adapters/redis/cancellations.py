@@ -115,8 +115,7 @@ class CancellationExpirer:
     def _remove(self, before: float) -> None:
         keys = self._keys
         names = [keys.cancelled, f"{keys.own_prefix}dead-letters:ids", keys.cancelled_at]
-        while (
-            self._shared.eval(script("expire_cancellations"), names, [f"{before:.6f}", KEEP_S, _REMOVE_MAX])
-            >= _REMOVE_MAX
-        ):
-            pass
+        while True:
+            count = self._shared.eval(script("expire_cancellations"), names, [f"{before:.6f}", KEEP_S, _REMOVE_MAX])
+            if count < _REMOVE_MAX:
+                return

@@ -162,9 +162,10 @@ def log_sweep_failure(what: str, error: BaseException) -> None:
 
 def _should_log(text: str) -> bool:
     now = time.monotonic()
-    if now - _logged_at.get(text, -_LOG_INTERVAL_S) < _LOG_INTERVAL_S or (
-        len(_logged_at) >= _LOGGED_MAX and text not in _logged_at
-    ):
+    was_logged_lately = now - _logged_at.get(text, -_LOG_INTERVAL_S) < _LOG_INTERVAL_S
+    if was_logged_lately:
+        return False
+    if len(_logged_at) >= _LOGGED_MAX and text not in _logged_at:
         return False
     _logged_at[text] = now
     return True

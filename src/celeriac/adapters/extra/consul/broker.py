@@ -145,8 +145,10 @@ class ConsulBroker(DocumentBroker):
 
     def _move(self, queue: str, handle: Any, target: str, message: QueueItem) -> bool:
         # A large message is stored before the transaction, so a renewal first checks that the claim is still held.
-        if len(message.data) > TRANSACTION_VALUE_BYTES_MAX and self._renew(queue, [handle], self._lease_s):
-            return False
+        if len(message.data) > TRANSACTION_VALUE_BYTES_MAX:
+            lost = self._renew(queue, [handle], self._lease_s)
+            if lost:
+                return False
         return not self._lost([handle], [[*self._delete(queue, handle), *self._enqueue(target, message)]])
 
     def _read(self, queue: str, entries: Sequence[Entry]) -> Sequence[bytes]:

@@ -304,7 +304,7 @@ class KafkaBroker(SimpleBroker):
         with self._joining:
             if topic not in self._members:
                 self._members[topic] = Member(
-                    self._current(), topic, partial(self._leases_may_end, queue), queue not in _LETTERS
+                    self._current(), topic, partial(self._leases_may_end, queue), is_shared=queue not in _LETTERS
                 )
             return self._members[topic]
 

@@ -37,7 +37,7 @@ _UNUSED_S = 90.0
 """Longer than the usual interval between two requests for metrics."""
 _FIRST_WAITS = (0.05, 0.1, 0.25, 0.6)
 """The waits of the first requests of a new consumer, as fractions of the timeout."""
-_SOON_OVER = {
+_TRANSIENT_ERRORS = {
     KafkaError.COORDINATOR_LOAD_IN_PROGRESS,
     KafkaError.COORDINATOR_NOT_AVAILABLE,
     KafkaError.NOT_COORDINATOR,
@@ -180,7 +180,7 @@ class KafkaCluster:
             try:
                 return request()
             except KafkaException as exc:
-                if error_code(exc) not in _SOON_OVER or time.monotonic() > deadline:
+                if error_code(exc) not in _TRANSIENT_ERRORS or time.monotonic() > deadline:
                     raise
             time.sleep(_PAUSE_S)
 
@@ -221,7 +221,7 @@ class KafkaCluster:
             with self.needing(topic, *rights):
                 operations = answers[topic].result(2 * self.timeout_s).authorized_operations
         except KafkaException as exc:
-            if error_code(exc) not in _SOON_OVER:
+            if error_code(exc) not in _TRANSIENT_ERRORS:
                 raise
             return
 

@@ -493,10 +493,11 @@ class Member:
         owned = {number: self._owned[number] for number in numbers if number in self._owned}
         self._drop_lost({number: each.progress for number, each in owned.items()}, handles)
 
-        for handle in handles if finishes else ():
-            if handle.partition in owned and handle in self._claims:
-                del owned[handle.partition].progress.unfinished[handle.offset]
-                owned[handle.partition].values.pop(handle.offset, None)
+        if finishes:
+            for handle in handles:
+                if handle.partition in owned and handle in self._claims:
+                    del owned[handle.partition].progress.unfinished[handle.offset]
+                    owned[handle.partition].values.pop(handle.offset, None)
 
         try:
             self._commit(owned)

@@ -39,7 +39,7 @@ def tls_arguments(url: str, options: Mapping[str, Any]) -> dict[str, Any]:
         own.update({name: value for name, value in given.items() if _OWN_TLS_OPTION.match(name)})
         rest = {name: value for name, value in given.items() if name not in own}
         return {
-            name: without_own(value) or True if isinstance(value, Mapping) else value for name, value in rest.items()
+            name: (without_own(value) or True) if isinstance(value, Mapping) else value for name, value in rest.items()
         }
 
     ours = without_own(find_tls_options(url, options))

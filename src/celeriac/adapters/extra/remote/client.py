@@ -237,7 +237,8 @@ class RemoteBroker(RemoteStore, Broker):
             unknown = claims - self._held
             orphans = set[Receipt]()
             # Once all awaited calls have ended, judge the claims of the last check, and note those for the next.
-            if not self._awaited & self._claiming:
+            have_awaited_calls_ended = not self._awaited & self._claiming
+            if have_awaited_calls_ended:
                 orphans = self._unknown & unknown
                 self._unknown = unknown
                 self._awaited = set(self._claiming)

@@ -345,9 +345,11 @@ class SharedRedisConnection:
         conn = self.conn
         errors = [reply for reply in replies if type(reply) is ServerError and reply.code in _REDIRECTED]
         # A transaction can only be repeated as a whole. `again` has the positions of the commands to repeat.
-        whole = any(isinstance(c[0], str) and c[0].upper() == "MULTI" for c in commands)
+        is_transaction = any(isinstance(c[0], str) and c[0].upper() == "MULTI" for c in commands)
         again = [
-            i for i, reply in enumerate(replies) if whole or (type(reply) is ServerError and reply.code in _REDIRECTED)
+            i
+            for i, reply in enumerate(replies)
+            if is_transaction or (type(reply) is ServerError and reply.code in _REDIRECTED)
         ]
 
         target = parse_redirect(errors[0])
@@ -355,7 +357,7 @@ class SharedRedisConnection:
         target = (target[0] or self.address.endpoints[0][0], target[1])
 
         if errors[0].code == "ASK":
-            again = [i for i in again if not whole and commands[i][0] not in {"EVALSHA", "EVAL"}]
+            again = [i for i in again if not is_transaction and commands[i][0] not in {"EVALSHA", "EVAL"}]
             if not again:
                 return replies
             sent = [each for i in again for each in (("ASKING",), commands[i])]
