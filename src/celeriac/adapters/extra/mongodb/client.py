@@ -35,10 +35,11 @@ def tls_arguments(url: str, options: Mapping[str, Any]) -> dict[str, Any]:
     own: dict[str, Any] = {}
 
     def without_own(given: Mapping[str, Any]) -> dict[str, Any]:
+        """Move PyMongo's options to `own` and return the rest. A nested dictionary that is left empty becomes True."""
         own.update({name: value for name, value in given.items() if _OWN_TLS_OPTION.match(name)})
         rest = {name: value for name, value in given.items() if name not in own}
         return {
-            name: without_own(value) or True if isinstance(value, Mapping) else value for name, value in rest.items()
+            name: (without_own(value) or True) if isinstance(value, Mapping) else value for name, value in rest.items()
         }
 
     ours = without_own(find_tls_options(url, options))
