@@ -111,6 +111,8 @@ def request_replies(
         if listeners and is_listening:
             listeners -= 1
 
+        # The wait ends at the smallest known number of replies. If the bus cannot count its listeners, it also ends
+        # when every node in `expected_nodes` has replied. Several nodes may have one name, so the names are counted.
         enough = [count for count in (limit, listeners) if count is not None]
         if request.destination is not None:
             enough.append(len(set(request.destination)))

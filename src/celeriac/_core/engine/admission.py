@@ -5,6 +5,10 @@ any other broker they are deferred: they return with a delay, and keep their tic
 
 Thousands of limiters may wait for one bucket, as the customers of one provider do. Only a few of them hold jobs. The
 others are *suspended*, and get their lanes back in turn.
+
+A *limiter* is the waiting line of one task's jobs with equal keys, and a *ticket* is a job's place in that line. A
+bucket is *scarce* if it has recently allowed no further start, and its *crowd* is the number of limiters that hold
+jobs which wait for it. `celeriac._core.engine.limiter` has this state.
 """
 
 from __future__ import annotations
@@ -40,6 +44,7 @@ _CROWD_MIN = 2
 _CROWD_MAX = 16
 """Bounds on the number of limiters that should hold jobs for one scarce bucket. Twice as many are admitted."""
 _CROWD_MAX_WITHOUT_LANES = 64
+"""On a broker without lanes, a limiter that holds no job defers its messages if a bucket's crowd has this size."""
 _RESUME_S = 0.02
 """The time that resumed limiters get to claim a message, before more are resumed. Their lanes may be empty."""
 
@@ -158,7 +163,12 @@ def _admit_with_lanes(
     now_s: float,
     out: StepOutput,
 ) -> bool:
-    """Return whether a job is held. If not, it goes to a lane of its limiter, or stays first in its ordered lane."""
+    """Return whether a job is held. If not, it goes to a lane of its limiter, or stays first in its ordered lane.
+
+    A job must not overtake the messages that this node has left in the limiter's lane. It is therefore held only if
+    it comes from that lane itself, or if no message is known to wait there. The limiter must also have room for it.
+    A job that is already acknowledged is always held.
+    """
     limits = state.limits
     delivery = job.arrival.delivery
     message = delivery.message
@@ -169,6 +179,7 @@ def _admit_with_lanes(
 
     own_lane = pause_lane(limiter.task) if limiter.limits == _ONLY_PAUSED else limiter.lane
     lane = message.lane if is_in_lane else lane_within(own_lane, message.lane)
+    # `note_claim` counts every arrival as one from another lane, which this one is not.
     if is_in_lane and lane in limiter.lanes:
         limits.passed -= 1
     limits.changed.add(limiter)
@@ -184,9 +195,11 @@ def _admit_with_lanes(
             limiter.lanes.discard(lane)
         return True
 
+    # The job is not held. It stays in its lane if it may wait there, and otherwise moves to the limiter's lane.
     if is_in_lane:
         hand_back(out, job)
     else:
+        # This is the first message that the node leaves in that lane, so the held jobs must get there before it.
         if held_count and lane not in limiter.lanes:
             counts[limiter] -= _move_held(state, limiter, lane, out)
         move_to_lane(out, delivery, lane)
@@ -252,14 +265,17 @@ def _held_max(state: EngineState, limiter: Limiter, held_count: int, now_s: floa
         return 0
     if not held_count and _overcrowded_bucket(state, limiter) is not None:
         return 0
+    # Suspended limiters wait for their turn at the same bucket, so this one gets a single job.
     if _bucket_with_suspended(state, limiter) is not None:
         return 1
 
+    # One job starts when the limiter opens, and another every `pace_s` for the rest of the holding time.
     starts = 1 + (_HOLD_S - closed_s) / pace_s if pace_s else inf
     return int(min(starts, limiter.concurrency_max, _HELD_PER_LIMIT_MAX))
 
 
 def _crowd_wanted(bucket: Bucket) -> int:
+    """Return how many limiters should hold jobs for a bucket: one for each start in `_HOLD_S`, within the bounds."""
     interval_s = bucket.interval_s
     starts_in_hold = _HOLD_S / interval_s if interval_s else inf
     return int(max(_CROWD_MIN, min(_CROWD_MAX, starts_in_hold)))
@@ -280,7 +296,9 @@ def note_claim(state: EngineState, event: Delivered) -> None:
     limits.passed += len(event.arrivals)
     limits.is_active = True
     if len(event.arrivals) < state.asked:
-        # Messages without a lane may be younger than those that came from it.
+        # The claim has emptied the lanes of the refilling limiters, so they are forgotten. But if it also has messages
+        # without a lane, those may be younger than the ones from a lane, and must not overtake them. The lanes that
+        # this claim took from are then remembered.
         claimed_lanes = {arrival.delivery.message.lane for arrival in event.arrivals}
         for limiter in limits.refilling:
             if "" in claimed_lanes:
@@ -370,6 +388,12 @@ def _skip(state: EngineState, limiter: Limiter) -> None:
 
 
 def _skip_or_reopen(state: EngineState, limiter: Limiter, held_count: int, now_s: float) -> None:
+    """Leave a limiter's lanes out of claims if it has no room for more jobs, and otherwise let it refill.
+
+    Skipped lanes reopen only when the held jobs have fallen to half of the maximum, so that they do not open and
+    close with every start. A skipped limiter that holds no job has no start that would bring it back here, so it
+    gets a timer.
+    """
     limits = state.limits
     held_max = _held_max(state, limiter, held_count, now_s)
     has_room = held_count < held_max
@@ -401,7 +425,12 @@ def _skip_or_reopen(state: EngineState, limiter: Limiter, held_count: int, now_s
 def _admit_or_defer(
     state: EngineState, job: InFlightJob, limiter: Limiter, held_count: int, now_s: float, out: StepOutput
 ) -> bool:
-    """Return whether a job is held. If not, it returns to the broker until shortly before its turn."""
+    """Return whether a job is held. If not, it returns to the broker until shortly before its turn.
+
+    The job's `position` is the number of this limiter's jobs that are expected to start before it. A new message is
+    behind all held and deferred ones. A message that returns from a deferral gets its old ticket back, and so keeps
+    its place.
+    """
     deferral = limiter.deferred.pop(job.head.id, None)
     position = held_count + len(limiter.deferred)
     if deferral is None:
@@ -428,7 +457,7 @@ def _admit_or_defer(
     if job.acked or (is_near and has_capacity):
         return True
 
-    # It returns early, in case another worker is free.
+    # The message is deferred for only a part of its wait, in case another worker can start it sooner.
     wait_s = max(turn_s, line_s)
     is_rare = wait_s > _LONG_WAIT_S or not state.limits.defers_cheaply
     early_s = wait_s / 2

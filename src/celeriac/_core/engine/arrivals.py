@@ -126,6 +126,7 @@ def _is_limited(job: InFlightJob) -> bool:
 
 
 def _is_resuming(state: EngineState, job: InFlightJob) -> bool:
+    """Return whether the state store must first be asked if the job's durable task has kept its places."""
     return may_have_places(job) and not job.is_only_compared and job.task.name not in state.limits.paused
 
 
@@ -269,6 +270,7 @@ def _moves_into_order(state: EngineState, delivery: Delivery, rule: LaneRule, ou
 
 
 def _learn_once_mixed(state: EngineState, pool: PoolState, first_seq: int) -> None:
+    """Like `_learn_once`, for one of several pools. Only the arrivals for this pool count."""
     new_jobs = [job for job in pool.backlog if job.seq >= first_seq]
     once_count = sum(job.needs_idle_slot for job in new_jobs if not job.is_plain)
     if once_count or (new_jobs and pool.once_share):
@@ -298,7 +300,11 @@ def _end(
     now: Now,
     out: StepOutput,
 ) -> None:
-    """Give a message a final state without running it."""
+    """Give a message a final state without running it.
+
+    A child has to run the failure path if other tasks depend on this one, if a feature has to learn of its end, or if
+    result records describe the call. Otherwise the node settles the message by itself.
+    """
     affects_others = head.linked or is_watched(arrival.delivery.message)
     if affects_others:
         needs_child = True

@@ -62,7 +62,11 @@ def block_last_queue(state: EngineState, now: Now) -> None:
 
 
 def update_blocks(state: EngineState, now: Now) -> frozenset[str]:
-    """End the blocks whose pools have room, set the timer for the others, and return the queues not to take from."""
+    """End the blocks whose pools have room, set the timer for the others, and return the queues not to take from.
+
+    A block whose time for a recheck has come stays in `state.blocks`, but its queue is taken from again. If that
+    brings another message for the full pool, `block_or_delay` sees how long the block has lasted, and waits longer.
+    """
     queues: set[str] = set()
     state.refill_at = inf
     for queue, block in list(state.blocks.items()):
@@ -75,6 +79,7 @@ def update_blocks(state: EngineState, now: Now) -> frozenset[str]:
         if queue in state.blocked_queues:
             state.streak_length = 0  # the streak says nothing about this queue
 
+    # While the node holds more jobs than a pool has room for, the queues of those jobs are left out too.
     for pool in state.pools.values():
         if pool.capacity < 0:
             queues.update(map(_queue_of, pool.backlog))
@@ -99,6 +104,7 @@ def block_or_delay(state: EngineState, job: InFlightJob, now: Now) -> float:
 
 
 def _is_stalled(pool: PoolState) -> bool:
+    """Return whether a pool may never get room by itself: its children cannot start, or its tasks wait for results."""
     return pool.is_failing or any(child.waits for child in pool.hosts)
 
 

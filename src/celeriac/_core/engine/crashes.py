@@ -121,11 +121,17 @@ def _died_of_interrupt(child: ChildState, now: Now) -> bool:
 
 
 def _crash(state: EngineState, job: InFlightJob, reason: str, now: Now, out: StepOutput, *, is_blameless: bool) -> str:
-    """Retry, fail or bury a job that was running when its child died. Return what was done, for the log."""
+    """Retry, fail or bury a job that was running when its child died. Return what was done, for the log.
+
+    `is_blameless` means that the node has killed the child, or that the child has died of an interrupt. A job that
+    was only running beside the cause then counts no crash.
+    """
     task = job.task
+    # The job was a failure path, not a run of the task's body.
     if job.verdict is not None and job.final is not None:
         _crash_failure_path(state, job, job.verdict, job.final, now, out, is_blameless=is_blameless)
         return "its failure handling was interrupted"
+    # The node was already stopping this run, and has decided how it ends.
     if job.final is not None:
         finish_interrupted(state, out, now, job, job.final)
         stopped_by = "shutdown" if job.final is SHUTDOWN_FINAL else job.final.error
@@ -147,7 +153,8 @@ def _crash(state: EngineState, job: InFlightJob, reason: str, now: Now, out: Ste
     pool = state.pool_of(task)
     is_last_attempt_in_shared_pool = pool.shared and state.is_last_attempt(job)
     if is_last_attempt_in_shared_pool and not state.is_suspect(job, pool):
-        # It was not isolated, so a neighbour may be to blame. With this cause, it is isolated next time.
+        # One more crash would bury the job, but it shared its process, so a neighbour may be to blame. No crash is
+        # counted. The cause in its history makes `is_suspect` true at the next delivery, so that it then runs alone.
         out.items.append(SettleItem(job.receipt, Release(cause=Cause.PROCESS_DIED), head=job.head))
         return "requeued without counting an attempt"
 
@@ -183,6 +190,10 @@ def _note_death(
     now: Now,
     out: StepOutput,
 ) -> None:
+    """Log a child's death. It is an error only if the node has neither expected nor caused it.
+
+    `dispositions` says for each job in `crashed` what was done with it.
+    """
     lost_jobs = [job for job in child.in_flight.values() if job.message_state == "lost" and job.seq in event.running]
 
     # The signal that stops a job ends a process of its own, even if the job has just finished.

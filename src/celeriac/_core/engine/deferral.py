@@ -46,7 +46,7 @@ _REST_S = 0.2
 _PINNED_COST = 0.5
 """What a message costs of the budget under a fixed prefetch. Holding it has taken half of the second between two searches."""
 _LANE_REST_S = 1.0
-"""The same for a search through lanes, which is too small for the budget to space it out."""
+"""Like `_REST_S`, for a search through lanes, which is too small for the budget to space it out."""
 _NEW_LANES = 4
 """A search through lanes has room for this many more than twice those that the last one has seen."""
 _POSTPONE_MIN_S = 0.05
@@ -81,9 +81,12 @@ def limit_request(
         return 0
 
     budget = refill_budget(state, now) - surplus - sum(len(pool.suspects) for pool in state.pools.values())
+    # Every pool has room. Messages beyond the room of the fullest one may have to be set aside, so the budget must
+    # cover them.
     if least_capacity:
         return _within_lane_search(state, min(total_capacity, least_capacity + max(0, int(budget))))
 
+    # A pool is full, so any request is a search past its messages.
     search_at = state.rest_at
     if surplus <= 0:
         # Start a new search with the full budget, so that it reaches as far as possible.
@@ -115,7 +118,12 @@ def _within_lane_search(state: EngineState, wanted_count: int) -> int:
 
 
 def learn_lanes(state: EngineState, arrivals: Sequence[Arrival]) -> None:
-    """Learn from a claim where the backlog is: in the lanes that have delivered more than one message."""
+    """Learn from a claim where the backlog is: in the lanes that have delivered more than one message.
+
+    All messages that are not from a lane of a single pool count as one lane, which has the name "" and the pool
+    None. The search is limited to one round through the lanes only if the whole backlog is in the lanes of one pool.
+    A claim that shows no backlog leaves the earlier conclusion in place.
+    """
     seen_lanes: set[str] = set()
     pools: set[PoolState | None] = set()
     with_backlog: set[PoolState | None] = set()
@@ -260,6 +268,11 @@ def _is_recent(skipped: Skipped, now_s: float) -> bool:
 
 
 def _release(state: EngineState, job: InFlightJob, now: Now, out: StepOutput, *, alone: bool) -> None:
+    """Hand back one job or settle its failure path, and record what that means for the next requests.
+
+    `alone` is True for a suspect. Any other job of a worker with several pools blocks its queue or is delayed if the
+    broker cannot be searched, and uses up a part of the budget if the node is searching.
+    """
     pause_s = 0.0
     if alone:
         # Delay it, or it would come straight back to wait behind the same suspects.

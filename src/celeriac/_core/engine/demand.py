@@ -139,6 +139,7 @@ def _needs_request(open_request: int, limit: int, idle_slots: int, *, has_demand
 
 
 def _room_in(state: EngineState, pool: PoolState, now: Now) -> _Room:
+    """Return the room in a pool's ready children, less the jobs that already wait in the node for that pool."""
     waiting_count = len(pool.backlog) + pool.limited_ready + len(pool.limited_behind)
     capacity = -waiting_count
     idle_slots = -waiting_count
@@ -184,7 +185,10 @@ def _room_under_count(state: EngineState, pool: PoolState, waiting_count: int) -
 
 
 def _capacity_for_at_most_once(idle_slots: int, once_share: float) -> int:
-    """Return a capacity at which each at-most-once job finds an idle slot, or gets the next one that frees up."""
+    """Return a capacity at which each at-most-once job finds an idle slot, or gets the next one that frees up.
+
+    On average, one of every ``1 / once_share`` messages needs an idle slot.
+    """
     if idle_slots > 0:
         return max(idle_slots, int(idle_slots / once_share))
     return int(1.0 / once_share) - 1

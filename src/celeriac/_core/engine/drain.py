@@ -65,11 +65,13 @@ def drain(state: EngineState, now: Now, out: StepOutput) -> None:
     deadlines = (state.waits_note_at, state.ends_at, state.ends_at + CONFIRM_WAIT_S, state.ends_at + EXIT_WAIT_S)
     state.drain_at = min((deadline for deadline in deadlines if deadline > now_s), default=inf)
 
+    # The node goes on while a confirmation may still arrive, or while a job waits in a backlog or is in a child.
     if state.confirming and now_s < state.ends_at + CONFIRM_WAIT_S:
         return
     if any(state.backlogs) or any(_has_sent_jobs(child) for child in state.children.values()):
         return
 
+    # Any job that is left was never confirmed, and so was never sent to its child. The children can exit.
     for child in state.children.values():
         if child.in_flight:
             child.in_flight.clear()
@@ -122,7 +124,11 @@ def _spawn_for_failure_paths(state: EngineState, pool: PoolState, out: StepOutpu
 
 
 def _stop_jobs(state: EngineState, child: ChildState, now: Now, out: StepOutput, *, is_first: bool) -> None:
-    """Interrupt a child's jobs after the grace period, each as soon as it is seen to run."""
+    """Interrupt a child's jobs after the grace period, each as soon as it is seen to run.
+
+    `is_first` is True in the first step after the grace period. That step also sets the alarms for killing the
+    child, and recalls its unstarted jobs.
+    """
     for job in child.in_flight.values():
         if job.is_failure_path or job.phase == "confirming":
             continue

@@ -100,7 +100,13 @@ def follow_resuming(state: EngineState, now: Now, out: StepOutput) -> None:
 
 
 def keep_or_free(state: EngineState, job: InFlightJob, event: JobFinished, out: StepOutput) -> tuple[Message, ...]:
-    """Keep or free the places of a job that a child has finished, and return its follow-ups."""
+    """Keep or free the places of a job that a child has finished, and return its follow-ups.
+
+    - If the run has paused, the task keeps its places for the continuation, which is among the follow-ups.
+    - If the message returns to its queue without the task having asked for that, nothing changes.
+    - Otherwise the task waits or has ended, and the places that it had kept are freed. Those that the job had from
+      the node's permit are released by `celeriac._core.engine.limits`.
+    """
     buckets = _buckets_of(state, job)
     if not buckets:
         return event.follow_ups
@@ -114,7 +120,8 @@ def keep_or_free(state: EngineState, job: InFlightJob, event: JobFinished, out: 
     # A task that has asked for the requeue is retrying, which is a wait.
     is_postponed = isinstance(event.verdict, Release) and event.verdict.cause is not Cause.REQUEUED
     if job.seq in state.limits.holders and not is_postponed:
-        # Another message carries the task on. It needs the places, unless they were kept for this one.
+        # If this message was skipped without a follow-up, another message carries the task on and needs the places.
+        # They are then freed only if they were kept for this very message, which its stamp tells.
         is_spent = event.state == SKIPPED and not event.follow_ups
         own_stamp = stamp_of(job.arrival.delivery.message) if is_spent else None
         _free(state, job, out, only_of=own_stamp)

@@ -85,6 +85,7 @@ class Bucket:
         self.due_at = -inf
         """The same if this node releases a place."""
         self.refused_since = inf
+        """When its current series of refusals began, or infinity if its last answer was no refusal."""
 
         self.asked = 0
         """The number of outstanding requests."""
@@ -281,7 +282,9 @@ class LimitState:
 
     def __init__(self, claim_max: int) -> None:
         self.limiters: dict[str, Limiter] = {}
+        """By `Limiter.name`."""
         self.buckets: dict[str, Bucket] = {}
+        """By `Bucket.id`. Limiters that share a bucket refer to the same object."""
         self.crowds: Counter[Bucket] = Counter()
         """For each scarce bucket, the number of limiters that hold jobs which wait for it."""
 
@@ -313,10 +316,12 @@ class LimitState:
         self.wake_at = inf
         """When the next limited job is due."""
         self.sweep_at = -inf
+        """When `celeriac._core.engine.admission` next removes unused limiters and tickets."""
 
         self.has_lanes = False
         """Whether the broker has `lanes`. The following attributes are used only if it has."""
         self.skipped: set[str] = set()
+        """The names of the lanes that are left out of this node's claims."""
         self.holder_lanes: dict[str, frozenset[str]] = {}
         """By bucket, its last `BucketAnswer.holder_lanes`. They stay open even if they are in `skipped`."""
         self.has_new_skips = False

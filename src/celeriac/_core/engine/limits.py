@@ -66,7 +66,12 @@ _OBSERVED_WEIGHT = 0.2
 
 
 def apply_limits(state: EngineState, now: Now, out: StepOutput) -> None:
-    """Release the permits of finished jobs, start the limited jobs that are due, and request permits for others."""
+    """Release the permits of finished jobs, start the limited jobs that are due, and request permits for others.
+
+    A permit expires if its job finds no slot, so idle slots are kept free while a request is outstanding. For each
+    pool, `kept_slots` counts those slots, and `kept_prefetch` counts the further permits that were requested as a
+    reserve. The results for the rest of the step are in the pool's attributes that are reset below.
+    """
     state.limits.wake_at = inf
     for pool in state.pools.values():
         pool.limited_behind.clear()
@@ -104,6 +109,7 @@ def apply_limits(state: EngineState, now: Now, out: StepOutput) -> None:
         if bucket := limiter.awaited_bucket(now.monotonic):
             state.limits.crowds[bucket] += 1
 
+    # So far `limited_ready` counts only the jobs that have found no idle slot. The kept slots are added after that.
     for pool in state.pools.values():
         pool.awaits_slot = pool.limited_ready > 0
     for pool, count in kept_slots.items():
@@ -130,12 +136,17 @@ def _finish_step(state: EngineState, now: Now, out: StepOutput) -> None:
 
 
 def _follow_first_calls(state: EngineState, now_s: float) -> None:
-    """Count each prefetched call as starting now, until it has started, finished, or left without using its turn."""
+    """Count each prefetched call as starting now, until it has started, finished, or left without using its turn.
+
+    The first call of a key may be prefetched like an ordinary job, so the node does not know when it will start.
+    Moving the limiter's `started_at` along with the clock keeps the key's next job from starting too soon after it.
+    """
     gone_seqs = _not_held(state, {job.seq for job in state.first_calls.values()})
     for limiter, job in list(state.first_calls.items()):
         limiter.started_at = now_s if job.started_at is None else job.started_at
         if job.seq in gone_seqs or job.started_at is not None:
             del state.first_calls[limiter]
+        # The call has left the node without running, so the key has its turn back.
         if job.seq in gone_seqs and not job.sent_at:
             limiter.started_at = -inf
             state.limits.changed.add(limiter)
@@ -165,19 +176,20 @@ def _advance_line(
         if _hand_back_if_due(state, job, limiter, overdue, now, out):
             continue
 
+        # The job's permit has expired unused, so the job needs a new one.
         if job.permit_at is not None and now.monotonic + EPSILON_S >= job.permit_at + _PERMIT_VALID_S:
             job.permit_at = None
             limiter.is_contended = False
             state.limits.late_answer_s = limiter.answer_s
             _release_permits(state, [job.seq], out)
 
-        if job.seq in behind_seqs:
+        if job.seq in behind_seqs:  # an older job of the backlog gets the next slot
             state.pool_of(job.task).limited_behind.append(job)
         elif job.permit_at is None and limiter.buckets:
             without_permit.setdefault(limiter, []).append(job)
         elif _try_start(state, job, limiter, runs, now, out):
             continue
-        elif job.permit_at is not None:
+        elif job.permit_at is not None:  # it has a permit, and waits for its start time or for a slot
             unused_permits[limiter] += 1
             state.limits.wake_at = min(state.limits.wake_at, job.permit_at + _PERMIT_VALID_S)
         remaining_jobs.append(job)
@@ -250,7 +262,17 @@ def _holds_longer(state: EngineState, job: InFlightJob, limiter: Limiter, now_s:
 
 
 def _try_start(state: EngineState, job: InFlightJob, limiter: Limiter, runs: Runs, now: Now, out: StepOutput) -> bool:
-    """Dispatch a job if its limit allows that now and a child can take it. `runs` collects the jobs of a reserve."""
+    """Dispatch a job if its limit allows that now and a child can take it. `runs` collects the jobs of a reserve.
+
+    The job takes the first of these that applies:
+
+    - A suspect joins the pool's suspects, to run in a child of its own.
+    - A child with an idle slot gets the job.
+    - A busy child gets it as prefetch, if it may be part of a reserve (`celeriac._core.engine.reserve`).
+    - The first call of a key joins the backlog, to be prefetched like an ordinary job.
+
+    Otherwise it stays in line, and the result is False.
+    """
     now_s = now.monotonic
     start_at = limiter.next_at if job.permit_at is None else max(limiter.next_at, job.permit_at)
     if start_at > now_s + EPSILON_S:
@@ -276,6 +298,7 @@ def _try_start(state: EngineState, job: InFlightJob, limiter: Limiter, runs: Run
     state.limits.rare_turns.pop(job.seq, None)
     _observe_pace(limiter, waited_s=now_s - max(limiter.started_at, job.held_at))
 
+    # The next start is timed from when this one was due, unless this one is more than `_CATCH_UP_S` late.
     due_at = max(start_at, job.held_at)
     if 0 <= now_s - due_at <= _CATCH_UP_S:
         limiter.started_at = due_at
@@ -350,6 +373,8 @@ def _request_permits(
     pool = state.pool_of(first_job.task)
     idle_slots = _idle_slots(pool) - kept_slots
 
+    # Usually the node asks only with an idle slot, and keeps that free for the answer. After a refusal it asks
+    # without one, unless the turns of the rate are too rare to risk losing one.
     if not limiter.is_contended or limiter.shared_interval_s >= RARE_S:
         if idle_slots <= 0:
             limiter.is_contended = False
@@ -411,6 +436,8 @@ def on_permits(state: EngineState, event: PermitsAnswered, now: Now, out: StepOu
     state.limits.resume_at = -inf
     state.limits.late_answer_s = min(state.limits.late_answer_s, limiter.answer_s)
 
+    # Under a limit with a cost, each permit belongs to the job whose cost was charged for it, and that job may have
+    # left meanwhile. Otherwise the permits go to the jobs that are first in line now.
     jobs = {job.seq: job for job in state.limited if job.limiter is limiter and job.permit_at is None}
     seqs = limiter.charged_seqs or list(jobs)
     starts = zip(seqs, event.starts, strict=False)
@@ -426,6 +453,8 @@ def on_permits(state: EngineState, event: PermitsAnswered, now: Now, out: StepOu
     if len(event.starts) > len(permits):
         _release_places(counting_buckets, len(event.starts) - len(permits), out)
 
+    # The rare turns belong to the last permit. They go back at once if no job has got that permit, and otherwise if
+    # its job does not start with it.
     if event.rare_turns:
         last = len(event.starts) - 1
         if last < len(seqs) and seqs[last] in jobs:

@@ -122,6 +122,7 @@ def on_resize(state: EngineState, event: ResizeRequested, now: Now, out: StepOut
     # An autoscaled pool without children must still ask for a message, so it becomes an on-demand pool of one child.
     is_busy = pool.backlog or pool.suspects or any(child.in_flight for child in (*pool.hosts, *pool.spares))
     pool.dormant = not pool.target and not is_busy
+    # The target is 0 only while the children are retired. A dormant pool's target is the number that it will start.
     pool.target = 0 if pool.dormant else max(1, pool.target)
     _resize(state, pool, now, out)
     pool.target = max(1, pool.target)

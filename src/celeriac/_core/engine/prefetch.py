@@ -163,6 +163,7 @@ def check_overruns(state: EngineState, now: Now, out: StepOutput) -> None:
         if not job_count:
             child.check_at = inf
         elif now_s - child.progress_at >= overrun_s + allowance_s - EPSILON_S:
+            # The child has finished no job for too long.
             child.blocked = job_count >= child.slots
             recall_queued(state, child, now_s, out)
             # A job has no time limit until it is seen to start. The node checks for starts before each Tick.
@@ -171,6 +172,7 @@ def check_overruns(state: EngineState, now: Now, out: StepOutput) -> None:
             else:
                 child.check_at = inf
         else:
+            # The child makes progress, but its first queued job may still have waited for too long.
             first_queued = next(islice(child.in_flight.values(), child.slots, None), None)
             wait_max_s = _WAIT_FACTOR_MAX * state.policy.reserve_s + allowance_s
             if first_queued is not None and now_s - first_queued.sent_at >= wait_max_s - EPSILON_S:

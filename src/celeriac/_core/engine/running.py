@@ -130,6 +130,7 @@ def on_succeeded(state: EngineState, event: JobsSucceeded, now: Now, out: StepOu
         if job is None or not job.is_plain or job.started_at is not None or job.message_state == "lost":
             finished = JobFinished(child.id, success.seq, SUCCESS, ACK, success.runtime_s, success.records)
             on_finished(state, finished, now, out)
+            # `on_finished` has counted this job itself.
             count -= 1
             continue
 
@@ -186,7 +187,18 @@ def _has_found_commit(job: InFlightJob, event: JobFinished) -> bool:
 
 
 def _settle_finished(state: EngineState, job: InFlightJob, event: JobFinished, now: Now, out: StepOutput) -> None:
-    """Settle a job with the outcome that its child has reported, unless the node knows better."""
+    """Settle a job with the outcome that its child has reported, unless the node knows better.
+
+    The cases, in the order of the code:
+
+    - The lease is lost, so the outcome is dropped.
+    - The node has interrupted the run, and replaces the reported error with the real cause.
+    - A failure path could not run, and is settled as if no child were available.
+    - A durable task has ended its run because it was revoked, and its failure path follows.
+    - The call does not fit the signature of its task.
+    - The child has only compared the call with equal ones, and the call is to run.
+    - Any other outcome is committed as reported.
+    """
     was_stopped = job.interrupted and event.state in _CUT_SHORT
     if job.message_state == "lost":
         out.effects.append(OutcomeDropped(job.head, was_stopped=was_stopped))
@@ -384,6 +396,7 @@ def _drop_stale_alarms(state: EngineState) -> None:
 
 
 def _end(state: EngineState, child: ChildState, now: Now, out: StepOutput) -> None:
+    """Kill a child that should have exited by now, or look again later if it still has jobs."""
     if child.in_flight:
         # The child exits when its jobs finish, and their own limits bound that.
         state.alarm(now.monotonic + RETIRE_WAIT_S, END, child.id)

@@ -83,6 +83,9 @@ def final_verdict(job: InFlightJob, reported: Verdict) -> Verdict:
 
     A failure is kept only if its task asks for that. So is the dead letter of a job that is already acknowledged,
     because it is no longer in the broker.
+
+    For a failure path, `job.verdict` is what the engine decided when it queued the job. That verdict takes
+    precedence, except that a failure which the child has reported replaces an acknowledgement.
     """
     verdict = job.verdict or reported
     if job.verdict is not None and job.final is not None:
@@ -91,6 +94,7 @@ def final_verdict(job: InFlightJob, reported: Verdict) -> Verdict:
         verdict = _with_failure(job.verdict, reported, job.final)
     if not isinstance(verdict, Bury) or verdict.parked:
         return verdict
+    # The broker no longer has the message, so the verdict has to bring it along.
     if job.acked:
         verdict = replace(verdict, failed=True, message=job.arrival.delivery.message)
     if verdict.failed and (not job.task.keep_failures):
@@ -217,7 +221,12 @@ def schedule_failure_path(
 
 
 def _failure_path_wait_s(job: InFlightJob, final: FinalState, *, again: bool) -> float:
-    """Return how long the failure path of a job may wait for a child."""
+    """Return how long the failure path of a job may wait for a child.
+
+    `again` means that the next delivery of the message would end in the same way. If that is not so, or if the
+    message has left the broker, only this node can run the failure path, and that of a linked task waits without
+    limit.
+    """
     must_run_here = job.head.linked and (job.acked or not again)
     if must_run_here:
         return inf

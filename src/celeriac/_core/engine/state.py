@@ -174,6 +174,7 @@ class InFlightJob(Struct, gc=False):
     ticket: int = 0
     """Its place in line."""
     held_at: float = 0.0
+    """When the node began to hold it for its limits, or for the answer about its kept places."""
     permit_at: float | None = None
     """The start time that the state store has granted, if any."""
     costs: LimitCosts | None = None
@@ -380,6 +381,7 @@ class PoolState:
         """Whether one child of the pool may run several jobs at once."""
 
         self.target = policy.children
+        """How many children the pool should have, not counting those that stand in for waiting ones."""
         self.dormant = on_demand
         """True until the first task needs this on-demand pool."""
         self.is_failing = False
@@ -558,7 +560,7 @@ class EngineState:
             "a worker needs at least one pool, and pool names must be unique"
         )
         self.default_pool = next(iter(self.pools.values()))
-        """The default pool."""
+        """The first pool, which runs the tasks that name no other."""
         self.mixed = len(self.pools) > 1
         """Whether the worker has several pools, so that one queue may hold messages for different pools."""
         self.pools_in_use = dict.fromkeys(self._first_pools_in_use(), -inf)
@@ -579,6 +581,7 @@ class EngineState:
         self.spawns: list[PendingSpawn] = []
         """Children to start."""
         self.confirming: dict[Receipt, InFlightJob] = {}
+        """The jobs that wait for the broker to confirm their early acknowledgement or start record."""
         self.alarms: list[Alarm] = []
         """A heap, with the earliest alarm first."""
 
@@ -604,6 +607,7 @@ class EngineState:
         """The parameters of `fair_by` whose lanes can have messages for more than one pool."""
 
         self.blocks: dict[str, QueueBlock] = {}
+        """By the name of the queue."""
         self.blocked_queues: frozenset[str] = frozenset()
         """Those of the last `RequestMessages`."""
         self.last_queue: str | None = None
@@ -626,11 +630,14 @@ class EngineState:
         """When to warn that all running jobs are waiting for results, if that is still true then."""
         self.waits_noted = False
         self.code = 0
+        """The exit code of the node."""
 
         self.unfit_calls: dict[tuple[str, float], str] = {}
         """Why calls do not fit this worker's tasks, by task id and `UnfitMark.since_at`."""
         self.unknown_noted: dict[str, float] = {}
+        """When each unregistered task name was last logged."""
         self.wake_at: float | None = None
+        """When the engine next needs a `Tick`, or None if no timer is pending."""
 
     @property
     def stopping(self) -> bool:

@@ -289,6 +289,10 @@ def join_chords(workflow: ChordWorkflow, ends: Iterable[HeaderOutcome]) -> Itera
 
     If the store cannot count a header task even as a failure, the body fails at once.
 
+    Each outcome leads to one of three cases. Its chord is still incomplete, and nothing follows. Or the chord is
+    complete, and the messages that start its body are yielded. Or the body cannot run, and fails or is revoked. In
+    that last case the body may be a header task of an outer chord, so its own outcome joins `waiting`.
+
     Raises:
         BackendUnavailable: The result store stayed unavailable. Nothing follows, and the run must be repeated.
     """
@@ -328,6 +332,7 @@ def join_chords(workflow: ChordWorkflow, ends: Iterable[HeaderOutcome]) -> Itera
                 yield from messages
                 continue
 
+        # The body will not run, and `error` says why.
         if revoked_owners:
             yield from workflow.body_revoked(position, error)
             error = revocation_of_body(revoked_owners, map(plain, position.following)) or error
@@ -436,6 +441,7 @@ def header_outcome(
 
 
 def _decode_results(workflow: ChordWorkflow, group_id: str, completed: CompletedHeader) -> list[Any] | PassedResult:
+    """Return the header's results as the argument of the body. Raises ChordError or `_BodyRevoked` if it cannot run."""
     if not completed.entries:
         raise ChordError("the header results have expired (result_expires) or were evicted from the result store")
 

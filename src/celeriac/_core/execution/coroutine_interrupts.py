@@ -111,6 +111,12 @@ class GuardedCoroutine(InterruptibleCoroutine):
         return self._step(self.coroutine.send, value)
 
     def _step(self, call: Callable[[Any], Any], value: Any) -> Any:
+        """Resume the coroutine with ``call(value)``, and allow interrupts only until it suspends again.
+
+        The guard shields the code of the event loop, so it is left for the step and entered again afterwards. An
+        interrupt can also arrive in this method, where it would miss the coroutine. It is then thrown into the
+        coroutine in another turn of the loop below.
+        """
         guard = self._guard
         depth = guard.inside
 

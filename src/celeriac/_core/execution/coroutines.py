@@ -105,6 +105,8 @@ class CoroutineRunner:
         """Run the coroutine and return its result, or raise its exception."""
         import asyncio
 
+        # The cases follow the rows of the table in the module's docstring. `_run` serves both the third and the
+        # fifth.
         if (borrowed := borrowed_loop.get()) is not None:
             _prepared(borrowed.loop)
             return borrowed.run(_unwrap_interrupts(coroutine), self)
@@ -129,6 +131,7 @@ class CoroutineRunner:
         if guard is None:
             return run_to_end(coroutine)
 
+        # An interrupt from another thread must not arrive in the code of the loop, so that code runs shielded.
         try:
             guard.enter()
         except BaseException:

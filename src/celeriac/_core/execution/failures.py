@@ -104,6 +104,8 @@ def _raising_line(error: BaseException, task_module: str) -> str:
             continue
 
         is_own = package == task_module.partition(".")[0] or not _is_library(path)
+        # The frames come outermost first. A later one replaces `best`, but a library's never replaces the
+        # application's.
         if is_own or not is_application:
             parts = path.split(os.sep)  # noqa: PTH206
             depth = module.count(".") + 1 + (parts[-1] == "__init__.py")

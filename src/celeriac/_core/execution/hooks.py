@@ -42,9 +42,14 @@ class RunHooks:
         self._stays_in_place: bool | None = None
         """Whether plain hooks are called in the run's own context. The first call decides it."""
         self.deferred: list[tuple[str, Callable[[], Awaitable[object]], BaseException | None]] = []
+        """The name of each deferred hook or signal, its call, and the exception that was being handled then."""
 
     def call(self, run: Run, hook: Callable[[], Any]) -> Any:
-        """Call a hook to its end, for a run that is not on an event loop."""
+        """Call a hook to its end, for a run that is not on an event loop.
+
+        A plain hook is called directly, unless the run also has coroutine hooks or blocks an event loop. All of its
+        hooks then use the hook context, so that a token from one of them is valid in the others.
+        """
         if self._stays_in_place is None:
             self._stays_in_place = not (_has_coroutine_hooks(run) or _blocks_a_loop(run))
 

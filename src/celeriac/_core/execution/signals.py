@@ -135,6 +135,8 @@ class RunSignals:
         named["signal"] = signal
         named["sender"] = run.task
 
+        # Celeriac's own receivers do not block, so a signal that has no others is delivered in place. If earlier
+        # calls have been deferred, it is deferred too, which keeps the order.
         hooks = run.hooks
         call = None
         if hooks is not None and (hooks.deferred or not all(map(_is_internal, signal.receivers))):

@@ -79,6 +79,7 @@ class StepLimits:
         self._task_limit_s, _ = time_limits_of(run.context)
         self._running: set[_Limit] = set()
         self._is_task_limit_due = False
+        """Whether the task's soft limit has become due while a block was running."""
         self._task_limit_at = 0.0
         """When the task's soft limit ends, if it has started anew."""
 
@@ -154,13 +155,20 @@ class _Limit:
         self._is_armed = True
         """False once the error is on its way or the block has ended."""
         self._has_cancelled = False
+        """Whether this limit has cancelled the block's asyncio task."""
         self._must_uncancel = False
+        """Whether `close` has yet to withdraw that cancellation."""
         self._awaited_calls: list[Any] = []
         """The run's calls on other threads that were still awaited when the coroutine was cancelled."""
         self._cancel_timer: Callable[[], None] | None = None
 
     def start_timers(self, limit_s: float) -> None:
-        """Arrange for the error to be raised, wherever the block is when its time is over."""
+        """Arrange for the error to be raised, wherever the block is when its time is over.
+
+        Up to two timers are set, and the first to deliver the error disarms the other. One is in the event loop or
+        the hub, for a block that is waiting there. The other is on the timer thread, for a block that keeps its
+        thread: it sends a signal if that is possible, and otherwise an asynchronous exception.
+        """
         is_green = has_green_threads()
         if self._task is not None:
             self._cancel_timer = self._task.get_loop().call_later(limit_s, self._cancel_task).cancel
@@ -209,6 +217,7 @@ class _Limit:
             return None
         from asyncio import CancelledError  # loaded already: the block is in a coroutine
 
+        # `close` has withdrawn this limit's cancellation. One beyond the earlier ones is not ours, and propagates.
         if isinstance(error, CancelledError) and _cancellations_of(self._task) <= self._earlier_cancellations:
             return self._error.with_traceback(error.__traceback__)
         return None
@@ -270,7 +279,7 @@ class _Limit:
                 call.interrupt(SoftTimeLimitExceeded())
 
     def _send_to_thread(self) -> None:
-        """Send the error to the block's thread. Called by the watchdog."""
+        """Send the error to the block's thread. Called by the timer thread."""
         guard = self._guard
         if not isinstance(guard, ThreadGuard) or not self._may_interrupt():
             return

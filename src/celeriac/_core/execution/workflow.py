@@ -309,7 +309,12 @@ class Workflow(Struct, eq=False):
             return None
 
     def _keep_s(self, state: str, error: BaseException) -> float:
-        """Return for how long the message of this run may be kept for a retry. The node decides whether it is."""
+        """Return for how long the message of this run may be kept for a retry. The node decides whether it is.
+
+        A chord with a failed header task is kept for this long, so that a retry of the task can still complete it. A
+        message that may become a dead letter lasts as long as dead letters do. An ordinary failure lasts as long as
+        kept failures do, and gets 0 if it is expected or failures are not kept.
+        """
         task = self.run.task
         results = self.env.results
         policy = task._celeriac.policy
@@ -413,6 +418,11 @@ class Workflow(Struct, eq=False):
         return messages
 
     def _encoded(self, send: SendCall, args: Sequence[Any], cancel_scope: str | None) -> Sequence[Message]:
+        """Return the messages that send one call.
+
+        The last step of a member of `durable.call` gives no message, but a `MemberEnd`. The collector of a group
+        just before that step gives only its result record. The module's docstring has the reasons.
+        """
         leaf = send.leaf
         is_last_step = leaf.task == NOTIFY_TASK and not (leaf.links or send.rest)
         if is_last_step and (caller := caller_of(leaf.options)):

@@ -149,7 +149,11 @@ class Decision(Struct, frozen=True):
 def decide(
     limits: Sequence[SharedLimit], records: Sequence[BucketRecord], asker: Asker, wanted: int, waited_s: Sequence[float]
 ) -> Decision:
-    """Grant up to `wanted` starts from all the buckets, each of which has refused the asker for its `waited_s`."""
+    """Grant up to `wanted` starts from all the buckets, each of which has refused the asker for its `waited_s`.
+
+    A start is granted by all buckets or by none, and its time is the latest of their turns. A refused asker queues
+    up only if exactly one bucket has refused it.
+    """
     records = [at_interval(record, limit.interval_s) for limit, record in zip(limits, records, strict=True)]
     buckets = list(zip(limits, records, strict=True))
     amounts = [allowed(limit, record, asker) for limit, record in buckets]
@@ -200,9 +204,15 @@ def first_turn_at(limit: SharedLimit, record: BucketRecord, asker: Asker) -> flo
 
 
 def _due_turns(limit: SharedLimit, record: BucketRecord, asker: Asker, cost_before: float) -> float:
+    """Return how many of the asker's starts have a turn of the rate within `Asker.ahead_s`.
+
+    The waiters ahead of the asker take the first `cost_before` turns. The result may be infinite.
+    """
     due_s = asker.now + asker.ahead_s - first_turn_at(limit, record, asker)
     if not limit.interval_s:
         return inf if due_s >= 0 else 0
+    # `turns` is the number of intervals from the asker's first turn to the end of that time, and is negative if that
+    # turn comes later. A start is due if the costs of the asker's earlier starts fit into it.
     turns = max(-1.0, due_s / limit.interval_s - cost_before)
     if limit.name not in asker.costs:
         return floor(turns) + 1
@@ -255,7 +265,11 @@ def without_turn(record: BucketRecord, _now: float, turn: Turn) -> BucketRecord:
 
 
 def corrected(record: BucketRecord, now: float, difference: float) -> BucketRecord:
-    """Return the record after a start has cost `difference` more than it was charged. Idle time is not saved up."""
+    """Return the record after a start has cost `difference` more than it was charged. Idle time is not saved up.
+
+    If the bucket is still closed by the last start, the difference moves its next turn. If it is open again, a
+    refund has no effect, and an extra cost closes the bucket from `now` on.
+    """
     if record.last_at is not None and record.last_at + record.cost * record.interval_s > now:
         return replace(record, cost=max(0.0, record.cost + difference))
     return replace(record, last_at=now, cost=difference) if difference > 0 else record
@@ -294,6 +308,7 @@ def with_waiter(limit: SharedLimit, record: BucketRecord, asker: Asker, waited_s
     if is_full and (waited_s < _OVERDUE_S or record.line == asker.line):
         return record
     asks_at = retry_at(limit, record, asker, waited_s)
+    # The asker's position already lasts beyond its next request, so the record need not be written.
     if any(waiter.node == asker.node and waiter.until >= asks_at + _ABSENT_S / 2 for waiter in record.waiters):
         return record
     return queued(record, Waiter(asker.node, asks_at + asker.ahead_s + _ABSENT_S, asker.cost(limit)), asker.now)
@@ -312,7 +327,11 @@ def due_at(limit: SharedLimit, record: BucketRecord, asker: Asker) -> float:
 
 
 def retry_at(limit: SharedLimit, record: BucketRecord, asker: Asker, waited_s: float) -> float:
-    """Return when to ask again a bucket that allows no start."""
+    """Return when to ask again a bucket that allows no start.
+
+    That is when the asker's own turn is near, or earlier if a waiter ahead of it may lose its position before then.
+    Nobody knows when a place will come free, so a full bucket is polled, less often the longer the asker has waited.
+    """
     before = waiters_before(record, asker)
     own_turn_at = due_at(limit, record, asker) + cost_of(before) * limit.interval_s
     at = min([own_turn_at, *(waiter.until for waiter in before)])

@@ -182,6 +182,8 @@ def _canonical(value: Any, *, with_unset: bool = False) -> str:
             return items
         return items + _canonical([type(value), getattr(value, "__dict__", None)])
 
+    # A class, a function or a singleton is identified by its global name, which is a string. Any other object is
+    # identified by its state.
     state = value.__qualname__ if isinstance(value, (type, FunctionType)) else _state_of(value, with_unset=with_unset)
     if not isinstance(state, str):
         return f"({_canonical(state, with_unset=with_unset)})"

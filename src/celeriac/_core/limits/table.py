@@ -145,6 +145,8 @@ class LimitTable:
         for declared, digest in wanted:
             limit = declared
             override = None
+            # The override for all keys is applied first, and the bucket's own last, so `override` ends as the
+            # latter.
             for scope, key in _override_keys(limit.name, digest).items():
                 override = _decode(found[key], dict[str, Override], {}).get(scope)
                 limit = limit if override is None else override.apply(limit)
@@ -182,6 +184,9 @@ class LimitTable:
         """Write the records of all buckets, or of none, and return whether they were written.
 
         If undoing a write fails too, a turn of the rate is lost.
+
+        The store compares and sets one key at a time. If another node has changed one of the buckets, those that
+        were already written are set back to their records in `before`.
         """
         undo: list[tuple[StoredBucket, BucketRecord]] = []
         for bucket, old, new in zip(stored, before, after, strict=True):

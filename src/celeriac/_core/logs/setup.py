@@ -238,6 +238,7 @@ def _hooked_methods() -> tuple[object, ...]:
     return logger.makeRecord, logger.handle, logger.callHandlers, logging.Handler.handle, logging.Formatter.format
 
 
+# A method that had been replaced before this import is listed as None, so that it never counts as the standard one.
 _STANDARD_METHODS = [
     method if type(method) is FunctionType and method.__globals__ is vars(logging) else None
     for method in _hooked_methods()
@@ -388,6 +389,11 @@ def _name_process_in_records() -> None:
 
 
 def _setup_root_logger(options: LogOptions, level: int) -> None:
+    """Give the root logger its handlers and level, and send `after_setup_logger`.
+
+    The app's own handlers stay only if `hijack_root` is off. Unless one of `ROOT_LOGGER_HOOKS` configures the
+    logger, it gets the level, and the worker's handler if it has no other.
+    """
     root = logging.getLogger()
     is_kept = not options.hijack_root and _has_handler(root)
     arguments = _signal_arguments(options, options.format or FORMAT)

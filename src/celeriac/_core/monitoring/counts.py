@@ -205,6 +205,12 @@ class QueueCounter:
         return min(total, limit)
 
     def _count(self, depth: Depth, workers: Sequence[WorkerRecord]) -> QueueCounts:
+        """Return the counts of one queue, by correcting those of the broker.
+
+        Three kinds of task are blocked, and the broker counts each as something else: those in a lane that cannot
+        start (ready), those that a worker holds for a limit (claimed), and those that a worker has deferred
+        (delayed).
+        """
         holdings = [each.holdings[depth.queue] for each in workers if depth.queue in each.holdings]
         depth = self._with_skipped(depth, holdings)
         if depth.paused or not depth.ready:
@@ -250,7 +256,11 @@ class QueueCounter:
         return replace(depth, ready=depth.ready + held, claimed=depth.claimed - held)
 
     def age(self, counts: QueueCounts) -> ReadyAge | None:
-        """Return the age of a queue's oldest ready task, or None if the broker has no view inside a queue."""
+        """Return the age of a queue's oldest ready task, or None if the broker has no view inside a queue.
+
+        The oldest ready task is at a front of the queue, or is the first of an open lane. Its wait counts from the
+        latest of three times: when it became due, when its lane opened, and when the queue was last paused or empty.
+        """
         queue = counts.queue
         if not counts.ready:
             self._seen_at.pop(queue, None)
@@ -297,6 +307,9 @@ class QueueCounter:
         return split
 
     def _split_lanes(self, queue: str, workers: Iterable[WorkerRecord]) -> _LaneSplit:
+        """Examine up to `LANES_MAX` lanes of a queue, and return how many of their tasks are blocked and which are
+        open.
+        """
         part = self._broker().lanes
         if part is None:
             return _LaneSplit()
@@ -329,7 +342,12 @@ class QueueCounter:
         )
 
     def _gate(self, messages: Sequence[Message], is_paced: bool) -> _LimitGate:
-        """Read the cluster-wide limits that the first messages of lanes are under."""
+        """Read the cluster-wide limits that the first messages of lanes are under.
+
+        `wanted` has the buckets of each lane, as a limit and the digest of its key. `paced` has the lanes that count
+        as blocked whatever their buckets allow: their task is paused, or, if `is_paced`, has a rate limit for each
+        worker.
+        """
         wanted: dict[str, list[tuple[SharedLimit, str]]] = {}
         paced: set[str] = set()
         policies = self._policies() if messages else {}

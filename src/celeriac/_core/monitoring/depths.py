@@ -72,7 +72,12 @@ class DepthCache:
         return [self._complete(each, usable.get(each.queue, {})) if each.is_lower_bound else each for each in depths]
 
     def _complete(self, depth: Depth, known: dict[str, int]) -> Depth:
-        """Replace the counts that have stopped at their limits."""
+        """Replace the counts that have stopped at their limits.
+
+        `depth` was counted only up to `_CHECKED_MAX` messages in each state, and `known` has the queue's reusable
+        counts by state. A state that has reached that limit takes its known count. One without a known count is
+        counted again up to `LONG_FROM`, and if it reaches that too, the whole queue is counted anew.
+        """
         if not known:
             return self._count([depth.queue])[0]
         if _counts_from(depth, _CHECKED_MAX).keys() - known.keys():

@@ -69,6 +69,8 @@ class RunCounts(Struct, frozen=True, array_like=True):
         """Return whether the other workers have meanwhile completed too many runs for that to be luck."""
         if others.errors > _HEALTHY_SHARE * others.runs:
             return False
+        # If the workers were alike, a run would complete with the chance that this worker's runs suggest (Laplace's
+        # rule of succession). The power is then the chance of as many completions in a row as the others have had.
         completion_chance = (max(0, self.runs - self.errors) + 1) / (self.runs + 2)
         return completion_chance ** (others.runs - others.errors) < _CHANCE_MAX
 
@@ -87,6 +89,7 @@ def _condensed(periods: Sequence[RunCounts]) -> list[RunCounts]:
     later_runs = sum(each.runs for each in periods)
     for each in periods:
         later_runs -= each.runs
+        # Periods are merged if the numbers of runs after them have the same number of binary digits.
         rank = later_runs.bit_length()
         merged[rank] = merged.get(rank, RunCounts()) + each
     return list(merged.values())

@@ -175,7 +175,12 @@ class Search:
         return self._compare_absent(call, parameter, path, value)
 
     def _compare_absent(self, call: ShownCall, parameter: str, path: Sequence[str], value: str) -> Match:
-        """Return whether an argument that a call does not show by name has a value."""
+        """Return whether an argument that a call does not show by name has a value.
+
+        If the call's texts are complete and the task's parameters are known, the argument has its default. If the
+        parameters are uncertain, it may also be any positional argument without a name, so the answer is NO only if
+        none of these candidates has the value, and is never YES.
+        """
         names = self._names_of(call.task)
         if names is None:  # any positional argument may be this one, and so may a default
             return Match.UNKNOWN

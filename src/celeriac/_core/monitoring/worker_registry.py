@@ -121,6 +121,9 @@ class WorkerRegistry:
         key = _key(record.name)
         value = self._encode(record, self._written, is_listening=is_listening)
         keep_s = LOST_S if record.has_stopped else KEEP_S
+        # This is the first write, or the record is no longer the one that this worker wrote. The name may then be
+        # missing from the list too. If adding it fails, `_written` stays as it is, so that the next write tries
+        # again.
         if self._written is None or not self._store.compare_and_set(key, self._written, value, keep_s):
             if record.has_stopped and self._written is not None:
                 return  # its successor has the same name

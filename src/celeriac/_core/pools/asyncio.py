@@ -67,7 +67,9 @@ class LoopSlot:
 
     def __init__(self, record: int) -> None:
         self.record = record
+        """The index of the slot's record in the slot table."""
         self.seq = 0
+        """The number of the current job, or 0."""
         self.task: asyncio.Task[None] | None = None
         self.interruptible: InterruptibleCoroutine | None = None
 
@@ -82,6 +84,7 @@ class LoopInterrupt:
         self.seq = order.seq
         self.error = error_of(order)
         self.at = at
+        """The monotonic time from which it is due. If it is `_BLOCKED_S` late, a signal delivers it."""
         self.is_done = False
 
 
@@ -132,8 +135,11 @@ class AsyncioHost:
         self._watch = LoopWatch(self._call, self._run_on_loop)
 
         self._is_copy = False
+        """Whether this is a process that a task has forked."""
         self._stops = False
+        """Whether `_end` has stopped the loop."""
         self._ends_soon = False
+        """Whether a call of `_poll_exit` is scheduled."""
         self._wake_scheduled = False
 
     def serve(self) -> None:
@@ -454,6 +460,7 @@ class AsyncioHost:
         registry = self._registry
         if self._stops:
             return
+        # A child that is not leaving gets here only when the node has disconnected.
         if registry.is_done() or not registry.is_leaving:
             self._stops = True
             self._loop.stop()

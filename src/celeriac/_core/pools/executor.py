@@ -152,6 +152,7 @@ class ThreadExecutor:
         self._wake_locked(_WAVE_MAX)
 
     def _wanted_locked(self) -> int:
+        """Return how many more threads to wake: one for each queued job that may start, less those already woken."""
         registry = self._registry
         if registry.is_leaving:
             return 0
@@ -205,6 +206,7 @@ class ThreadExecutor:
             slot.thread.join(max(0.0, until - time.monotonic()))
 
     def _is_done(self, pending: _PendingInterrupt, now: float) -> bool:
+        """Try to deliver an interrupt. Return True if that has worked or its job has ended, and False to try again."""
         slot = pending.slot
         seq = pending.seq
         error = pending.error
@@ -264,8 +266,10 @@ class ThreadExecutor:
             registry.fail(exc, slot.seq)
 
     def _next(self, slot: _Slot, ended: int, *, is_woken: bool) -> JobFrame | None:
-        """Block until the next job, or return None if the thread must exit. `ended` is the previous, already reported
-        job.
+        """Block until the next job, or return None if the thread must exit.
+
+        `ended` is the number of the thread's previous job, whose outcome has been sent, or 0. That job is removed under
+        the same hold of the lock in which the next one is taken. `is_woken` says that `_waking` counts this thread.
         """
         registry = self._registry
         while True:

@@ -116,6 +116,8 @@ def control_frames(
             return
         for frame in reader.feed(data):
             if isinstance(frame, RecallFrame):
+                # The recalled jobs came over the other socket, and may still be unread. They are among its first
+                # `after_bytes` bytes, so those are read first.
                 while (before := jobs_reader.fed_bytes) < frame.after_bytes and receive_jobs():
                     if jobs_reader.fed_bytes == before:
                         time.sleep(_CATCH_UP_POLL_S)  # eventlet lets only one greenlet wait for a socket

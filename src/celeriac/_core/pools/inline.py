@@ -79,11 +79,15 @@ class InlineSelector(selectors.DefaultSelector):
 
         self._child_key: selectors.SelectorKey | None = None
         self._has_skipped = False
+        """Whether the last `select` returned the child's data without looking at the other descriptors."""
         self._is_running = True
+        """Whether the node's loop has further turns."""
         self._is_selecting = False
+        """Whether a thread may be blocked in `select`, and so has to be woken for data in memory."""
         self._is_child_readable = False
         self.is_child_waiting = False
         self._busy_since = 0.0
+        """The monotonic time at which the child last stopped waiting for jobs."""
         self._has_recent_job = threading.Event()
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
@@ -107,7 +111,12 @@ class InlineSelector(selectors.DefaultSelector):
         return ready
 
     def drive(self, turns: Iterator[bool]) -> None:
-        """On the node's thread, take the turns that the child does not, until there are no more."""
+        """On the node's thread, take the turns that the child does not, until there are no more.
+
+        Whichever thread holds `_turn_lock` runs the node's loop. The node's thread looks every `_BUSY_S` whether the
+        child has been busy for that long, and then runs the loop until the child waits again. After `_REST_S` without
+        a new job, it sleeps on `_has_recent_job` instead.
+        """
         self._turns = turns
         self._turn_lock.release()
         while self._is_running:

@@ -188,7 +188,11 @@ class InspectedChild:
         return _decode_stack(answer) if answer else None
 
     def _receive(self, timeout_s: float) -> bytes:
-        """Return the answer to the last request, or nothing if it does not arrive in time."""
+        """Return the answer to the last request, or nothing if it does not arrive in time.
+
+        For each request the child sends an empty line at once, and then a line with the answer. Earlier requests may
+        have timed out, so their answers are read and dropped until `_unanswered` is 0.
+        """
         ends_at = time.monotonic() + timeout_s
         answer = b""
         while self._unanswered and wait_readable([self._sock.fileno()], max(0.0, ends_at - time.monotonic())):
@@ -202,6 +206,9 @@ class InspectedChild:
         return b"" if self._unanswered else answer
 
     def _dump(self) -> str | None:
+        """Signal the child to write all its stacks behind the log areas, and return them once the text stops
+        growing.
+        """
         end = _offset_of(self._areas)
         os.ftruncate(self._fd, end)
         os.lseek(self._fd, end, os.SEEK_SET)  # the child shares this position

@@ -204,6 +204,7 @@ class _ChildConnection:
         self.out = bytearray()
         """Unsent bytes for the data socket. While there are any, the selector watches for writability."""
         self.submitted_bytes = 0
+        """The size of all jobs so far. A recall carries it, so that the child reads those jobs before it answers."""
         self.control_out = bytearray()
         """Unsent bytes for the control socket."""
         self.reader = FrameReader(from_child=True)
@@ -235,6 +236,7 @@ class HostedPool:
         self._connections: dict[int, _ChildConnection] = {}
         self._child_slots: dict[int, _ChildSlots] = {}
         self._children: dict[int, int] = {}
+        """The engine's number of each child, by its index in the spawner. The other dictionaries are by that number."""
         self._child_info: dict[int, ChildInfo] = {}
         """The running and the most recently exited children."""
         self._exited: deque[int] = deque()
@@ -366,6 +368,7 @@ class HostedPool:
                 self.spawner.kill(child_slots.index, SOFT_SIGNAL)
             return
 
+        # The child has a single slot, and gets a signal. A job whose success is only waiting to be sent needs none.
         if seq in self._slot_table.successes(child_slots.first):
             return
         is_fatal = child_slots.facts.kills and how != "soft"
@@ -415,7 +418,7 @@ class HostedPool:
             try:
                 return self._child_slots[child].expand(connection.reader.feed(data))
             except DecodeError:
-                # A task wrote to descriptors not its own.
+                # A task has written to the child's socket, so nothing after that can be decoded.
                 connection.broken = True
                 self.kill(child)
         else:

@@ -126,13 +126,16 @@ class PreforkHost:
         self._leaving = False
         self._pid = os.getpid()
         self._seq = 0
+        """The number of the running job, or 0."""
         self._group: str | None = None
 
         self._part: HeaderResult | None = None
+        """The current job's result for its chord, if the node is to count it. It is sent with the job's outcome."""
         self._part_lock = threading.Lock()
         """Held while `_part` is unsent."""
 
         self._count = 0
+        """The number of jobs that have been reported, for `ChildLimits`."""
         self._meter: ProcessMeter | None = None
         self._waits = BlockedJobs(lambda seq: self._send(WaitingFrame(seq)), lambda seq: self._send(ResumedFrame(seq)))
 
@@ -216,7 +219,8 @@ class PreforkHost:
         result = self._perform(job)
         self._seq = 0
 
-        # This outcome makes the node look at the slot table again, so it will find what the series holds.
+        # This outcome is always sent at once. It makes the node look at the slot table again, where the node then
+        # finds the successes that a following series holds back.
         if self._report(job, result):
             return True
 
@@ -234,7 +238,11 @@ class PreforkHost:
         return False
 
     def _run_series(self, task: str, until: float) -> bool:
-        """Run the next jobs of `task`, until a monotonic time. Return whether the child must exit afterwards."""
+        """Run the next jobs of `task`, until a monotonic time. Return whether the child must exit afterwards.
+
+        A short success with nothing else to report is only noted in the slot table and held back. Any other outcome
+        is sent at once, after the held ones.
+        """
         jobs = self._peek_series(task)
         if not jobs:
             return False

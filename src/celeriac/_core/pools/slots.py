@@ -60,6 +60,7 @@ class SlotRegistry:
         self.busy = 0
         """The number of running jobs that are not blocked."""
         self._waiting: set[int] = set()
+        """The numbers of the running jobs that are blocked on other tasks' results."""
         self._lost: set[int] = set()
         """Jobs that caused this process to exit. They stay in `running` and in the slot table."""
 

@@ -96,6 +96,10 @@ class ProcessLoop:
         """Make the loop asyncio's current one. If the block sets another, that becomes the loop of the process.
 
         If the block `is_empty`, the references to the loop are not counted, which takes seconds on PyPy.
+
+        The block has kept the loop, which makes `is_shared` true, if it has left further references to it or has
+        ended with another loop than the one it was offered. If asyncio was not imported before the block, none was
+        offered.
         """
         self._owner = threading.get_ident()
         if "asyncio" in sys.modules:

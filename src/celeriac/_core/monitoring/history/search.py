@@ -116,6 +116,13 @@ class TaskHistory:
         return replace(page, unreadable=sum(at >= (page.next_before_at or 0.0) for at in unreadable_at))
 
     def _page(self, wanted: RunFilter, matches: Callable[[TaskRun], bool] | None, limit: int) -> RunPage:
+        """Read segments, newest first, until a page is certain or the search has read as much as it may.
+
+        Segments overlap in time, so an unread one may have a newer run than some that were found. The result is
+        complete only from `unread_before_at` on. A page is therefore cut at its `limit`-th run if that is within the
+        complete part, and at `unread_before_at` if the search has to stop earlier. That time is minus infinity after
+        the last segment.
+        """
         found: list[TaskRun] = []
         segments = 0
         scanned = 0
@@ -149,6 +156,8 @@ class TaskHistory:
         count = 2
 
         while True:
+            # `count` segments are read at once. One more key is needed, because it bounds the runs that are still
+            # unread.
             while has_more and len(keys) <= count:
                 scanned = store.scan_sorted((low, high), _KEYS_PER_SCAN, reverse=True)
                 has_more = len(scanned) == _KEYS_PER_SCAN

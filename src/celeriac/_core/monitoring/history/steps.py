@@ -85,6 +85,7 @@ class KnownPlaces:
 
     def __init__(self) -> None:
         self._places: dict[str, WorkflowPlace] = {}
+        """By the group id for the header tasks of a chord, and by the block of sequential ids for a chain."""
 
     def add(self, head: Head, request: RequestFields, place: WorkflowPlace) -> None:
         """Remember the place that a message has given."""
@@ -166,7 +167,12 @@ class _End(NamedTuple):
 
 
 def _end_of(signature: Any) -> _End:
-    """Return what runs last from a signature on."""
+    """Return what runs last from a signature on.
+
+    Each turn of the loop moves towards the end: to the chord body or the last chain step in a node's options, or
+    else to the node's own last part. `group_id` is the outermost group that was entered since the last move of the
+    first kind.
+    """
     group_id = None
     for _ in range(_NESTING_MAX):
         node = signature if isinstance(signature, (Leaf, Chain, Chord, Group)) else node_of(signature)

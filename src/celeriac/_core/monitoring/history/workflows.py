@@ -311,6 +311,11 @@ class WorkflowIndex:
         return MergeResult.MORE if len(keys) == _KEYS_PER_MERGE else MergeResult.DONE
 
     def _update(self, events: dict[bytes, list[StepEvent]], merged: Collection[bytes]) -> None:
+        """Add events to the records under their keys, and delete the `merged` keys in the same transaction.
+
+        A record is not kept once all tasks of its workflow are known to have succeeded. `added` is the resulting
+        change in the number of records.
+        """
         entries: dict[bytes, bytes] = {}
         delete = list(merged)
         added = 0
@@ -344,7 +349,11 @@ class WorkflowIndex:
         return record is not None
 
     def trim(self, now: float, expires_s: float | None, count_max: int | None) -> bool:
-        """Delete one batch of the oldest records beyond the limits, and return whether there may be more."""
+        """Delete one batch of the oldest records beyond the limits, and return whether there may be more.
+
+        Each list loses its expired records. While there are more than `count_max`, unexpired ones go too: closed
+        workflows first, then failed ones, and open ones last.
+        """
         total = self._kv.incr(_TOTAL_KEY, 0, None)
         before_at = now - expires_s if expires_s else 0.0
         excess = 0 if count_max is None else total - count_max

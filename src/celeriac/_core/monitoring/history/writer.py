@@ -51,6 +51,7 @@ class HistoryWriter:
         self._id = os.urandom(6)
         self._unwritten: dict[bytes, bytes] = {}
         self._uncounted = 0
+        """The number of added runs that the store's total does not include yet."""
         self._activity: dict[tuple[int, int], Activity] = {}
         """The totals of the current intervals, by their length and start."""
         self._changed: set[tuple[int, int]] = set()
@@ -123,6 +124,10 @@ class HistoryWriter:
             self._kv.compare_and_set(_TRIM_KEY, self._id, None, None)
 
     def _trim_runs(self, before_at: float, runs_max: int | None) -> bool:
+        """Delete one batch of the oldest segments, and return whether there may be more.
+
+        A segment goes if it has ended by `before_at`, or while there are more than `runs_max` runs.
+        """
         total = self._kv.incr(_TOTAL_KEY, 0, None)
         excess = 0 if runs_max is None else total - runs_max
         span = (key_at(ALL, 0), key_at(ALL, None if excess > 0 else before_at))

@@ -220,6 +220,7 @@ def die_with_parent(parent_pid: int) -> None:
 def _watch_parent(parent_pid: int) -> None:
     while os.getppid() == parent_pid:
         time.sleep(_PARENT_POLL_S)
+    # A process that leads its group kills the whole group, for which 0 stands.
     os.kill(0 if os.getpgrp() == os.getpid() else os.getpid(), signal.SIGKILL)
 
 

@@ -163,6 +163,7 @@ def _listen(events: list[int]) -> None:
 
 
 def _dispatch(carrier: int, frame: FrameType | None) -> None:
+    """Call the handlers of all queued signals. The recursion goes on to the next one even if a handler raises."""
     try:
         signum = _pending.popleft()
     except IndexError:
