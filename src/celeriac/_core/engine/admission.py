@@ -457,19 +457,25 @@ def _admit_or_defer(
     if job.acked or (is_near and has_capacity):
         return True
 
-    # The message is deferred for only a part of its wait, in case another worker can start it sooner.
-    wait_s = max(turn_s, line_s)
+    delay_s = _deferral_s(state, limiter, wait_s=max(turn_s, line_s), position=position)
+    keep_ticket(limiter, job, now_s + delay_s)
+    out.items.append(SettleItem(job.receipt, Release(delay_s)))
+    return False
+
+
+def _deferral_s(state: EngineState, limiter: Limiter, wait_s: float, position: int) -> float:
+    """Return the delay of a message whose turn is expected in `wait_s`, behind `position` others.
+
+    The message is deferred for only a part of its wait, in case another worker can start it sooner. It returns earlier
+    still to notice changed limits, but less often the further back in line it is.
+    """
     is_rare = wait_s > _LONG_WAIT_S or not state.limits.defers_cheaply
     early_s = wait_s / 2
     if not is_rare:
         early_s = min(early_s, max(1.0, wait_s / 5))
     is_known = limiter.limits.is_paused or all(bucket.is_known for bucket in limiter.buckets)
     recheck_s = _RECHECK_S if is_known else _RECHECK_UNKNOWN_S
-    delay_s = max(_DEFER_MIN_S, min(early_s, max(recheck_s, position / _RECHECKS_PER_S)))
-
-    keep_ticket(limiter, job, now_s + delay_s)
-    out.items.append(SettleItem(job.receipt, Release(delay_s)))
-    return False
+    return max(_DEFER_MIN_S, min(early_s, max(recheck_s, position / _RECHECKS_PER_S)))
 
 
 def keep_ticket(limiter: Limiter, job: InFlightJob, due_at: float) -> None:

@@ -205,7 +205,7 @@ def _accept(state: EngineState, arrival: Arrival, release_at: float, now: Now, o
             # A durable task may have begun in an earlier delivery, which only its journal shows.
             may_have_begun = task is not None and task.is_durable
             if not may_have_begun:
-                _end(state, arrival, head, task, final, now, out)
+                _end_without_run(state, arrival, head, task, final, now, out)
                 return None
 
     if task is None:
@@ -291,7 +291,7 @@ def _learn_once(state: EngineState, pool: PoolState, once_count: int, arrival_co
                 job.release_at += state.policy.reserve_s
 
 
-def _end(
+def _end_without_run(
     state: EngineState,
     arrival: Arrival,
     head: Head,
@@ -345,7 +345,7 @@ def _unknown(state: EngineState, arrival: Arrival, head: Head, now: Now, out: St
     shown_name = name if len(name) <= _NAME_CHARS_MAX else f"{name[:_NAME_CHARS_MAX]}..."
     if state.policy.task_unknown == "fail":
         final = FinalState(FAILURE, "NotRegistered", (name,), discard_reason="unregistered")
-        _end(state, arrival, head, TaskPolicy(name), final, now, out)
+        _end_without_run(state, arrival, head, TaskPolicy(name), final, now, out)
     else:
         reason = f"no task {shown_name!r} is registered in this worker"
         out.items.append(SettleItem(arrival.delivery.receipt, Bury(reason, parked=True), head=head))

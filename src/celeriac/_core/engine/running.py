@@ -346,7 +346,7 @@ def fire_alarms(state: EngineState, now: Now, out: StepOutput) -> None:
             continue
 
         if alarm.kind == END:
-            _end(state, child, now, out)
+            _kill_if_empty(state, child, now, out)
         elif alarm.kind == SPARE:
             retire_spare(state, child, now, out)
         elif alarm.seq not in child.in_flight:
@@ -395,7 +395,7 @@ def _drop_stale_alarms(state: EngineState) -> None:
     state.alarms = live_alarms
 
 
-def _end(state: EngineState, child: ChildState, now: Now, out: StepOutput) -> None:
+def _kill_if_empty(state: EngineState, child: ChildState, now: Now, out: StepOutput) -> None:
     """Kill a child that should have exited by now, or look again later if it still has jobs."""
     if child.in_flight:
         # The child exits when its jobs finish, and their own limits bound that.

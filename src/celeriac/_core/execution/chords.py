@@ -280,7 +280,9 @@ def revocation_of_body(revoked_owners: Iterable[str], skipped: Iterable[Any]) ->
 def _raise_if_body_is_revoked(entries: Iterable[HeaderEntry]) -> None:
     errors = [entry.value for entry in entries if entry.state != states.SUCCESS]
     revocations = [error.args for error in errors if isinstance(error, TaskRevokedError)]
-    if owners := {owner for args in revocations if args[:1] == (_BODY_REVOKED,) for owner in args[1:]}:
+    # The arguments of an error from `revocation_of_body` are `_BODY_REVOKED` and the ids of the revoked calls.
+    owners = {owner for args in revocations if args[:1] == (_BODY_REVOKED,) for owner in args[1:]}
+    if owners:
         raise _BodyRevoked(*owners)
 
 

@@ -322,12 +322,12 @@ async def run_in_thread(call: Callable[[T], R], given: T) -> R:
 
     loop = asyncio.get_running_loop()
     over: asyncio.Future[None] = loop.create_future()
-    ends: list[R] = []
+    results: list[R] = []
     errors: list[BaseException] = []
 
     def target() -> None:
         try:
-            ends.append(call(given))
+            results.append(call(given))
         except BaseException as error:  # noqa: BLE001 - re-raised in the caller
             errors.append(error)
         with suppress(RuntimeError):  # the loop is closed, so the caller is gone
@@ -340,7 +340,7 @@ async def run_in_thread(call: Callable[[T], R], given: T) -> R:
 
     if errors:
         raise errors[0]
-    return ends[0]
+    return results[0]
 
 
 def _with_locals(run_coroutine: Callable[..., Any], coroutine: Coroutine[Any, Any, Any]) -> Any:
@@ -358,12 +358,12 @@ def _may_wait_for_preload_loop() -> bool:
 
 def call_on_new_thread(call: Callable[[], Any]) -> Any:
     """Return ``call()``, made in the caller's context on a thread of its own, where no event loop is running."""
-    ends: list[Any] = []
+    results: list[Any] = []
     errors: list[BaseException] = []
 
     def target() -> None:
         try:
-            ends.append(call())
+            results.append(call())
         except BaseException as error:  # noqa: BLE001 - re-raised in the caller
             errors.append(error)
 
@@ -374,4 +374,4 @@ def call_on_new_thread(call: Callable[[], Any]) -> Any:
 
     if errors:
         raise errors[0]
-    return ends[0]
+    return results[0]

@@ -95,7 +95,7 @@ def _raising_line(error: BaseException, task_module: str) -> str:
     example is ``shop/tasks.py:42``.
     """
     best = ""
-    is_application = False
+    has_application_line = False
     for frame, number in walk_tb(error.__traceback__):
         path = frame.f_code.co_filename
         module = str(frame.f_globals.get("__name__"))
@@ -103,14 +103,14 @@ def _raising_line(error: BaseException, task_module: str) -> str:
         if package in _OWN_PACKAGES or path.startswith("<"):
             continue
 
-        is_own = package == task_module.partition(".")[0] or not _is_library(path)
+        is_in_application = package == task_module.partition(".")[0] or not _is_library(path)
         # The frames come outermost first. A later one replaces `best`, but a library's never replaces the
         # application's.
-        if is_own or not is_application:
+        if is_in_application or not has_application_line:
             parts = path.split(os.sep)  # noqa: PTH206
             depth = module.count(".") + 1 + (parts[-1] == "__init__.py")
             best = f"{'/'.join(parts[-depth:])}:{number}"
-            is_application = is_own
+            has_application_line = is_in_application
     return best
 
 

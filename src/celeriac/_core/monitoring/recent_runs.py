@@ -105,8 +105,10 @@ class RecentRuns:
         """Add the runs since the last call, and return the periods of the latest runs by task, oldest first."""
         for task, counts in new.items():
             periods = self._periods.setdefault(task, deque())
-            if counts.retries and (before := sum(periods, RunCounts())).is_storm and before.has_recovered(now):
-                periods.clear()  # or this retry would bring the storm back
+            if counts.retries:
+                before = sum(periods, RunCounts())
+                if before.is_storm and before.has_recovered(now):
+                    periods.clear()  # or this retry would bring the storm back
             periods.append(counts)
         for periods in self._periods.values():
             runs = sum(each.runs for each in periods)

@@ -28,7 +28,7 @@ class ThreadsHost:
         self._channel = self._connect(sockets)
         self._registry = SlotRegistry(self._channel, slot_range, limits, self._waits)
         self._executor = ThreadExecutor(self._channel, self._registry, make_runner, slot_range.slots)
-        self._is_short = False
+        self._wakes_more_soon = False
         """True if more threads are to be woken in a moment."""
 
     def _connect(self, sockets: Sockets) -> NodeChannel:
@@ -47,7 +47,7 @@ class ThreadsHost:
 
         wait = channel.waiter(channel.data)
         while self._take():
-            wait_s = WAKE_INTERVAL_S if self._is_short else _WAIT_S
+            wait_s = WAKE_INTERVAL_S if self._wakes_more_soon else _WAIT_S
             wait(wait_s)
 
         self.recall(None)
@@ -109,7 +109,7 @@ class ThreadsHost:
             jobs = self._channel.receive()
             if jobs:
                 self._executor.waiting.extend(jobs)
-            self._is_short = self._executor.wake_some_locked()
+            self._wakes_more_soon = self._executor.wake_some_locked()
             return jobs is not None and not self._registry.is_leaving
 
     def _waits(self, seq: int, waits: bool) -> None:

@@ -131,15 +131,20 @@ class TaskHistory:
             segments = segments + 1
             scanned = scanned + len(runs)
 
-            is_spent = segments >= SCANNED_SEGMENTS_MAX or scanned >= SCANNED_RUNS_MAX
+            has_read_enough = segments >= SCANNED_SEGMENTS_MAX or scanned >= SCANNED_RUNS_MAX
             # A page must end before its start, or the next search would read the same segments again.
-            is_spent = is_spent and unread_before_at < (wanted.before_at or math.inf)
-            if len(found) >= limit or is_spent:
-                found.sort(key=_END_TIME, reverse=True)
-                cut_at = found[limit - 1].ended_at if len(found) >= limit else -math.inf
-                if unread_before_at > -math.inf and (cut_at >= unread_before_at or is_spent):
-                    cut_at = max(cut_at, unread_before_at)
-                    return RunPage([run for run in found if run.ended_at >= cut_at], cut_at)
+            must_stop = has_read_enough and unread_before_at < (wanted.before_at or math.inf)
+            is_full = len(found) >= limit
+            if not (is_full or must_stop):
+                continue
+
+            found.sort(key=_END_TIME, reverse=True)
+            cut_at = found[limit - 1].ended_at if is_full else -math.inf
+            has_unread_segments = unread_before_at > -math.inf
+            is_certain = cut_at >= unread_before_at
+            if has_unread_segments and (is_certain or must_stop):
+                cut_at = max(cut_at, unread_before_at)
+                return RunPage([run for run in found if run.ended_at >= cut_at], cut_at)
 
         return _last_page(found, limit)
 
@@ -186,7 +191,7 @@ class TaskHistory:
         suffixes = {
             suffix_of(key)
             for term in set(map(id_term, wanted))
-            for key in store.scan_sorted((key_at(term, 0), key_at(term, None)), _SEGMENTS_PER_ID_MAX, True)
+            for key in store.scan_sorted((key_at(term, 0), key_at(term, None)), _SEGMENTS_PER_ID_MAX, reverse=True)
         }
 
         runs = (run for segment in _read_segments(store, list(suffixes)) for run in segment)
@@ -208,7 +213,7 @@ class TaskHistory:
             raise ValueError(f"step_s={step_s} must be one of {', '.join(map(str, ACTIVITY_KEPT_S))}")
         store = self.store()
         term = activity_term(step_s)
-        keys = store.scan_sorted((key_at(term, since_at), key_at(term, None)), _ACTIVITY_ROWS_MAX, True)
+        keys = store.scan_sorted((key_at(term, since_at), key_at(term, None)), _ACTIVITY_ROWS_MAX, reverse=True)
         found: dict[int, Activity] = {}
         for value in store.read_sorted(keys):
             with suppress(msgspec.DecodeError):  # deleted meanwhile, or damaged

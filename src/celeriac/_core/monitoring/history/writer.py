@@ -66,7 +66,9 @@ class HistoryWriter:
                 self._unwritten |= encode_segment(segment)
                 self._uncounted += len(segment)
                 runtime_s = sum(filter(None, [run.runtime_s for run in segment]))
-                activity = Activity({name: {state: len(segment)}}, {name: runtime_s}, {}, {queue: len(segment)})
+                activity = Activity(
+                    runs={name: {state: len(segment)}}, runtime_s={name: runtime_s}, runs_by_queue={queue: len(segment)}
+                )
                 self.add_activity(segment[-1].ended_at, activity)
 
     def add_events(self, events: Sequence[StepEvent]) -> None:
@@ -136,7 +138,9 @@ class HistoryWriter:
 
         if excess > 0 and len(keys) < _TRIM_SEGMENTS:
             # These are all segments, so the counter can be corrected, in case someone has emptied the history.
-            excess += self._kv.incr(_TOTAL_KEY, min(0, sum(head.count for head in heads) - total), None) - total
+            correction = min(0, sum(head.count for head in heads) - total)
+            corrected_total = self._kv.incr(_TOTAL_KEY, correction, None)
+            excess += corrected_total - total
 
         delete: list[bytes] = []
         segments = 0
