@@ -126,6 +126,7 @@ def _is_limited(job: InFlightJob) -> bool:
 
 
 def _is_resuming(state: EngineState, job: InFlightJob) -> bool:
+    """Return whether the state store must first be asked if the job's durable task has kept its places."""
     return may_have_places(job) and not job.is_only_compared and job.task.name not in state.limits.paused
 
 
@@ -204,7 +205,7 @@ def _accept(state: EngineState, arrival: Arrival, release_at: float, now: Now, o
             # A durable task may have begun in an earlier delivery, which only its journal shows.
             may_have_begun = task is not None and task.is_durable
             if not may_have_begun:
-                _end(state, arrival, head, task, final, now, out)
+                _end_without_run(state, arrival, head, task, final, now, out)
                 return None
 
     if task is None:
@@ -269,6 +270,7 @@ def _moves_into_order(state: EngineState, delivery: Delivery, rule: LaneRule, ou
 
 
 def _learn_once_mixed(state: EngineState, pool: PoolState, first_seq: int) -> None:
+    """Like `_learn_once`, for one of several pools. Only the arrivals for this pool count."""
     new_jobs = [job for job in pool.backlog if job.seq >= first_seq]
     once_count = sum(job.needs_idle_slot for job in new_jobs if not job.is_plain)
     if once_count or (new_jobs and pool.once_share):
@@ -289,7 +291,7 @@ def _learn_once(state: EngineState, pool: PoolState, once_count: int, arrival_co
                 job.release_at += state.policy.reserve_s
 
 
-def _end(
+def _end_without_run(
     state: EngineState,
     arrival: Arrival,
     head: Head,
@@ -298,7 +300,11 @@ def _end(
     now: Now,
     out: StepOutput,
 ) -> None:
-    """Give a message a final state without running it."""
+    """Give a message a final state without running it.
+
+    A child has to run the failure path if other tasks depend on this one, if a feature has to learn of its end, or if
+    result records describe the call. Otherwise the node settles the message by itself.
+    """
     affects_others = head.linked or is_watched(arrival.delivery.message)
     if affects_others:
         needs_child = True
@@ -339,7 +345,7 @@ def _unknown(state: EngineState, arrival: Arrival, head: Head, now: Now, out: St
     shown_name = name if len(name) <= _NAME_CHARS_MAX else f"{name[:_NAME_CHARS_MAX]}..."
     if state.policy.task_unknown == "fail":
         final = FinalState(FAILURE, "NotRegistered", (name,), discard_reason="unregistered")
-        _end(state, arrival, head, TaskPolicy(name), final, now, out)
+        _end_without_run(state, arrival, head, TaskPolicy(name), final, now, out)
     else:
         reason = f"no task {shown_name!r} is registered in this worker"
         out.items.append(SettleItem(arrival.delivery.receipt, Bury(reason, parked=True), head=head))

@@ -69,6 +69,8 @@ class RunCounts(Struct, frozen=True, array_like=True):
         """Return whether the other workers have meanwhile completed too many runs for that to be luck."""
         if others.errors > _HEALTHY_SHARE * others.runs:
             return False
+        # If the workers were alike, a run would complete with the chance that this worker's runs suggest (Laplace's
+        # rule of succession). The power is then the chance of as many completions in a row as the others have had.
         completion_chance = (max(0, self.runs - self.errors) + 1) / (self.runs + 2)
         return completion_chance ** (others.runs - others.errors) < _CHANCE_MAX
 
@@ -87,6 +89,7 @@ def _condensed(periods: Sequence[RunCounts]) -> list[RunCounts]:
     later_runs = sum(each.runs for each in periods)
     for each in periods:
         later_runs -= each.runs
+        # Periods are merged if the numbers of runs after them have the same number of binary digits.
         rank = later_runs.bit_length()
         merged[rank] = merged.get(rank, RunCounts()) + each
     return list(merged.values())
@@ -102,8 +105,10 @@ class RecentRuns:
         """Add the runs since the last call, and return the periods of the latest runs by task, oldest first."""
         for task, counts in new.items():
             periods = self._periods.setdefault(task, deque())
-            if counts.retries and (before := sum(periods, RunCounts())).is_storm and before.has_recovered(now):
-                periods.clear()  # or this retry would bring the storm back
+            if counts.retries:
+                before = sum(periods, RunCounts())
+                if before.is_storm and before.has_recovered(now):
+                    periods.clear()  # or this retry would bring the storm back
             periods.append(counts)
         for periods in self._periods.values():
             runs = sum(each.runs for each in periods)

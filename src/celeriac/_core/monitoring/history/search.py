@@ -116,6 +116,13 @@ class TaskHistory:
         return replace(page, unreadable=sum(at >= (page.next_before_at or 0.0) for at in unreadable_at))
 
     def _page(self, wanted: RunFilter, matches: Callable[[TaskRun], bool] | None, limit: int) -> RunPage:
+        """Read segments, newest first, until a page is certain or the search has read as much as it may.
+
+        Segments overlap in time, so an unread one may have a newer run than some that were found. The result is
+        complete only from `unread_before_at` on. A page is therefore cut at its `limit`-th run if that is within the
+        complete part, and at `unread_before_at` if the search has to stop earlier. That time is minus infinity after
+        the last segment.
+        """
         found: list[TaskRun] = []
         segments = 0
         scanned = 0
@@ -124,15 +131,20 @@ class TaskHistory:
             segments = segments + 1
             scanned = scanned + len(runs)
 
-            is_spent = segments >= SCANNED_SEGMENTS_MAX or scanned >= SCANNED_RUNS_MAX
+            has_read_enough = segments >= SCANNED_SEGMENTS_MAX or scanned >= SCANNED_RUNS_MAX
             # A page must end before its start, or the next search would read the same segments again.
-            is_spent = is_spent and unread_before_at < (wanted.before_at or math.inf)
-            if len(found) >= limit or is_spent:
-                found.sort(key=_END_TIME, reverse=True)
-                cut_at = found[limit - 1].ended_at if len(found) >= limit else -math.inf
-                if unread_before_at > -math.inf and (cut_at >= unread_before_at or is_spent):
-                    cut_at = max(cut_at, unread_before_at)
-                    return RunPage([run for run in found if run.ended_at >= cut_at], cut_at)
+            must_stop = has_read_enough and unread_before_at < (wanted.before_at or math.inf)
+            is_full = len(found) >= limit
+            if not (is_full or must_stop):
+                continue
+
+            found.sort(key=_END_TIME, reverse=True)
+            cut_at = found[limit - 1].ended_at if is_full else -math.inf
+            has_unread_segments = unread_before_at > -math.inf
+            is_certain = cut_at >= unread_before_at
+            if has_unread_segments and (is_certain or must_stop):
+                cut_at = max(cut_at, unread_before_at)
+                return RunPage([run for run in found if run.ended_at >= cut_at], cut_at)
 
         return _last_page(found, limit)
 
@@ -149,6 +161,8 @@ class TaskHistory:
         count = 2
 
         while True:
+            # `count` segments are read at once. One more key is needed, because it bounds the runs that are still
+            # unread.
             while has_more and len(keys) <= count:
                 scanned = store.scan_sorted((low, high), _KEYS_PER_SCAN, reverse=True)
                 has_more = len(scanned) == _KEYS_PER_SCAN
@@ -177,7 +191,7 @@ class TaskHistory:
         suffixes = {
             suffix_of(key)
             for term in set(map(id_term, wanted))
-            for key in store.scan_sorted((key_at(term, 0), key_at(term, None)), _SEGMENTS_PER_ID_MAX, True)
+            for key in store.scan_sorted((key_at(term, 0), key_at(term, None)), _SEGMENTS_PER_ID_MAX, reverse=True)
         }
 
         runs = (run for segment in _read_segments(store, list(suffixes)) for run in segment)
@@ -199,7 +213,7 @@ class TaskHistory:
             raise ValueError(f"step_s={step_s} must be one of {', '.join(map(str, ACTIVITY_KEPT_S))}")
         store = self.store()
         term = activity_term(step_s)
-        keys = store.scan_sorted((key_at(term, since_at), key_at(term, None)), _ACTIVITY_ROWS_MAX, True)
+        keys = store.scan_sorted((key_at(term, since_at), key_at(term, None)), _ACTIVITY_ROWS_MAX, reverse=True)
         found: dict[int, Activity] = {}
         for value in store.read_sorted(keys):
             with suppress(msgspec.DecodeError):  # deleted meanwhile, or damaged

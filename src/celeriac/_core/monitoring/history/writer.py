@@ -51,6 +51,7 @@ class HistoryWriter:
         self._id = os.urandom(6)
         self._unwritten: dict[bytes, bytes] = {}
         self._uncounted = 0
+        """The number of added runs that the store's total does not include yet."""
         self._activity: dict[tuple[int, int], Activity] = {}
         """The totals of the current intervals, by their length and start."""
         self._changed: set[tuple[int, int]] = set()
@@ -65,7 +66,9 @@ class HistoryWriter:
                 self._unwritten |= encode_segment(segment)
                 self._uncounted += len(segment)
                 runtime_s = sum(filter(None, [run.runtime_s for run in segment]))
-                activity = Activity({name: {state: len(segment)}}, {name: runtime_s}, {}, {queue: len(segment)})
+                activity = Activity(
+                    runs={name: {state: len(segment)}}, runtime_s={name: runtime_s}, runs_by_queue={queue: len(segment)}
+                )
                 self.add_activity(segment[-1].ended_at, activity)
 
     def add_events(self, events: Sequence[StepEvent]) -> None:
@@ -123,6 +126,10 @@ class HistoryWriter:
             self._kv.compare_and_set(_TRIM_KEY, self._id, None, None)
 
     def _trim_runs(self, before_at: float, runs_max: int | None) -> bool:
+        """Delete one batch of the oldest segments, and return whether there may be more.
+
+        A segment goes if it has ended by `before_at`, or while there are more than `runs_max` runs.
+        """
         total = self._kv.incr(_TOTAL_KEY, 0, None)
         excess = 0 if runs_max is None else total - runs_max
         span = (key_at(ALL, 0), key_at(ALL, None if excess > 0 else before_at))
@@ -131,7 +138,9 @@ class HistoryWriter:
 
         if excess > 0 and len(keys) < _TRIM_SEGMENTS:
             # These are all segments, so the counter can be corrected, in case someone has emptied the history.
-            excess += self._kv.incr(_TOTAL_KEY, min(0, sum(head.count for head in heads) - total), None) - total
+            correction = min(0, sum(head.count for head in heads) - total)
+            corrected_total = self._kv.incr(_TOTAL_KEY, correction, None)
+            excess += corrected_total - total
 
         delete: list[bytes] = []
         segments = 0
