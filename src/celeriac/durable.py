@@ -323,7 +323,10 @@ def _parts_of(name: str | Step) -> tuple[str, Mapping[str, Any]]:
 
 
 def _current(name: object, blocking_call: str = "") -> DurableRun:
-    """Check a durable call, and return its run."""
+    """Check a durable call, and return its run.
+
+    `blocking_call` is the name of the calling function if that blocks, and so must be refused on an event loop.
+    """
     run = get_current_run()
     if run is None or not run.task._celeriac.is_durable or not isinstance(run.durable, DurableRun):
         caller = "no task is running in this thread" if run is None else f"task {run.task.name} lacks durable=True"

@@ -54,10 +54,14 @@ class _PendingSend:
         self.future = future
         self.buffer = buffer
         self.error: BaseException | None = None
+        """The error for the sender, once no retry is left."""
         self.will_retry = False
         self.retry = 0
+        """The number of retries that have been scheduled."""
         self.began_at = 0.0
+        """The monotonic time of its submission to the thread, from which its timeout counts."""
         self.due_at = 0.0
+        """The monotonic time of its next retry, if `will_retry` is set."""
 
     def fail(self, error: BaseException, now: float) -> None:
         """Record a failed attempt, and either schedule a retry or keep the error for the sender."""
@@ -68,7 +72,7 @@ class _PendingSend:
             self.retry += 1
             self.will_retry = self.due_at - self.began_at <= retries.timeout_s * RETRY_CUTOFF_FRACTION
         self.error = None if self.will_retry else copy_error(error)
-        if isinstance(self.error, BrokerUnavailable):  # its text has the cause
+        if isinstance(self.error, BrokerUnavailable):  # the error's text already names its cause
             self.error.__cause__ = None
 
 
@@ -109,6 +113,8 @@ class _LoopBuffer:
         try:
             await waiting
         except asyncio.CancelledError:
+            # Either the sender was cancelled while it waited, or it had been admitted and was cancelled before it
+            # resumed.
             if waiting.cancelled():
                 with suppress(ValueError):  # `_admit` has already skipped and removed it
                     self._queue.remove(waiting)
@@ -274,7 +280,8 @@ class AsyncProducer:
                 pending.fail(error, now)
             return
 
-        # The broker has stored the others, and names the refused messages by their index in the whole batch.
+        # The broker has refused some messages and stored the others. It names the refused ones by their index in the
+        # whole batch, in which each send has the range from `begin` to `end`.
         if isinstance(error, BrokerRejected) and error.refused is not None:
             end = 0
             for pending in sends:

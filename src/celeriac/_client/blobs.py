@@ -86,6 +86,7 @@ class BlobOffloader:
         self._keep_s = max(1, math.ceil(keep_s))
         self._clock = clock
         self._opened: tuple[int, BlobStore] | None = None
+        """The id of the process that has opened the store, and the store. A forked child opens its own."""
 
     def _store(self) -> BlobStore:
         if self._opened is not None:
@@ -108,7 +109,8 @@ class BlobOffloader:
         if len(message.body) < self._bytes_min or message.content_type == BLOB or b'"task"' not in message.headers:
             return message
         wait_s = 0.0 if message.eta_at is None else max(0.0, message.eta_at - self._clock.wall())
-        # Round up to a power of two, so that calls with many different delays share few blobs.
+        # The blob has to outlast the delay of its message by the usual lifetime. The lifetime is part of the blob's
+        # key, so its factor is rounded up to a power of two: calls with many different delays then share few blobs.
         keep_s = self._keep_s * 2 ** math.ceil(math.log2(1 + wait_s / self._keep_s))
         body = self._put(message.body, message.content_type, message.content_encoding, keep_s)
         return replace(message, body=body, content_type=BLOB, content_encoding="utf-8")

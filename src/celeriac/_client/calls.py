@@ -112,6 +112,7 @@ def make_call(
         shield.mine.enter()
 
     try:
+        # A map, and a call with `route_name`, take their route from another task.
         if defaults.task in MAP_TASKS:
             options = map_options(app, defaults.task, kwargs, options)
         elif options and options.get("route_name"):
@@ -158,7 +159,10 @@ def make_call(
 
 
 def _with_send_time(call: Call, now: float) -> Call:
-    """Give a new call the time of sending, because its sender may have used the id before, and have revoked it."""
+    """Give a new call with a chosen id the time of sending.
+
+    Its sender may have used and revoked that id before, and the time tells this call from the earlier one.
+    """
     is_new = not (call.cancel_scope or call.retries or call.replaced_task_nesting or is_derived(call.id))
     return replace(call, cancel_scope=CancelScope(now).encode()) if is_new else call
 
@@ -283,6 +287,10 @@ def make_follow_ups(
 
     This is one message, unless a custom `apply_async` or `send_task` sends a different number. Raises the errors of
     those methods.
+
+    There are three cases. A plain call is encoded directly. A call that is eager or needs more preparation, and passes
+    no custom method, goes through `make_message`. Otherwise the custom method is called inside a batch that collects
+    its messages instead of publishing them. A call that names another broker counts as the last case.
     """
     task = app.tasks.get(name)
     run = get_current_run()

@@ -57,6 +57,7 @@ def check_added_options(task: TaskLike) -> None:
 
 
 def _passed_value(task: TaskLike, name: str) -> Any:
+    """Return the plain value that the decorator was given for an option, or None if the instance has replaced it."""
     value = vars(type(task)).get("__task_options__", {}).get(name)
     if name not in vars(task) and is_plain_data(value):
         return value
@@ -64,6 +65,7 @@ def _passed_value(task: TaskLike, name: str) -> Any:
 
 
 def _error_of(task: TaskLike, name: str, value: Any) -> Exception | None:
+    """Return the error for an invalid value of an option, or for a missing option that it needs, or else None."""
     option = OPTIONS[name]
     if not option.kind:
         return None

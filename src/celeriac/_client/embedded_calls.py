@@ -35,6 +35,7 @@ def dump_workflow(app: AppLike, workflow: Node) -> Node:
     """Return a workflow with the arguments of its later steps dumped. Raises EncodeError if one would not arrive equal."""
     if not _needs_preparing(app, (workflow,)):
         return workflow
+    # The later steps are embedded in the message of the first task, so its serializer carries them.
     first = workflow
     while parts := parts_of(first):
         first = parts[0]
@@ -84,6 +85,7 @@ def _needs_preparing(app: AppLike, nodes: Sequence[Any]) -> bool:
     """Return whether a task in these workflows may have arguments to dump or to check."""
     names = set()
     pending = [*nodes]
+    # The list grows during the loop, which therefore also visits the parts and callbacks of each node.
     for node in pending:
         if isinstance(node, Leaf):
             names.add(node.task)
@@ -94,7 +96,10 @@ def _needs_preparing(app: AppLike, nodes: Sequence[Any]) -> bool:
 
 
 def _with_dumped_links(app: AppLike, call: Call) -> Call:
-    """A link that is a plain mapping comes from a message, so it has been dumped."""
+    """Return a call with the arguments of its callbacks dumped.
+
+    A callback that is a plain mapping comes from a message, so it has been dumped already and is left as it is.
+    """
     callbacks = [getattr(link, "node", link) for link in call.callbacks or ()]
     errbacks = [getattr(link, "node", link) for link in call.errbacks or ()]
     if not _needs_preparing(app, callbacks + errbacks):
@@ -115,7 +120,11 @@ class _Embedded:
         self._carrier = carrier
 
     def dump(self, node: Node, *, follows: bool = True) -> Node:
-        """`follows` says whether the node is sent later, with a result before its arguments."""
+        """Return a node with the arguments of its later tasks dumped.
+
+        `follows` says whether the node itself is sent later, with a result before its arguments. If not, the arguments
+        of its first tasks are left for their own sending to dump.
+        """
         if isinstance(node, Leaf):
             return self._with_links(self._dump_leaf(node, leading=1) if follows else node)
         if isinstance(node, Group):
@@ -138,6 +147,7 @@ class _Embedded:
         return replace(leaf, links=links, errlinks=tuple(map(self.dump_errback, leaf.errlinks)))
 
     def _dump_leaf(self, leaf: Leaf, leading: int) -> Leaf:
+        """Return a task with its arguments dumped. `leading` is the number of values that a worker puts before them."""
         if leaf.task in MAP_TASKS:
             return replace(leaf, kwargs=_dump_map(self._app, leaf.task, leaf.kwargs, _serializer_of(self._app, leaf)))
 
@@ -182,6 +192,8 @@ def _dump_map(app: AppLike, map_name: str, kwargs: Mapping[str, Any], serializer
             internals.require_unshifted_types([*args, *(signature.get("args") or ())], signature.get("kwargs") or {})
 
     dumped = [models.dump_arguments(args, {}, serializer)[0] for args in calls]
+    # An item's values will be put before the signature's own arguments. Placeholders keep those at their final
+    # positions.
     unknown = [] if signature.get("immutable") else [None] * len(calls[0])
     own_args, own_kwargs = models.dump_arguments(
         [*unknown, *(signature.get("args") or ())], signature.get("kwargs") or {}, serializer

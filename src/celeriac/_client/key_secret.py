@@ -62,7 +62,7 @@ def _make_reader(conf: Settings) -> Callable[[], bytes]:
         return cache(partial(_derived_from, digest_key))
     if conf["encryption_keys"]:
         return cache(partial(_read_secret, conf))
-    return bytes
+    return bytes  # calling it returns the empty secret
 
 
 def _read_secret(conf: Settings) -> bytes:
@@ -84,12 +84,13 @@ def _read_secret(conf: Settings) -> bytes:
 
 def _shared_secret(store: AtomicKvStore, keys: Sequence[str | bytes]) -> bytes:
     """Return the secret that one of the keys decrypts, or else a new one. Store a copy for each key that has none."""
+    # By the name of its copy in the store, the cipher of each key. The name has a hash of the key.
     ciphers = {
         _COPY_KEY + _derived_from(key, purpose=b"celeriac name").hex(): EncryptedSerializer([key]) for key in keys
     }
     readable: dict[str, bytes] = {}
     for name, copy in zip(ciphers, store.get_many(list(ciphers)), strict=True):
-        with suppress(DecodeError):  # it is written again
+        with suppress(DecodeError):  # a copy that cannot be decrypted is written again below
             if copy is not None:
                 readable[name] = bytes.fromhex(ciphers[name].loads(copy))
     secret = next(iter(readable.values()), _derived_from(keys[0]))

@@ -74,8 +74,15 @@ def with_lane(app: AppLike, policy: TaskPolicy, call: Call, options: Mapping[str
 
 
 def with_retry_lane(policy: TaskPolicy, call: Call, lane: str) -> Call:
-    """Return the retry of a message from `lane`. An ordered one stays there, whatever its arguments are now."""
-    if is_kept_lane(lane):  # only the node puts a message there
+    """Return the retry of a message from `lane`, in the lane that the retry belongs to.
+
+    - An ordered call stays in its lane, whatever its arguments are now.
+    - A task that declares a key gets the lane of its present arguments.
+    - A call that was sent with `fair_key` stays in its lane.
+    - Any other call gets the lane of its limits, or else stays where it was.
+    """
+    # Only the node moves a message to a kept lane. The header still has the lane that its sender chose.
+    if is_kept_lane(lane):
         lane = str(call.headers.get(LANE_HEADER, ""))
     call = _with_limit_lane(policy, call)
     if not lane.startswith(ORDER):
@@ -117,12 +124,18 @@ def scheduled_as_served(call: Call) -> Call:
 
 def without_secret(policy: TaskPolicy) -> TaskPolicy:
     """Return the policy for a call that is not sent, and so must not need the store that has the secret of digests."""
+    # Calling `bytes` returns the empty secret.
     lane = None if policy.lane is None else replace(policy.lane, read_secret=bytes)
     limits = None if policy.limits is None else replace(policy.limits, read_secret=bytes)
     return replace(policy, lane=lane, limits=limits)
 
 
 def _lane_of_key(policy: TaskPolicy, option: str, key: object, secret: bytes) -> str:
+    """Return the lane for the value of the call option `order_key` or `fair_key`.
+
+    A value that is not a mapping gets the names of the task's own key, so that it gives the same lane as equal
+    arguments.
+    """
     if not isinstance(key, Mapping):
         names = ("key",) if policy.lane is None else policy.lane.names
         values = key if len(names) > 1 and isinstance(key, (list, tuple)) else (key,)

@@ -91,7 +91,7 @@ def _with_hidden_keys(limits: TaskLimits, serializer: str | None, conf: Settings
 
 
 def _task_rate(option: Callable[[str], Any], conf: Settings | None) -> object:
-    _parsed(option, "rate_limit", rate_interval_s)
+    _parsed(option, "rate_limit", rate_interval_s)  # only to raise for an invalid value
     if conf is None:
         return option("rate_limit")
     if conf["worker_disable_rate_limits"]:
@@ -152,6 +152,7 @@ def make_lane_rule(
 
     if not any(keys.values()):
         return None
+    # Calling `bytes` returns the empty secret.
     read_secret = bytes if conf is None else secret_reader(conf)
     if keys["fair_by"]:
         return LaneRule(keys["fair_by"], is_ordered=False, read_secret=read_secret)
@@ -177,6 +178,8 @@ def make_stats_split(
         return by
 
     is_hidden = _is_hidden(by, hidden_by_settings(conf, option("serializer")))
+    # Statistics store the values of the key. If those must not be shown, a split that is only implied by `fair_by` is
+    # left out, and one that `stats_by` asks for is an error.
     if name == "fair_by":
         if is_hidden or has_key_secret(conf):
             return ()

@@ -229,7 +229,8 @@ class ResultListener:
             oldest = [waiting[0] for waiting in self._subscriptions.values()]
         for subscription in oldest:
             subscription.quiet_waits += 1
-        # The first of the waits may have been nearly over.
+        # A subscription may have been added when its first wait was nearly over, so only the second shows a stall.
+        # Comparing for equality reports each stall once.
         if stalled := frozenset(subscription.id for subscription in oldest if subscription.quiet_waits == 2):
             self._on_stall(stalled)
 

@@ -87,6 +87,7 @@ def inherited_options(app: AppLike, kwargs: Mapping[str, Any]) -> dict[str, Any]
     options = {name: value for name in _INHERITED if (value := explicit_option(task, name)) is not None}
     items = kwargs.get("it")
     if not is_expanded and isinstance(items, _ARRAYS):
+        # All items run in one task, so its time limits are those of one item times their number.
         options |= {name: limit_s * len(items) for name in _TIME_LIMITS if (limit_s := explicit_option(task, name))}
 
     lane = task._celeriac.policy.lane

@@ -50,6 +50,7 @@ class ProducerBatch:
         if not self.is_open:
             raise RuntimeError("the batch has ended; call flush() inside its `with` block")
         try:
+            # Leaving the app's batch publishes its tasks. A new one takes the tasks of the rest of the block.
             self._block.close()
         finally:
             self._block.enter_context(BatchBlock(self._producer))
@@ -152,6 +153,9 @@ class Producer:
                 entities.add_exchange(exchange_of(entity))
 
         target = exchange_of(exchange) if exchange else Exchange()
+        # Without an exchange, the routing key names the queue. With one, the queue is the declared one that is bound
+        # with this key. If there is none, only a broker with exchanges can route the message, and `queue` is just a
+        # label.
         queue = routing_key
         if target.name:
             entities.add_exchange(target)

@@ -117,6 +117,8 @@ class Limit:
             raise ValueError(f"limit {self.name!r} counts starts, so there is nothing to correct; give it a cost")
         total = checked_cost(cost, f"limit {self.name!r}: the corrected cost")
         calls = _running_calls(self.name, "correct")
+        # The items of a batch may have different keys, and each key has a bucket. The true cost is divided among the
+        # keys in proportion to what they were charged, or by their number of items if nothing was charged.
         charged = sum(call.costs[self.name] for call in calls)
         with _tolerating_outage(self.name, "correction"):
             for digest, members in _by_key(self.name, calls).items():
@@ -183,7 +185,11 @@ class LimitedCall:
 
 
 def _running_calls(name: str, method: str) -> list[LimitedCall]:
-    """Return the calls that have taken a turn of a limit for the calling code: a step, a batch's items or a task."""
+    """Return the calls that have taken a turn of a limit for the calling code: a step, a batch's items or a task.
+
+    Steps and batches put their calls in `limited_calls`. Without such a call, it is that of the worker's task,
+    except during the replay of a durable task. Eager calls take no turn, and are left out.
+    """
     calls: list[LimitedCall] = [call for call in limited_calls.get() or () if name in call.limits]
     run = get_worker_run()
     if not calls and run is not None:

@@ -445,11 +445,12 @@ def _default_pool(task: TaskLike) -> str | None:
     """Return the pool of a task that requests none, or None for the worker's first."""
     if task._celeriac.custom_call is None:
         return "asyncio" if task._celeriac.runs_on_loop else None
-    # It runs an event loop on its thread, which greenlets cannot do side by side.
+    # A coroutine task with a plain `__call__` runs an event loop on its thread, which greenlets cannot do side by side.
     return "asyncio" if any(map(is_patched, GREEN_POOLS)) else None
 
 
 def _is_overridden(owners: Iterable[object], method: str) -> bool:
+    """Return whether more than one of `owners` defines the method. One definition is that of our own base class."""
     return sum(method in vars(owner) for owner in owners) > 1
 
 
@@ -466,7 +467,9 @@ def _resolve_send_defaults(app: AppLike, name: str, task: TaskLike | None) -> Se
         if conf[setting] is not None:
             options[key] = conf[setting]
     if task is not None and "priority" in options and app._celeriac.follows_celery:
-        task_options = {"priority": options["priority"], **task_options}  # as the task's own, it overrules a route's
+        # In a program for Celery, the default priority counts as the task's own option, and so overrules that of a
+        # route.
+        task_options = {"priority": options["priority"], **task_options}
 
     router = app._celeriac.router()
     static_route = checked_options(router.route(name)) if router.is_static else {}

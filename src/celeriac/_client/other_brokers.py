@@ -95,13 +95,13 @@ def _kombu_address(option: str, connection: Any) -> BrokerAddress:
         path = "" if connection.virtual_host in (None, "/") else quote(str(connection.virtual_host), safe="")
         url = f"{scheme}://{_kombu_login(connection)}{netloc(host, connection.port)}/{path}"
 
-    is_listed = any(
-        host in server_url for server_url in connection.alt
-    )  # not if the others were given as ``alternates``
+    # `alt` has the failover URLs. It lacks the first server if the others were given as ``alternates``.
+    is_listed = any(host in server_url for server_url in connection.alt)
     urls = connection.alt if is_listed and len(connection.alt) > 1 else [url, *connection.alt]
     virtual_hosts = {unquote(urlsplit(server_url).path[1:]) for server_url in urls}
     is_reassigned = connection.virtual_host not in (None, "/") and str(connection.virtual_host) not in virtual_hosts
-    if is_reassigned:  # the listed URLs lead elsewhere
+    # The connection has another virtual host than all listed URLs, so those would lead to other queues.
+    if is_reassigned:
         urls = [url]
 
     return BrokerAddress(";".join(urls), dict(connection.transport_options), connection.ssl)

@@ -279,8 +279,12 @@ class BatchBlock:
         self._sender = sender
         self._transaction = transaction
         self._entered: list[tuple[Batch, Token[Batch | None]] | None] = []
+        """For each entry into the block, its batch and context token, or None if it has joined an outer batch."""
 
     def _end(self, error: object) -> Batch | None:
+        """Leave the block, and return the batch to publish. Return None if the block has raised or joined an outer
+        batch.
+        """
         entered = self._entered.pop()
         if entered is None:
             return None
@@ -361,10 +365,15 @@ class MessageProducer:
         self._broker: Broker | None = None
         self._facts: BrokerFacts | None = None
         self._mark_due_at = -inf
+        """The monotonic time from which a send checks again whether ``celeriac migrate`` has moved the broker."""
         self.origin = f"gen{os.getpid()}@{platform.node()}"
         self.generation = next(_generations)
         self._async_producer: AsyncProducer | None = None
-        self._others: list[tuple[BrokerAddress, MessageProducer | None]] = []  # options are not hashable
+        self._others: list[tuple[BrokerAddress, MessageProducer | None]] = []
+        """The producers for other addresses, oldest first. None stands for this producer.
+
+        It is a list because an address contains options, which are not hashable.
+        """
         self._others_lock = threading.Lock()
 
     def broker(self) -> Broker:
@@ -395,7 +404,8 @@ class MessageProducer:
                 refuse_moved_broker(broker)
             except BrokerUnavailable:
                 self._mark_due_at = now + _MARK_INTERVAL_S
-                # The send would wait for the same server again, unless it has the caller's connection.
+                # The check has already waited for the broker in vain, and the send would only wait again. A send in a
+                # transaction goes on, because it uses the caller's own connection.
                 if not has_transaction and self.open_transaction() is None:
                     raise
             else:
@@ -448,6 +458,7 @@ class MessageProducer:
 
         began_at = time.monotonic()
         # `_attempt` is inlined here because every message takes this path.
+        # The uses of `guard` are the inlined `enter` and `leave`, which defer a time limit until the publish has ended.
         guard = shield.mine
         guard.inside += 1
         try:
@@ -653,6 +664,8 @@ class MessageProducer:
         if batch.transaction is not None:
             await self._asend_in_transaction(batch, messages)
         elif messages and self.transactions() is not None:
+            # The broker joins implicit transactions, so it has to publish on the thread that has the caller's
+            # transaction.
             await self.run_sync(lambda: self.send_batch(batch))
         elif messages:
             await (self._async_producer or self._make_async_producer()).send(messages, batch.retries)
@@ -663,6 +676,8 @@ class MessageProducer:
             self.send_batch(batch)  # the caller's connection must stay on the caller's thread
         elif messages:
             if self._broker is None or time.monotonic() >= self._mark_due_at:
+                # Opening and checking the broker blocks. It is done on a thread now, so that `_publish_in` finds it
+                # done.
                 await self.run_sync(self._transaction_writer)
             await unscoped(batch.transaction).run_sync(self._publish_in, messages)
             _call_all(batch.on_published)
@@ -682,6 +697,7 @@ class MessageProducer:
             broker.close()
 
     def _own_batch(self) -> Batch | None:
+        """Return the caller's innermost batch of this producer. Batches of other apps may be nested inside it."""
         batch = _batch.get()
         while batch is not None and batch.sender is not self:
             batch = batch.outer
@@ -737,6 +753,9 @@ class MessageProducer:
     def _retry_publish(
         self, messages: list[Message], retries: PublishRetries, error: BaseException, began_at: float
     ) -> None:
+        """Repeat a publish that has failed with `error`, while the policy allows it and time is left. Then raise the
+        last error.
+        """
         retry = 0
         attempted_at = began_at
         while retries.allows(error, retry):

@@ -65,6 +65,7 @@ class PolledWatch:
         self._read = read
         self._changed = threading.Condition()
         self._last_payloads: dict[str, bytes | None] = {}
+        """By watched task id, the payload that was last reported, or None before the first."""
         self._woken = False
         self._active_at = time.monotonic()
 
@@ -138,6 +139,7 @@ _STALL_S = 5.0
 _NEVER_STALLS = -inf
 """A time without news that never reaches `_STALL_S`, whatever is added to it."""
 _READ_S_MIN = 1.0
+"""The least time that a read is given, however short the caller's timeout is."""
 _STEP_S_MIN = 0.002
 """The shortest interval between calls of `on_interval`."""
 _POLL_S_MIN = 0.05
@@ -388,6 +390,7 @@ class ResultConsumer:
         `on_record` is called with each new record, and `on_interval` about every `interval_s` seconds.
         """
         waits = self.backend().waits
+        # Intermediate states and polling need a watch. Otherwise the backend can wait for the final record by itself.
         if on_record is not None or waits is None:
             for records in self.wait_many((task_id,), timeout_s, on_record, on_interval, interval_s):
                 return records[0]
@@ -467,7 +470,10 @@ class ResultConsumer:
                 return
 
     def _count_quiet(self, quiet_s: float, ids: Iterable[str]) -> float:
-        """Return `quiet_s`, or report the stall and return `_NEVER_STALLS`."""
+        """Report a stall if a wait has had no news for `quiet_s` seconds, and return the time to count on from.
+
+        After a report that is `_NEVER_STALLS`, so each wait is reported once.
+        """
         if quiet_s < _STALL_S:
             return quiet_s
         self._on_stall(frozenset(ids))

@@ -46,6 +46,7 @@ log = logging.getLogger("celeriac.worker")
 
 
 def _run_of(request: Context) -> Run | None:
+    """Return the run that has this request: the current run, or one that encloses it."""
     run = get_current_run()
     while run is not None and run.context is not request:
         run = run.parent
@@ -135,10 +136,12 @@ def collect_retry(
     if run is None:
         raise RuntimeError(f"{task.name}: retry() can only be used in a task run by a worker or by apply()")
 
+    # `received` is the message as it was delivered, and `fields` has the changes that the task has made to its request.
     received = fields
     begins_round = vars(request).get("_begins_round", False)
     fields = amend_fields(fields, request)
-    if task._celeriac.is_durable:  # it has begun, and may have had effects
+    # A durable task has begun and may have had effects, so its retry must not expire.
+    if task._celeriac.is_durable:
         fields = replace(fields, expires=None)
 
     try:
@@ -174,6 +177,7 @@ def collect_retry(
     except (TypeError, ValueError, EncodeError, LookupError) as exc:
         raise Reject(exc, requeue=False) from cause
 
+    # The retry takes over these lists and dicts from the request. The worker warns if the task has changed them.
     inherited: list[tuple[int | str, Any]] = []
     if args is None:
         inherited += enumerate(fields.args)
@@ -266,6 +270,7 @@ def _without_repeats(
     positional = fields.args if args is None else args
     retry_kwargs = fields.kwargs if kwargs is None else kwargs
     parameters = list(signature_of(task.run).parameters.values())[: len(positional)]
+    # The position of each parameter that would get both a positional and a keyword argument. Only one kind is new.
     repeated = {
         parameter.name: index
         for index, parameter in enumerate(parameters)
@@ -274,6 +279,7 @@ def _without_repeats(
     if not repeated:
         return args, kwargs
 
+    # A repeated parameter stays positional, and has the new value.
     values = list(positional)
     if args is None:
         for name, index in repeated.items():

@@ -71,7 +71,9 @@ class SealedKv(AtomicKvStore):
         (stored,) = self._kv.get_many([key])
         if self._opened(key, stored) != old:
             return False
-        if new == old:  # other bytes would make the comparison of a concurrent change fail
+        # An unchanged value keeps its stored bytes. Sealing it again could give other bytes, and a concurrent
+        # `compare_and_set` that has read the old ones would then fail.
+        if new == old:
             return self._kv.compare_and_set(key, stored, stored, ttl_s)
         return self._kv.compare_and_set(key, stored, None if new is None else self._sealed(key, new), ttl_s)
 

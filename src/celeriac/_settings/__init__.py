@@ -63,21 +63,22 @@ class Settings(MutableMapping[str, Any]):
         on_loaded: Callable[[], object] | None = None,
         owner: object = None,
     ) -> None:
+        # An assignment to an attribute would make a setting, so the object's own state is written to its dictionary.
         own = self.__dict__
         own["owner"] = owner
         own["_on_loaded"] = on_loaded
         own["_load"] = load
-        own["_source"] = None
-        own["_read_again"] = None
-        own["_mutable_defaults"] = {}
-        own["_pending"] = {}
+        own["_source"] = None  # the loaded configuration; None before the first read, and after `reload` or `expire`
+        own["_read_again"] = None  # after `expire`, the function to call in place of `_load`
+        own["_mutable_defaults"] = {}  # the copies of dict defaults that have been handed out
+        own["_pending"] = {}  # the changes from before the first read, which `reload` keeps
         own["_lock"] = threading.RLock()
         own["_is_loading"] = False
-        own["_added"] = []  # functions
+        own["_added"] = []  # for each call of `add_defaults`, a function that returns its defaults
         own["changes"] = {}
-        own["version"] = 0
-        own["_derived"] = {}
-        own["_reported"] = set()
+        own["version"] = 0  # grows with every change, so that caches can tell that they are stale
+        own["_derived"] = {}  # by the function given to `derived`, the version and its value
+        own["_reported"] = set()  # the findings of which `warn_once` has warned
 
         self.pin_directory()
         self.update(changes)
@@ -123,6 +124,8 @@ class Settings(MutableMapping[str, Any]):
                 return self._mutable_defaults.setdefault(name, dict(default))
             return default
 
+        # With a namespace, settings are stored without their prefix and in lowercase. A program may still ask for one
+        # as it has written it, such as CELERY_MY_OPTION or MY_OPTION.
         namespace = getattr(self.owner, "namespace", None)
         if namespace and key.startswith(prefix := f"{namespace.rstrip('_')}_"):
             return self[key.removeprefix(prefix).lower()]

@@ -108,7 +108,8 @@ def _apply_transport(url: str, transport: object) -> str:
         return f"{transport}://{url}"
 
     row = broker_row(url)
-    if row.name and row == broker_row(transport):  # the scheme may ask for TLS
+    # The scheme selects the same adapter as the transport. It is kept, because it may also ask for TLS.
+    if row.name and row == broker_row(transport):
         return url
     # The scheme is replaced, so its request for TLS moves into the query.
     if scheme == "https":
@@ -117,7 +118,11 @@ def _apply_transport(url: str, transport: object) -> str:
 
 
 def _split_class(conf: Settings, url: str) -> tuple[str, str]:
-    """Return the dotted name of the class that a URL names, or "", and the URL that the broker receives."""
+    """Return the dotted name of the class that a URL names, or "", and the URL that the broker receives.
+
+    ``shop.Broker+sqs://host`` gives ``("shop.Broker", "sqs://host")``. A class in place of the scheme leaves
+    ``custom://``.
+    """
     found = _CLASS_PREFIX.match(url)
     if found is None:
         return "", _resolve_sqlite(conf, url)
@@ -284,7 +289,7 @@ def _has_own_queues(conf: Settings, address: BrokerAddress) -> bool:
 
 
 def _identity(conf: Settings, address: BrokerAddress) -> tuple[str | None, ...]:
-    """Return what all spellings of an address have in common."""
+    """Return what all spellings of an address have in common: the id of its store, the user and the password."""
     class_path, url = _locate_broker(conf, address.url)
     # With a result backend on the same server, `store_id` would be that of the results.
     options = {**_broker_options(conf, address, broker_row(url)), "result_backend": None}
@@ -438,6 +443,7 @@ def make_state(conf: Settings) -> StateBackend | None:
         made = None if backend_row(backend_url(conf)).name == "rpc" else make_backend(conf)
         if not _keeps_state(made):
             return None
+        # The result backend is suitable if its kind holds state by default, or if it is of the same kind as the broker.
         return made if made.facts.is_default_state or backend_row(backend_url(conf)).name == broker.name else None
 
     try:
@@ -482,7 +488,8 @@ def check_without_state_store(conf: Settings, broker: Broker | None) -> Sequence
     Raises:
         CeleriacError: The broker cannot be used.
     """
-    if conf["state_backend"] is not None:  # it is "disabled"
+    # The app has no state store, so a value here can only be "disabled". That is deliberate, and needs no warning.
+    if conf["state_backend"] is not None:
         return []
     if broker is not None:
         return find_earlier_store(broker, conf["task_default_queue"])
@@ -668,6 +675,11 @@ def _broker_options(conf: Settings, address: BrokerAddress, row: Adapter) -> dic
 
 
 def _backend_options(conf: Settings, url: Any = None) -> dict[str, Any]:
+    """Return the options of the result backend at `url`, by default the configured one.
+
+    In increasing precedence: the options of all stores, those from the adapter's settings, the TLS and replica options,
+    which may be inherited from the broker, and `result_backend_transport_options`.
+    """
     url = url or backend_url(conf)
     row = backend_row(url)
     derived = _BACKEND_OPTIONS[row.name](conf) if row.name in _BACKEND_OPTIONS else {}
@@ -722,9 +734,11 @@ _BACKEND_OPTIONS: Mapping[str, Callable[[Settings], dict[str, Any]]] = {
 """By adapter name, options that are computed from the settings. `Adapter.settings` covers those that are copied."""
 
 _UNLIMITED_S = 1e9
+"""A lifetime of about 30 years, which stands for no limit where an adapter needs a number."""
 
 
 def _options(conf: Settings) -> dict[str, Any]:
+    """Return the options that every broker and store receives."""
     return {
         "base_dir": conf.resolve_path(),
         "lease_s": worker_lease_s(conf),

@@ -85,6 +85,7 @@ def doubt_default_store(conf: Settings, source: object, *, is_fallback: bool) ->
         if variable in os.environ:
             return Doubt(f"the environment variable {variable} is empty")
 
+    # A URL may have been given under a name that is not read. Each of the following loops reports the first such name.
     names = source if isinstance(source, Mapping) else dir(source)
     for name in (*_broker_names(source, names), *_broker_names(given, given), *filter(None, [in_django])):
         return Doubt(

@@ -104,6 +104,8 @@ def find_in_environment(environment: Mapping[str, str], given: Mapping[str, obje
         if not meant or (meant[0] == _BROKER and _BROKER not in given):
             continue
 
+        # The variable is either a misspelling of one that is read, or stands for a setting that no variable supplies.
+        # It is not reported if the configuration shows that the program has read it by itself.
         if meant[0] in ENVIRONMENT and nearest(name, meant):
             if given.get(meant[0]) != environment[variable]:
                 yield variable, f"not read from the environment; did you mean {ENVIRONMENT[meant[0]][0]}?"
@@ -124,7 +126,16 @@ def _without_prefix(name: str) -> str:
 
 
 def _meant_settings(written: str) -> tuple[str, ...]:
-    """Return the settings that a name probably means, the most likely first."""
+    """Return the settings that a name probably means, the most likely first.
+
+    The first rule that applies decides:
+
+    - A setting with one of the `_PREFIXES`, such as ``celery_task_routes``, means that setting.
+    - An uppercase name without a prefix counts only if it begins like one of Celery's settings.
+    - One of the `_SHORT_NAMES` means what that table says.
+    - An old name in lowercase or without its prefix means the new name, unless it is likely the application's own.
+    - Any other name is compared with the settings by its spelling and its words.
+    """
     name = _without_prefix(written)
     is_prefixed = name != written.lower()
 
@@ -173,9 +184,12 @@ def _with_same_words(name: str) -> tuple[str, ...]:
     known = _words_by_setting()
     if not set(words) <= {word for each in known.values() for word in each}:
         return ()
+    # For each setting with the same first word, the number of words that it shares with the name.
     shared = {setting: len(set(words) & set(each)) for setting, each in known.items() if each[0] == words[0]}
     if not any(count > 1 and 2 * count > len(known[setting]) for setting, count in shared.items()):
         return ()
+    # A setting with exactly these words wins. Otherwise those that share the most do: first the ones that begin with
+    # the same two words, and then the shorter ones.
     same = [setting for setting in shared if set(known[setting]) == set(words)]
     closest = [setting for setting, count in shared.items() if count == max(shared.values())]
     closest.sort(key=lambda setting: (known[setting][:2] != words[:2], len(known[setting])))

@@ -171,6 +171,7 @@ class PoolSelection:
         self.slots = chosen or cores or 1
         """The concurrency of the pools of threads and greenlets. They mostly wait, so a CPU quota does not limit them."""
         self._processes = chosen or usable_cores()
+        """The number of children of a prefork pool. Its default stays within the CPU quota."""
 
         self.async_slots: int = async_slots or conf["worker_async_slots"]
         if names == ("asyncio",) and not async_slots and chosen is not None:
@@ -209,6 +210,7 @@ class PoolSelection:
         if name in _ALIASES:
             slots = size or (self.async_slots if name == "asyncio" else self.slots)
             return PoolPolicy(name, slots=slots, kills=False, class_path=_EVENTLET_CLASS if name == "eventlet" else "")
+        # The name is the path of a pool class. It gets the policy of the built-in pool that it runs in.
         from celeriac._core.pools.custom import BasePool, SoloPool
 
         pool_class = import_subclass("the pool (-P, worker_pool)", name, BasePool)

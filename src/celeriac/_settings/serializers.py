@@ -22,6 +22,10 @@ RESULT_SERIALIZER_HOOKS: list[Callable[[Settings, str], str]] = []
 
 
 def _make_key_ring(conf: Settings) -> EncryptedSerializer:
+    """Return the serializer with the app's `encryption_keys`, or `WITHOUT_KEYS` if it has none.
+
+    `WITHOUT_KEYS` is also what the registry has under the name ``encrypted``, so `WITHOUT_KEYS.name` is that name.
+    """
     keys = conf["encryption_keys"]
     if conf["result_require_encryption"] and not (keys and conf["result_serializer"] == WITHOUT_KEYS.name):
         raise ImproperlyConfigured(

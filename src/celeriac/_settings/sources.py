@@ -30,6 +30,8 @@ def resolve(source: Any) -> Any:
     try:
         return importlib.import_module(source)
     except ModuleNotFoundError as exc:
+        # The last part may be an attribute. That is tried only if the named module or its parent is missing, and not if
+        # a module that they import is.
         parent, dot, attribute = source.rpartition(".")
         if not dot or exc.name not in {source, parent}:
             raise
@@ -125,6 +127,7 @@ def _items(source: Any, prefix: str = "") -> Iterator[tuple[str, Any]]:
 
 def reject_mixed_styles(keys: Mapping[str, Any]) -> None:
     """Raise ImproperlyConfigured, listing the names to change, if old-style and new-style names are mixed."""
+    # A setting that is given under both of its names counts for neither style.
     old = [key for key in keys if key in OLD_NAMES and OLD_NAMES[key] not in keys]
     new = [key for key in keys if key in SETTINGS and not any(OLD_NAMES.get(other) == key for other in keys)]
     if old and new:

@@ -20,7 +20,9 @@ from celeriac.adapters.option_table import (
 from celeriac.adapters.table import REDIS_SCHEMES, Adapter, backend_row, broker_row
 
 _OF_PYLIBMC = frozenset({"behaviors", "binary"})
+"""The keys of `cache_backend_options` that only pylibmc reads, and that have no effect."""
 _OF_SENTINELS = frozenset({"username", "password"})
+"""The keys of ``sentinel_kwargs`` that take effect, besides the TLS options."""
 _OF_PREDEFINED_QUEUES = frozenset({"backoff_policy", "backoff_tasks"})
 """The keys of an entry in ``predefined_queues`` that have no effect."""
 
@@ -44,7 +46,7 @@ def find_for_broker(conf: Mapping[str, Any], url: str, *, keeps_results: bool) -
 
 
 def find_replaced_transport(url: str) -> Iterator[tuple[str, str]]:
-    """Yield the same for a transport class that the program has registered with kombu for the scheme of `url`."""
+    """Yield a description and the advice if the program has registered a kombu transport for the scheme of `url`."""
     scheme = url.partition(":")[0].partition("+")[0]
     transport = getattr(sys.modules.get("kombu.transport"), "TRANSPORT_ALIASES", {}).get(scheme)
     if transport is not None and not str(transport).startswith("kombu.transport."):
@@ -57,7 +59,7 @@ def find_replaced_transport(url: str) -> Iterator[tuple[str, str]]:
 
 
 def find_for_backend(conf: Mapping[str, Any], url: Any, *, is_brokers: bool) -> Iterator[tuple[str, str]]:
-    """Yield the same for the result backend. `is_brokers` tells whether its URL is the broker's."""
+    """Like `find_for_broker`, for the result backend. `is_brokers` tells whether its URL is the broker's."""
     row = backend_row(url)
     table = BACKEND_OPTIONS.get(row.name)
     if table is None:
@@ -71,7 +73,7 @@ def find_for_backend(conf: Mapping[str, Any], url: Any, *, is_brokers: bool) -> 
 
 
 def find_for_store(setting: str, url: Any) -> Iterator[tuple[str, str]]:
-    """Yield the same for the store that `setting` names, which has no options but those in its URL."""
+    """Like `find_for_broker`, for the store that `setting` names, which has no options but those in its URL."""
     row = backend_row(url)
     if row.name:
         yield from _in_url(setting, url, row, BACKEND_OPTIONS[row.name])
@@ -105,6 +107,10 @@ def _nested(setting: str, name: str, value: Any) -> Iterator[tuple[str, str]]:
 def _in_url(
     setting: str, url: str, row: Adapter, table: AdapterOptions, also: Collection[str] = ()
 ) -> Iterator[tuple[str, str]]:
+    """Yield the parameters of a URL that have no effect. `also` has those that another user of the same URL reads.
+
+    If `table.in_url` is ``"driver"``, the parameters go to the driver, and none is reported.
+    """
     if table.in_url == "driver":
         return
     # What follows a password in a query is masked, because it could be a part of that password.

@@ -148,6 +148,7 @@ def _check_urls(findings: Iterable[SettingFinding]) -> tuple[SettingFinding, ...
 
         if name in given:
             try:
+                # Calling `dict` loads an empty configuration, so the adapter sees only these settings.
                 make(Settings(given, dict))
             except (BrokerMisconfigured, BackendMisconfigured) as exc:
                 found[name] = replace(found[name], verdict="refused", explanation=str(exc))

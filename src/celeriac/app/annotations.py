@@ -21,6 +21,7 @@ DECORATOR_PREFIX = "@"
 _REPLACED = "_before_annotations"
 """The attribute of a task that holds the values which annotations have replaced, by name."""
 _NOT_SET = object()
+"""The replaced value of an attribute that the task's instance did not have. Undoing the annotation deletes it."""
 
 
 def annotate(task: TaskLike, annotations: Any) -> None:
@@ -40,6 +41,8 @@ def annotate(task: TaskLike, annotations: Any) -> None:
                 plain = name[len(DECORATOR_PREFIX) :]
                 _set_attribute(task, plain, _decorated(task, plain, value))
             elif name == "preload":
+                # Without this mark, `preload` is not read as the option, because a class may have a method of that
+                # name.
                 _set_attribute(task, "_has_preload_option", True)
                 _set_attribute(task, name, value)
             elif would_hide_method(type(task), name, value):

@@ -233,7 +233,7 @@ class Celeriac(MissingAttributeHints):
         self.namespace = namespace if namespace is not None else self.namespace
         self.conf.reload(lambda: self.__load_configuration(silent=silent))
         if force:
-            len(self.conf)
+            len(self.conf)  # reads the configuration
 
     def config_from_envvar(
         self, variable_name: str, silent: bool = False, force: bool = False, namespace: str | None = None
@@ -304,9 +304,10 @@ class Celeriac(MissingAttributeHints):
         self.conf.expire(lambda: self._celeriac.prepare_settings(read_source(source, self.namespace)))
         if any(map(affects_connections, names)):
             self._celeriac.close_connections()
-        if "task_annotations" in names:  # they are attributes, which a test may read without sending the task
+        # Annotations are applied now, because a test may read the attributes that they set without sending the task.
+        if "task_annotations" in names:
             for task in tuple(self._tasks.values()):
-                with suppress(ImproperlyConfigured, TypeError, ValueError):  # as above
+                with suppress(ImproperlyConfigured, TypeError, ValueError):  # it raises again at the next use
                     task.annotate()
 
     def __after_configure(self) -> None:
@@ -649,6 +650,8 @@ class Celeriac(MissingAttributeHints):
             async with self._celeriac.batch(options.pop("transaction")):
                 return await Celeriac.asend_task(self, name, args, kwargs, **options)
         resolved = resolve_options_by_name(self, name)
+        # Sending a unique or debounced call, or a durable one with an id, waits for the state store, so it leaves the
+        # loop as a whole.
         if resolved.policy.sender_reads_state(has_id="task_id" in options):
             return await self._celeriac.producer.run_sync(lambda: self.send_task(name, args, kwargs, **options))
         return await self._celeriac.producer.sending(
@@ -689,10 +692,13 @@ class Celeriac(MissingAttributeHints):
             self, resolved, args=args or (), kwargs=kwargs or {}, options=options, task=self.tasks.get(name)
         )
 
+        # The class of the result is the first of these: the caller's `result_cls`, that of a task with a backend of its
+        # own, a replaced `app.AsyncResult`, and the default, which `result` already has.
         if resolved.policy.has_own_backend:
             return as_own_result(result, result_cls or self.tasks[name].AsyncResult)
         if self._celeriac.has_own_results:
             return as_own_result(result, result_cls or self.AsyncResult)
+        # A task that sends through this method passes its own `AsyncResult` method, which is usually the default one.
         if result_cls is None or getattr(result_cls, "__func__", None) is TaskBase.AsyncResult:
             return result
         return as_own_result(result, result_cls)

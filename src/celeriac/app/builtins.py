@@ -30,7 +30,9 @@ if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
 
 _ERROR_POLLS_MAX = 5
+"""How often `_notify` looks again for the stored exception of a task that a Celery worker has reported as failed."""
 _PAUSE_POLL_S = 30
+"""The time after which a map of a paused task looks again whether the pause has ended."""
 
 
 def add_built_in_tasks(app: Celeriac) -> None:
@@ -49,6 +51,7 @@ def add_built_in_tasks(app: Celeriac) -> None:
 
 
 def _own_run(self: Task[Any, Any]) -> Run | None:
+    """Return the run of a built-in task, or None if the task was called as a plain function."""
     return None if self.request.called_directly else get_current_run()
 
 
@@ -68,7 +71,11 @@ def _starmap(self: Task[Any, Any], task: Mapping[str, Any], it: Iterable[Iterabl
 
 
 def _retry_if_paused(self: Task[Any, Any], name: str) -> None:
-    """Put off a map of a paused task. The node cannot hold it, because only its arguments name that task."""
+    """Retry a map later if the task `name`, which it applies, is paused.
+
+    The node holds back the messages of a paused task by their task name. A map has a name of its own, and names the
+    applied task only in its arguments, which the node does not decode.
+    """
     from celeriac._core.limits.table import known_pauses  # few programs need it
 
     request = self.request
@@ -190,14 +197,18 @@ def _notify(
         deliver_event(self.app, event)
         return
 
+    # A Celery worker has reported the failure, so `value` is the id of the failed task and not its exception.
     if has_failed and isinstance(value, str):
         error = self.app.AsyncResult(value).result if self.app._celeriac.result_consumer.keeps_results() else None
-        if error is None and self.request.retries < _ERROR_POLLS_MAX:  # Celery stores that of a chord's body later
+        # For the body of a chord, Celery stores the exception only after it has sent this report.
+        if error is None and self.request.retries < _ERROR_POLLS_MAX:
             raise self.retry(countdown=1)
         error = error if isinstance(error, BaseException) else TaskError(f"task {value} has failed")
         value = caught_error_record(error, JSON.dumps)
 
-    is_encrypted = hides_all(self.request)  # otherwise the caller may continue on a worker that has no keys yet
+    # The outcome is encrypted only if this message is. If it is not, the caller may continue on a worker that has no
+    # keys yet.
+    is_encrypted = hides_all(self.request)
     caller = Caller(*self.request.get(CALLER_HEADER))
     deliver_outcome(self.app, caller, value, is_error=has_failed, is_encrypted=is_encrypted, ended_at=ended_at)
 

@@ -30,7 +30,10 @@ TIMEOUT_S = 1.0
 _REVOCATIONS = frozenset({"revoke", "terminate", "revoke_by_stamped_headers"})
 
 _NEEDS_NO_WORKER = frozenset({"revoke", "enable_events", "heartbeat"})
-"""A revocation is stored, and monitors repeat the others whether or not a worker runs."""
+"""The commands that cause no warning if no worker listens.
+
+A revocation is stored, and monitors repeat the other two whether or not a worker runs.
+"""
 _LISTS_DELAYED = frozenset({"scheduled", "dump_schedule"})
 
 Matcher = str | Callable[[str, str], bool]
@@ -204,7 +207,9 @@ class Control:
             replies.extend(self.broadcast(request.command, dict(request.arguments), destination, **options) or ())
 
         producer = producer_for(self.app, {"connection": options.get("connection") or options.get("channel")})
-        _check_selection(destination, options.get("pattern"), options.get("matcher"))  # `send` may run after a commit
+        # The selection is checked now, because in a transaction `send` runs only after the commit.
+        _check_selection(destination, options.get("pattern"), options.get("matcher"))
+        # A caller that waits for replies cannot also wait for its own commit, so its revocation leaves the transaction.
         with producer.at_once() if options.get("reply") else nullcontext():
             self.app._celeriac.operations.tasks.revoke(
                 task_id, terminate=terminate, signal=str(signal), send=send, producer=producer
@@ -268,6 +273,7 @@ class Control:
         if options.get("reply"):
             return send()
 
+        # Inside an implicit transaction, such as Django's `atomic()`, the command is sent with the commit.
         pending = producer_for(self.app, {"connection": connection}).pending_changes()
         if pending is None:
             send()

@@ -34,6 +34,7 @@ _BRIDGE_NAMES = re.compile(
     r"run_until_complete|run_coro|run_a?sync|async_?to_?sync|iscoroutine$|isawaitable|anyio|uvloop|(?-i:^Runner$)",
     re.IGNORECASE,
 )
+"""The names whose use in the code of a `__call__` shows that it runs the coroutine itself."""
 _DEPTH_MAX = 2
 """How many levels of helper functions below `__call__` are searched."""
 
@@ -59,6 +60,7 @@ class CustomCall:
         if not isinstance(task.run, _BlockingRun):
             vars(task)["run"] = _BlockingRun.of(task, is_bridge=self._is_bridge)
 
+        # `_BlockingRun` finds this tuple on the run. For a bridge, it adds each coroutine that it returns to `bodies`.
         bodies: list[Any] = []
         run.custom_call = (task, running_loop(), bodies)
         try:
@@ -77,7 +79,10 @@ class CustomCall:
 
 
 def warn_of_awaited_wrapper(task: TaskLike) -> None:
-    """Warn if the task's ``async def __call__`` passes the call on to a plain one, which ends before the body starts."""
+    """Warn if the task's ``async def __call__`` passes the call on to a plain one, which ends before the body starts.
+
+    The `__call__` methods are followed from the task's class towards its bases, for as long as each calls the next.
+    """
     calls = [vars(cls)["__call__"] for cls in type(task).__mro__ if "__call__" in vars(cls)]
     for outer, inner in pairwise(calls):
         if "__call__" not in getattr(getattr(outer, "__code__", None), "co_names", ()) or _is_ours(inner, task):
@@ -94,7 +99,8 @@ def _skips_body(task: TaskLike, value: Any, bodies: list[Any]) -> bool:
     """Return whether `__call__` has returned or dropped the unstarted body. Empties `bodies`, the results of `run`."""
     unstarted = [weakref.ref(body) for body in bodies if _is_unstarted(body)]
     bodies.clear()
-    # One that something else still holds may yet be run, for example by a loop on another thread.
+    # With `bodies` emptied, a dead weak reference shows that `__call__` has dropped the coroutine. A coroutine that
+    # something else still holds may yet be run, for example by a loop on another thread.
     if any(body() is None or body() is value for body in unstarted):
         return True
     # An `async def __call__` of a further base class stands for the body.
@@ -129,12 +135,14 @@ class _BlockingRun(partial):  # type: ignore[type-arg]
         return instance
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Create the body's coroutine. For a wrapper, run it and return its value; for any other caller, return it."""
         value = super().__call__(*args, **kwargs)
 
         run = get_worker_run()
         if run is None or run.run_coroutine is None or run.custom_call is None:
             return value
         task, loop, bodies = run.custom_call
+        # The call belongs to the `__call__` of another task, or comes from another event loop than that of `__call__`.
         if task is not self.task or loop is not running_loop():
             return value
 
@@ -142,6 +150,7 @@ class _BlockingRun(partial):  # type: ignore[type-arg]
             bodies.append(value)
             return value
 
+        # The caller is a wrapper. It may have opened a transaction of Django, which the body's queries have to join.
         if (django := sys.modules.get("celeriac.app.django")) is not None:
             value = django.with_connections(django.connections.all(), value)
         if process_loop.is_shared and not process_loop.is_idle_here() and not self.has_warned:

@@ -119,13 +119,13 @@ def warn_if_duplicate(task: Task[Any, Any], function: Callable[..., Any], option
     """
     registered_function = getattr(task, "__wrapped__", task.run)
     declared = getattr(task, "__task_options__", options)
-    is_same = (
-        getattr(registered_function, "__func__", registered_function) is function
-    )  # a shared task gets here on every use
+    # A shared task gets here on every use, with the very function that is registered.
+    is_same = getattr(registered_function, "__func__", registered_function) is function
 
     if not is_same and _source_location(registered_function) != _source_location(function):
         ignored = f"the function at {_source_location(function)}"
     elif not (options.items() <= declared.items() if is_same else options.keys() <= declared.keys()):
+        # It is the same function, but with other options. After a second import only their names can be compared.
         ignored = f"its second declaration, with {', '.join(options)},"
     else:
         return

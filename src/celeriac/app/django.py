@@ -136,7 +136,9 @@ class _TaskConnections:
 
     def __init__(self) -> None:
         self._thread = threading.local()
+        """Has the attribute `tasks`: the number of tasks that have ended on each thread."""
         self._coroutines: set[str] = set()
+        """The ids of the running coroutine tasks, which share the connections of asgiref's thread."""
 
     def before_task(self, task: TaskLike, task_id: str, **_: Any) -> None:
         """Drop connections that the server has closed since the last task. `ThreadCall` does so on other threads."""
@@ -170,6 +172,7 @@ class _TaskConnections:
             self.after_task(task, task.name)
 
     def _release(self, tasks_max: int) -> None:
+        """Clean up this thread after a task. Expired connections are closed after every `tasks_max` tasks."""
         self._thread.tasks = getattr(self._thread, "tasks", 0) + 1
         if is_testing() or has_green_threads():  # a greenlet's connections cannot serve another task
             _close_outside_transactions()

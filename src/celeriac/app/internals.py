@@ -132,6 +132,7 @@ class AppInternals:
         self.periodic_tasks: dict[str, dict[str, Any]] = {}
         self._schedules: Schedules | None = None
         self._accepted: tuple[int, frozenset[str]] = (-1, frozenset())
+        """A version of the settings, and the result formats that it accepts. No version is -1."""
         self.options_by_name: dict[str, ResolvedOptions] = {}  # cache of `resolve_options_by_name`
 
         self.times: AppClock = SystemClock()
@@ -161,6 +162,7 @@ class AppInternals:
         from celeriac.app.worker_options import worker_config  # imported lazily: only workers need it
 
         config = worker_config(self.app.conf, self.router(), **options)
+        # A backend class that is written for Celery writes its results in the process of the task, not in the node.
         if backend_row(backend_url(self.app.conf)).name in {"", "django-cache"} and self.result_consumer.user_backend():
             return replace(config, results=replace(config.results, written_by_task=True))
         return config
@@ -375,12 +377,15 @@ class AppInternals:
         return make_broker(self.app.conf, for_writing=True)
 
     def _make_other_producer(self, address: BrokerAddress) -> MessageProducer | None:
+        """Return a new producer for the broker that a call names, or None if that is the app's own broker."""
         if is_own_broker(self.app.conf, address):
             return None
         producer = MessageProducer(partial(make_broker_at, self.app.conf, address))
         self._set_send_hooks(producer)
         if not is_same_server(address.url, broker_url(self.app.conf)):
-            producer.on_sending = None  # no reply can come from there, and the app's own broker may be down
+            # This hook declares the reply queue on the app's own broker. No reply can come from another server, and the
+            # app's own broker may be down.
+            producer.on_sending = None
         return producer
 
     def _set_send_hooks(self, producer: MessageProducer) -> None:

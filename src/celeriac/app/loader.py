@@ -59,6 +59,7 @@ def setup_django() -> None:
 
 def _django_apps() -> list[str]:
     """Return Django's installed apps, or an empty list if Django is not used."""
+    # A program may also have set Django up by itself, without the environment variable.
     if not _uses_django() and not getattr(getattr(sys.modules.get("django.apps"), "apps", None), "ready", False):
         return []
     apps = importlib.import_module("django.apps").apps
@@ -68,10 +69,13 @@ def _django_apps() -> list[str]:
 
 
 def _import_related(package: str, related_name: str | None) -> None:
+    """Import ``<package>.<related_name>`` if it exists. `package` may also name a Django `AppConfig` class."""
     try:
         target = resolve(package)
     except ModuleNotFoundError as error:
-        # Celery takes the last part of such a name for a class, so programs list modules whose dependency is optional.
+        # If `a.b` cannot be imported, Celery assumes that `b` is a class, and silently searches `a` instead. Programs
+        # rely on that: they list optional modules, whose dependencies may be missing. So with the compatibility package
+        # this only warns, and searches `a` too. Without that package, `refuse_or_warn` raises the error.
         parent = package.rpartition(".")[0]
         if not parent:
             raise

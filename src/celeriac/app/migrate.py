@@ -355,7 +355,9 @@ def migrate_tasks(
         copied_ids = _copy_revocations(revoked_ids, broker, writer.broker)
         copy: Filter = partial(migrate, writer, queues=renamed)
 
-        # Listed first, so that a message that becomes due during the scan is not missed.
+        # A copy has two passes. The scan claims and copies the messages that are due. Delayed and ordered messages may
+        # be out of its reach, so they are listed in `unseen`, and the second pass copies those that the scan has not
+        # met. The list is made first, so that a message that becomes due during the scan is not missed.
         unseen = {} if kwargs.get("ack_messages") or kwargs.get("forever") else _unclaimable_messages(broker, names)
 
         def copy_once(body: Body, message: QueuedMessage) -> None:
@@ -369,8 +371,10 @@ def migrate_tasks(
         limit = kwargs.get("limit")
         callback = kwargs.get("callback")
 
+        # The second pass. The scan has counted these messages as missed.
         state.missed -= Counter(message.queue for message in unseen.values())
         for message in unseen.values():
+            # A revoked message would run in the destination if its revocation could not be copied.
             if not revoked_ids.intersection(revocable_ids(message)).issubset(copied_ids):
                 continue
 
@@ -461,10 +465,12 @@ def move(
     app = app or get_current_app()
     router = app._celeriac.router()
     state = MigrationState()
+    # The queue and the task id of each copy that this call has published. An exchange may route to any of the queues.
     arrivals: set[tuple[str, str]] = set()
 
     def move_one(body: Body, message: QueuedMessage) -> None:
-        # The destination may be one of the queues that are being read.
+        # The destination may be one of the queues that are being read, so the scan may meet a message that it has
+        # moved.
         if (message.message.queue, body["id"]) in arrivals:
             return
 
@@ -567,6 +573,7 @@ def _names(value: str | Iterable[Any] | None) -> list[str]:
 
 
 def _queue_map(app: Celeriac, queues: str | Iterable[Any] | None) -> dict[str, str]:
+    """Return the destination of each source queue: ``"a:b,c"`` gives ``{"a": "b", "c": "c"}``."""
     if not isinstance(queues, Mapping):
         queues = {old: new for old, _, new in (name.partition(":") for name in _names(queues))}
     name_of = app._celeriac.router().name_of

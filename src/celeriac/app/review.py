@@ -77,6 +77,7 @@ def review_app(app: _ReviewedApp, tasks: Mapping[str, Any]) -> Iterator[Remark]:
 
 
 def _review_task_names(setting: str, names: Collection[str], tasks: Mapping[str, Any]) -> Iterator[Remark]:
+    """Yield a remark for each name in a setting that is no task, but resembles a task which the setting lacks."""
     unnamed = sorted(tasks.keys() - names)
     for name in names:
         if name not in tasks and (suggestion := _similar_task(str(name), unnamed)):

@@ -79,6 +79,7 @@ def publish_call(
     if resolved.is_stamped and task is not None:
         _refuse_if_futile(task, options)
 
+    # The branches are the four ways of the module's docstring. Only the third sets `first_id`.
     first_id = None
     if is_in_task and is_in_dry_run():
         encoded = make_call(app, resolved, args, kwargs, options, task, is_sent=False)
@@ -106,10 +107,13 @@ def publish_call(
 
 
 def _refuse_if_futile(task: TaskLike, options: Mapping[str, Any]) -> None:
-    """Raise the error of a debounced or durable call that a worker would not run as requested."""
+    """Raise the error of a debounced or durable call that a worker would not run as requested.
+
+    A step of a workflow is not refused here: it has to reach a worker, which also ends the steps that depend on it.
+    """
     is_in_workflow = any(map(options.get, ("chain", "chord", "group_id"))) or not options.get("add_to_parent", True)
     if is_in_workflow or is_in_dry_run():
-        return  # a worker has to end what depends on a step, and a dry run sends nothing
+        return
     policy = task._celeriac.policy
     if policy.debounce is not None and not options.get("retries"):
         check_times(task, policy.debounce, options)
@@ -157,7 +161,15 @@ def _send_compared(
     kwargs: Mapping[str, Any],
     options: Mapping[str, Any],
 ) -> tuple[EncodedCall, str]:
-    """Send a unique or debounced call. Return it with its id or, if it is dropped, with that of the earlier call."""
+    """Send a unique or debounced call. Return it with its id or, if it is dropped, with that of the earlier call.
+
+    The sender takes the *shortcut* if it does the comparing itself, instead of leaving that to a worker. The module's
+    docstring says when it may. There are three cases:
+
+    - Without the shortcut, or with neither a key nor a delay to use, the call is sent as usual, with its stamp.
+    - A unique call is published only if no equal call holds its key.
+    - A debounced call that the sender has delayed is published, and then recorded as the last of its burst.
+    """
     app = task.app
     producer = app._celeriac.producer
     uniqueness = resolved.policy.unique

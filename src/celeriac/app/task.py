@@ -234,6 +234,8 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         resolved = self._celeriac.resolved()
         if resolved.always_eager:
             return await run_in_thread(lambda: self.apply_async(args, kwargs, *more, **options))
+        # Sending a unique or debounced call, or a durable one with an id, waits for the state store, so it leaves the
+        # loop as a whole. The first of `more` is the task's id.
         if resolved.policy.sender_reads_state(has_id=bool(more) or "task_id" in options):
             return await self.app._celeriac.producer.run_sync(lambda: self.apply_async(args, kwargs, *more, **options))
         return await self.app._celeriac.producer.sending(
@@ -438,6 +440,8 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         if durable_run is not None and not has_new_arguments:
             step = durable_run.running_step()
 
+        # A plain call has no message to send again, so `end_direct_call` raises. The function of a batch task also
+        # counts as called directly, and there the retry is made for the calls of the batch.
         if request.called_directly and step is None:
             if self._celeriac.batching is None:
                 self._celeriac.end_direct_call(exc, current_error)
@@ -446,6 +450,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             retry = partial(TaskBase.retry, self, eta=eta, countdown=countdown, max_retries=max_retries, **options)
             return retry_in_batch(self, retry, cause, throw=throw)
 
+        # What is retried is the running step of a durable task if there is one, and otherwise the whole task.
         terms = retry_terms_of(self, max_retries) if step is None else step.retry_terms(max_retries)
         attempt = Attempt(
             name=self.name,

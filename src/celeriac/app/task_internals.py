@@ -134,6 +134,7 @@ class TaskInternals:
 
     check_arguments: ArgumentCheck
     _body: Callable[..., Any]
+    """What `perform` calls: `run` or the class's own `__call__`, with the conversion of models if there are any."""
 
     def __init__(self, task: TaskBase[Any, Any, Any], base: type[TaskBase[Any, Any, Any]]) -> None:
         self.task = task
@@ -147,12 +148,14 @@ class TaskInternals:
         """The `BatchBuffer` of a batch task, from its first item in this process on."""
 
         self.checks_arguments = False
+        """Whether a sender checks the arguments of each call against the signature, with `check_arguments`."""
         self._is_first_unclear = False
         """Whether the first parameter is only assumed to get the task, which a wrapper may keep to itself."""
         self.hides_signature = False
         """Whether a decorator or a `__call__` stands before the function, and may supply some of its arguments."""
         self._argument_names: ArgumentNames | None = None
         self._has_unread_options = False
+        """Whether an option in `_READ_AHEAD` has been assigned since `read_options` last ran."""
         self._pydantic_options: Mapping[str, Any] = {}
         self._validated_run: Any = None
         """The wrapper that `_pydantic_options` have made the task's `run`."""
@@ -178,6 +181,7 @@ class TaskInternals:
 
         self._resolved: ResolvedOptions | None = None
         self._policy: tuple[int, TaskPolicy] | None = None
+        """The version of the settings from which the cached policy was made, and that policy."""
         self._named_limits: TaskLimits | None = None
         """The limits of `policy`, if a `Limit` is among them."""
         self._annotations: Any = None
@@ -203,6 +207,8 @@ class TaskInternals:
     def _read_body(self) -> None:
         """Decide how the worker calls the task, and how calls are checked and converted."""
         task = self.task
+        # An earlier call may have wrapped `run` for the option `pydantic`. That is undone, so that it is not wrapped
+        # twice. The default is False because `_validated_run` is None if there is no wrapper.
         if vars(task).get("run", False) is self._validated_run:
             vars(task)["run"] = self._validated_run.__wrapped__
 
@@ -261,6 +267,11 @@ class TaskInternals:
         return get_current_run()
 
     def _choose_body(self) -> None:
+        """Set `_body`, and refuse a body that cannot run as it is defined.
+
+        The worker calls `run`, unless the task's class overrides `__call__`. Then it calls that, with two exceptions:
+        the items of a batch task go to `run`, and a coroutine function under a plain `__call__` needs a `CustomCall`.
+        """
         body = self.task.run
         call = None if type(self.task).__call__ is self._base.__call__ else self.task.__call__
         self.custom_call = None
@@ -353,7 +364,9 @@ class TaskInternals:
                 annotate(self.task, annotations_setting or ())
                 self.read_options()
             except Exception:
-                self._annotations = object()  # so that the next use raises too, or undoes them
+                # No setting is this new object, so the next use applies the annotations again. It then raises too, or
+                # undoes them if the setting was removed.
+                self._annotations = object()
                 raise
 
     def changed(self, name: str) -> None:
@@ -409,6 +422,7 @@ class TaskInternals:
         self.annotate()
         policy = make_task_policy(self.task, self.task.app)
         shared = () if policy.limits is None else policy.limits.shared
+        # The task's own cluster-wide limit has the task's name, so a limit with any other name is a `Limit`.
         self._named_limits = policy.limits if any(limit.name != policy.name for limit in shared) else None
         self._policy = (version, policy)
         return policy
@@ -467,7 +481,11 @@ class TaskInternals:
             self.require_unshifted_types(args, kwargs)
 
     def needs_position_check(self) -> bool:
-        """Return whether `require_known_positions` can refuse a call."""
+        """Return whether `require_known_positions` can refuse a call.
+
+        It can if a limit takes its cost from an argument, if a key lies inside an argument, or if keys or models are
+        read by position from arguments that may be shifted.
+        """
         keys = self.policy.key_arguments
         if self._named_limits is not None and self._named_limits.cost_arguments:
             return True
@@ -496,6 +514,8 @@ class TaskInternals:
         if not left_open:
             return
 
+        # The distances by which a value may have moved. A decorator takes away the arguments that it consumes, and may
+        # supply one for each parameter that the call leaves open.
         shifts = range(-len(names.consumed), len(left_open) - len(names.consumed) + 1)
         if models.may_be_shifted(args, names.missing(args, kwargs), shifts, self.resolved().serializer):
             raise self._unclear_positions(left_open)
@@ -507,6 +527,7 @@ class TaskInternals:
         it, or could not, as a client without the task.
         """
         run = get_worker_run()
+        # In a worker, a call that is made outside the task's body is a follow-up, such as the next step of a chain.
         follows_body = run is not None and not run.in_body
         if follows_body and not self.argument_names.missing(args, kwargs):
             return
@@ -592,6 +613,9 @@ class TaskInternals:
         if self.task.app._celeriac.integration is None:
             from celeriac.app.django_commit import send_on_commit  # imported lazily: it imports Django
 
+            # The transaction is that of Django's default database. A broker in that database writes the message as a
+            # part of it, so the call is made now. For any other broker, and for an eager task, the call waits for the
+            # commit.
             transactions = None if is_elsewhere else self.task.app._celeriac.producer.transactions()
             if transactions is not None and transactions.is_default and not self.resolved().always_eager:
                 send()
@@ -625,7 +649,9 @@ class TaskInternals:
             run = get_current_run()
             may_have_committed = run is not None and run.atomic is not None and run.atomic.release_after_s
             if may_have_committed:
-                raise  # it must not use up its retries and fail
+                # The run of an atomic task has no outcome, and its message is delivered again. A retry could use up the
+                # task's retries, and fail a task whose transaction has committed.
+                raise
             retry_error = self.retry_automatically(exc)
             if retry_error is exc:
                 raise
@@ -704,16 +730,18 @@ class TaskInternals:
             return error
         run = get_current_run()
         if run is not None and run.durable is not None and run.durable.has_raised(error):
-            return error
+            return error  # the step that raised it has had its own automatic retries
         if run is not None and as_unfit(run, error) is not None:
-            return error
+            return error  # the arguments do not fit the function, so the message is parked instead
         if self.batching is not None and self.task.request.called_directly:  # each item decides, by its own count
             return error
         import random  # imported lazily: rarely needed
 
         options = dict(autoretry_option(self.task, "retry_kwargs") or {})
         request = self.task.request
-        requested_max_retries = vars(request).get("_max_retries")  # a mock of the request has every attribute
+        # `retry` stores its argument `max_retries` on the request. It is read with `vars`, because a mock of the
+        # request has every attribute.
+        requested_max_retries = vars(request).get("_max_retries")
         if requested_max_retries is not None:
             options["max_retries"] = requested_max_retries
 
@@ -820,11 +848,12 @@ class TaskInternals:
         """Return the guards of a delivery, in the order in which they decide. Each feature loads at its first use."""
         policy = delivery.builder.policy
         guards: list[RunGuard] = []
-        # First, because equal calls take a replacement without a record for lost.
+        # This guard comes first, because equal calls regard a replacement as lost if it has no record.
         if is_watched(delivery.message) or holds_back_others(policy, delivery.builder.fields):
             from celeriac._features.equal_calls.replacement_guard import ReplacementGuard
 
             guards.append(ReplacementGuard(delivery, self.task.app))
+        # A message that has already ended a member of `durable.call` must not run again.
         may_have_run = delivery.history > 0 or final_state is not None
         if may_have_run and delivery.builder.fields.is_linked:
             from celeriac._features.durable.member_ends import MemberGuard
@@ -834,7 +863,7 @@ class TaskInternals:
             from celeriac._features.equal_calls.guard import EqualCallGuard
 
             guards.append(EqualCallGuard(delivery, self.task))
-        # The timers of a durable task outlive the removal of the option.
+        # A timer of a durable task may still arrive after the option `durable` was removed. Its property identifies it.
         if policy.is_durable or COPY_PROPERTY in delivery.builder.fields.properties:
             from celeriac._features.durable.guard import DurableGuard
 
@@ -843,6 +872,7 @@ class TaskInternals:
             from celeriac._features.atomic.guard import AtomicGuard
 
             guards.append(AtomicGuard(delivery, self.task))
+        # A run that repeats a task withdraws the values that the earlier attempt has emitted.
         if policy.batch is None and (delivery.history or STREAMS_PROPERTY in delivery.builder.fields.properties):
             from celeriac._features.output.guard import OutputGuard
 

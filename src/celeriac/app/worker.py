@@ -38,6 +38,7 @@ _UNGUARDED = 'The processes of the worker import this program again. Start the w
 log = logging.getLogger("celeriac.worker")
 
 _EXIT_CONFIG = 78
+"""The exit code for a configuration error, ``EX_CONFIG`` in ``sysexits.h``."""
 
 
 def _existing_loggers() -> set[logging.Logger]:
@@ -176,6 +177,8 @@ class AppWorker(WorkController):
     def _after_logging_setup(self, banner: Callable[[WorkerConfig], str] | None) -> WorkerConfig:
         celeryd_after_setup.send(self.hostname, instance=self, conf=self.app.conf)
 
+        # The app class of the compatibility package is in this module, so only an app of Celeriac's own gets the
+        # warning.
         if not any(cls.__module__ == "celery.app.base" for cls in type(self.app).__mro__):
             warn_of_unconnected_agents()
         for remark in review_app(self.app, self.app.tasks):
@@ -225,6 +228,7 @@ class AppWorker(WorkController):
         from celeriac.worker.main_signals import request_warm_stop
 
         self._stop_signal = signum
+        # A worker that has stopped needs no signal. Nor does one that has not started, as `start` reads `_stop_signal`.
         if self.exitcode is not None:
             return
         if self._embedded is not None:

@@ -166,9 +166,9 @@ def check_single_process_tasks(router: Router, tasks: Iterable[Runnable], queues
 def queues_of(router: Router, tasks: Iterable[Runnable]) -> list[str]:
     """Return the queues that the tasks' options and the routing tables name. Router functions need a call to decide."""
     queues: set[str] = set()
-    for (
-        task
-    ) in tasks:  # not from its resolved options, which would load the result store's driver into the main process
+    for task in tasks:
+        # Resolving the task's options would give its route too, but would load the result store's driver into the
+        # main process.
         task_route = {key: value for key in ("queue", "exchange", "routing_key") if (value := getattr(task, key, None))}
         with suppress(CeleriacError, NotImplementedError, TypeError, ValueError):  # a call reports a wrong route
             if task_route or router.is_static:
@@ -233,6 +233,9 @@ def _event_options(conf: Settings, other_options: dict[str, Any]) -> EventOption
 
 
 def _history_options(conf: Settings, is_on: bool | None) -> HistoryOptions | None:
+    """Return the options of the task history, or None if it is off. If neither option nor setting says, the store
+    decides.
+    """
     is_on = _first(is_on, conf["worker_task_history"])
     if is_on is not None and not is_on:
         return None
@@ -275,6 +278,7 @@ def _retries_last_s(retries: float | None) -> float | None:
     if not retries:
         return None
     growing_pauses = min(retries, _RETRY_PAUSE_MAX_S / 2)
+    # The first n pauses add up to 2 + 4 + ... + 2n, which is n * (n + 1). Each later one has the maximum length.
     return growing_pauses * (growing_pauses + 1) + (retries - growing_pauses) * _RETRY_PAUSE_MAX_S
 
 
@@ -343,7 +347,7 @@ def _queues(
         warn_no_effect(f"--exclude-queues {name!r} has no effect: the worker's queues are {', '.join(queue_names)}")
     queues = tuple(dict.fromkeys(name for name in queue_names if name not in without))
     for name in queues:
-        router.queue_of({"queue": name})
+        router.queue_of({"queue": name})  # raises if the queue is undeclared and may not be created
     if not queues:
         raise ImproperlyConfigured("the worker has no queue left to consume from; check --queues and --exclude-queues")
     return queues
@@ -355,4 +359,5 @@ def _names(value: Iterable[str] | str | None) -> list[str]:
 
 
 def _first(*values: Any) -> Any:
+    """Return the first value that is neither None nor an empty string. Unlike with ``or``, 0 and False count."""
     return next((value for value in values if value is not None and value != ""), None)

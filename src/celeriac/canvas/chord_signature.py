@@ -63,6 +63,7 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
     ) -> None: ...
     def __init__(self: Any, header: Any, body: Any = None, **options: Any) -> None:
         is_lazy = isinstance(header, Iterator)
+        # Of an iterator, only the first member is read now. That finds the app, and shows whether the header is empty.
         parts = collect_parts((itertools.islice(header, 1) if is_lazy else header,))
         body = signature_if_task(body)
         own = body if isinstance(body, Signature) else None
@@ -125,6 +126,7 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
         chosen = self._copy_with_node(Chord(node.header, as_node(signature_if_task(body)), node.options))
         if self._lazy is not None:
             _, source = self._lazy
+            # The copy is lazy too. Without `stored_node`, `__getattr__` reads the header if anything needs the node.
             chosen._lazy = (copy(chosen), source)  # noqa: SLF001 - same class
             del chosen.stored_node
         return chosen.apply_async(**options)
@@ -158,6 +160,7 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
         app = self.app
         is_batched = current_batch() is not None or "transaction" in options or bool(broker_choice(options))
         needs_whole_header = is_batched or app.conf["task_always_eager"] or is_in_dry_run()
+        # Unless the header can be streamed, the chord is sent like any workflow, which first reads all its members.
         if lazy is None or lazy[0].body is None or needs_whole_header or shared_form(app) is not None:
             return super().apply_async(args, kwargs, route_name, **options)
         headless, members = lazy

@@ -65,6 +65,8 @@ def run_eagerly(
     Raises:
         NotRegistered: A later task is not registered in this process.
     """
+    # An override of `apply` that was given a step of a running workflow has called `super().apply()`. That step
+    # continues in the workflow's session. Any other call begins a new one.
     step = _step_in_override.get()
     if step is not None and step.fields.id == options.get("task_id") and step.follow_ups is None:
         return step.session.run_overridden(task, step, args, kwargs, options.get("headers"))
@@ -206,9 +208,8 @@ class _EagerSession:
                 fields = self._read(given) if isinstance(given, Message) else given
                 task = self.app.tasks[fields.task]
 
-                if (
-                    isinstance(given, Message) and task._celeriac.resolved().own_apply
-                ):  # a first call has passed it already
+                # A call that comes as fields is that of `run_eagerly`, and has passed the override of `apply` already.
+                if isinstance(given, Message) and task._celeriac.resolved().own_apply:
                     waiting.extend(self._pass_to_override(task, fields))
                 else:
                     waiting.extend(self._run_task(task, fields))
@@ -253,6 +254,7 @@ class _EagerSession:
         while True:
             run, outcome, workflow = self._run_once(task, resolved, fields, earlier=run)
             is_retry = bool(run.retry_calls) or outcome.state == states.RETRY  # a mock of `retry` leaves no call
+            # In a program for Celery, a retry that propagates is raised to the caller and not run.
             if (
                 is_retry
                 and self._propagates
@@ -273,6 +275,7 @@ class _EagerSession:
         self.metas[fields.id] = _meta(task, fields, run, outcome, self.serializer)
         if outcome.state == states.FAILURE and self.error is None:
             self.error = outcome.error
+            # In a program for Celery, the failure of a task that has later steps is raised, whatever `throw` says.
             if self.app._celeriac.follows_celery and (fields.chain or fields.chord):
                 self._propagates = True
 
@@ -280,9 +283,8 @@ class _EagerSession:
             return ()
         for record in workflow.records:
             self.metas.streams.setdefault(record.id, [])
-            self.metas[record.id] = decode_record(
-                record, self.accept | {record.content_type}
-            )  # written by this process
+            # This process has written the record, so its format is accepted whatever the settings say.
+            self.metas[record.id] = decode_record(record, self.accept | {record.content_type})
         return workflow.messages
 
     def _raise_before_hooks(self, outcome: Outcome) -> None:
@@ -294,6 +296,11 @@ class _EagerSession:
     def _run_once(
         self, task: TaskLike, resolved: ResolvedOptions, fields: RequestFields, earlier: Run | None
     ) -> tuple[Run, Outcome, Workflow | None]:
+        """Run one attempt of a task with its hooks and signals. `earlier` is the run that it retries, if any.
+
+        The returned workflow has the messages and records that follow from the outcome. It is None for a task without
+        links.
+        """
         context = context_of(fields, resolved.policy, self.environment)
         context.update(is_eager=True, delivery_info={**(context.delivery_info or {}), "is_eager": True})
         run = Run(task, context, collects=True, propagates=_ENDS_CALLER)
@@ -309,6 +316,7 @@ class _EagerSession:
             encoded = self._round_trip(run, outcome)
 
             try:
+                # The task may have changed the links in its request, such as its chain, so they are read again.
                 if not LINKS.isdisjoint(vars(context)):
                     workflow = read_workflow(self, self.tasks, run, amend_fields(fields, context))
                 if workflow is not None and encoded.state == states.SUCCESS:

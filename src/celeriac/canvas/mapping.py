@@ -54,6 +54,7 @@ class ObservedList(list[Any]):
         return list(self)
 
     def _change(self, method: str, *args: Any, **kwargs: Any) -> Any:
+        """Call a method of `list` on the current contents of the original, and write them back. See `_LIST_CHANGES`."""
         super().__setitem__(slice(None), self._read())
         result = getattr(list, method)(self, *args, **kwargs)
         self._write(list(self))
@@ -115,7 +116,10 @@ class ObservedDict(dict[str, Any]):
         return dict(self.items())
 
     def _remove(self, method: str, *args: Any) -> Any:
-        super().update({**self._current(), **self.__json__()})  # a newer entry can be removed too
+        """Call a method of `dict` that removes entries, and remove the same ones from the signature. See
+        `_DICT_REMOVALS`.
+        """
+        super().update({**self._current(), **self.__json__()})  # the signature may have gained entries since the copy
         old_names = set(self)
         result = getattr(dict, method)(self, *args)
         removed = old_names - set(self)
@@ -128,7 +132,9 @@ class ObservedDict(dict[str, Any]):
 
     def _reloaded(self, name: str) -> Any:
         current = self._current()
-        if name in current:  # an empty list is not, nor are callbacks that a workflow passed on to its tasks
+        # The serialized form lacks an empty list, and the callbacks that a workflow has passed on to its tasks. For
+        # those, this copy keeps its own value.
+        if name in current:
             super().__setitem__(name, current[name])
         return super().__getitem__(name)
 

@@ -137,6 +137,7 @@ class group(Signature[list[R]], node=Group):  # noqa: N801 - Celery's public nam
         self._app: AppLike | None = options.pop("app", None) or find_app(parts)
         nodes = tuple(map(as_node, parts))
         self.stored_node = apply_partial(Group(nodes), options=options)
+        # Celery copies a single signature that is given by itself, and not in a list.
         is_bare = len(tasks) == 1 and isinstance(tasks[0], Signature)
         self.linked_sources = sources_of(parts, nodes, copied=(0,) if is_bare else ())
 
@@ -235,7 +236,11 @@ class group(Signature[list[R]], node=Group):  # noqa: N801 - Celery's public nam
 
 
 def _sources_of_steps(parts: Sequence[Any], steps: Sequence[Node]) -> list[LinkedSource]:
-    """Return the sources of a chain without options. Celery copies the earlier steps each time that it adds one."""
+    """Return the sources of a chain without options. Celery copies the earlier steps each time that it adds one.
+
+    So only the last two steps can still be sources. `copied` has indexes into that pair: the step before the last is
+    always a copy. The last is one if it is a chain, unless it becomes the body of a chord with a leading group.
+    """
     if len(steps) <= 1:
         return sources_of(parts, steps)
     *earlier, before_last, last = steps

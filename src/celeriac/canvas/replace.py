@@ -119,6 +119,7 @@ def _end_with(task: TaskLike, actions: Iterable[StartAction]) -> NoReturn:
 
     run = get_current_run()
     if run is not None and run.durable is not None and run.durable.is_in_body:
+        # The body of a durable task gets an exception that ``except Exception`` does not catch.
         raise Replacing from Replaced(messages, headers)
     raise Replaced(messages, headers)
 
@@ -134,10 +135,12 @@ def _scope_of_replacement(task: TaskLike) -> str | None:
     own_scope = decode_scope(request.cancel_scope)
 
     scope = own_scope
+    # A revocation of one of the scope's owners reaches the replacement, so the task becomes an owner.
     if not follows_celery() or scope.owners or task.name in MAP_TASKS:
         scope = scope.within(task_id)
 
     fields = None if request.is_eager else request.fields
+    # Equal calls or a schedule wait for this task to end, which it does only when its replacement has ended.
     if fields is not None and holds_back_others(task._celeriac.policy, fields) and task_id not in scope.watched:
         scope = replace(scope, watched=(*scope.watched, task_id))
     return request.cancel_scope if scope is own_scope else scope.encode()
@@ -190,6 +193,7 @@ def add_to_chord(task: TaskLike, sig: Mapping[str, Any], lazy: bool) -> Signatur
     if fields is None or not fields.chord or not fields.group:
         raise ValueError(f"{task.name}: add_to_chord() can only be called by a task in the header of a chord")
 
+    # The additions of a run are numbered, and the id of each added task is derived from its number.
     request_attributes = task.request.__dict__
     added_count = request_attributes.get("_added", 0) + 1
     request_attributes["_added"] = added_count

@@ -111,6 +111,7 @@ def send_node(
     if blocking_detector.is_on:
         warn_if_send_blocks()
 
+    # A plain chain has a faster path, which returns None if one of the steps needs the general one.
     if isinstance(node, Chain) and not (options or node.options or node.immutable):
         is_short = len(node.steps) <= _LONG_CHAIN_STEPS
         result = _send_flat_chain(node.steps, app, args, kwargs) if is_short else None
@@ -236,6 +237,7 @@ def _prepare_workflow(
     if has_chords:
         app._celeriac.result_consumer.require_chords()
     check_maps(app, frozen)
+    # The caller's serializer must not replace the encryption of the workflow's messages.
     if "serializer" in options and has_encrypted_task(app, (frozen,)):
         options = without(options, "serializer")
 
@@ -407,6 +409,7 @@ def check_node_options(node: Node, app: AppLike) -> bool:
 
     has_chords = isinstance(node, Chord) and not is_empty(node.body)
     for part in node.links + node.errlinks if isinstance(node, Leaf) else parts_of(node):
+        # A single task without options and callbacks has nothing to check.
         if not isinstance(part, Leaf) or part.options or part.links or part.errlinks:
             has_chords |= check_node_options(part, app)
     return has_chords

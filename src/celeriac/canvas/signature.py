@@ -525,7 +525,10 @@ class Signature(NodeMapping, Generic[R_co]):
 
 
 def _copied_operands(left: Node, right: Node) -> tuple[int, ...]:
-    """Return the indexes of the operands that Celery copies in ``left | right``."""
+    """Return the indexes of the operands that Celery copies in ``left | right``.
+
+    Index 0 is `left` and 1 is `right`. Later changes of a copied operand do not reach the workflow; see `sources_of`.
+    """
     if isinstance(left, Group):
         return (0,)
     shares_left = isinstance(left, Leaf) or (isinstance(left, Chord) and isinstance(right, (Chain, Group)))

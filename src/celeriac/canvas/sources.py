@@ -102,7 +102,10 @@ def rearrange(workflow: LinkedNode, node: Node) -> None:
 
 
 def _moved(source: LinkedSource, moves: dict[int, int]) -> list[LinkedSource]:
-    """Return the source at its new position, or nothing unless its tasks have stayed together."""
+    """Return the source at its new position, or nothing unless its tasks have stayed together.
+
+    `moves` has the new position of each remaining task of the workflow, by its old position.
+    """
     if source.callback_option:
         return [source]
     start = moves.get(source.position)
@@ -127,6 +130,8 @@ def sources_of(
     for index, part in enumerate(parts):
         node = nodes[index]
         if issubclass(type(part), LinkedNode):  # `isinstance` would accept a mock
+            # A part that is not copied is a source. So is a copied group, but only for its members. Of any other copied
+            # part, only the groups inside it remain sources.
             if index not in copied or type(node) is Group:
                 sources.append(LinkedSource(part, node, position, index in copied))
                 holder = part
@@ -167,6 +172,10 @@ def add_source(workflow: LinkedNode, part: Any, *, position: int = 0, callback_o
 
 
 def _refresh(signature: LinkedNode) -> None:
+    """Apply the changes of all sources on which a signature depends, directly or through other workflows.
+
+    Nodes are immutable, so a source has changed if its signature has another node than the one that was last applied.
+    """
     revision = revisions.latest
     for outermost in _in_dependency_order(signature, skipped_revision=revision):
         holders = _with_parts(outermost)
@@ -181,6 +190,8 @@ def _refresh(signature: LinkedNode) -> None:
 def _in_dependency_order(signature: LinkedNode, skipped_revision: object = None) -> Iterator[LinkedNode]:
     """Yield the outermost workflows of a signature and of all that it depends on, each after its sources."""
     visited: set[int] = set()
+    # A depth-first search without recursion. Each workflow is on the stack twice: first to push its sources, and then,
+    # with `is_ready`, to be yielded after them. A workflow at `skipped_revision` is up to date and is left out.
     stack = [(_outermost(signature), False)]
     while stack:
         outermost, is_ready = stack.pop()
@@ -194,6 +205,11 @@ def _in_dependency_order(signature: LinkedNode, skipped_revision: object = None)
 
 
 def _apply_changes(workflow: LinkedNode) -> None:
+    """Bring the node of a workflow up to date with its own sources, which must be up to date themselves.
+
+    A changed callback is replaced. The changes of any other source are applied task by task, by position. That is
+    impossible if the number of its tasks has changed, so such a source is dropped with a warning.
+    """
     old_sources = workflow.linked_sources
     node = workflow.stored_node
     changes: TaskChanges = {}
@@ -224,6 +240,7 @@ def _apply_changes(workflow: LinkedNode) -> None:
 
 
 def _task_changes(source: LinkedSource, new_node: Node) -> TaskChanges:
+    """Return the old and the new form of each task of a source, by its position in the workflow."""
     nodes: Iterable[Node] = (source.node, new_node)
     if not source.tasks_only:
         nodes = map(with_options_on_tasks, nodes)

@@ -82,7 +82,9 @@ class _Outbox:
         self._lock = threading.Lock()
         """Guards the headers, and keeps flushes in order."""
         self._headers: dict[str, ChordHeader] = {}
+        """By group id, the chords that the next flush has to register."""
         self._error: Exception | None = None
+        """The error of a failed flush on either thread. Every later flush raises it again."""
         self._done = threading.Event()
 
     def send(self, actions_by_member: Iterable[Sequence[StartAction]]) -> None:

@@ -403,6 +403,11 @@ class AsyncResult(ResultBase, Generic[R_co]):
         on_interval: Callable[[], object] | None,
         follows: bool,
     ) -> ResultMeta:
+        """Block until the task has a final record, and return it decoded. Raises TimeoutError.
+
+        A *plain* wait needs only that record: it follows no parents, reports no states and is not inside a task. Only
+        such a wait can take the result from a read of its whole group, or skip the first read.
+        """
         app = self._app or self.app
         if current_batch() is not None:
             self.check_sent()
@@ -608,7 +613,11 @@ class AsyncResult(ResultBase, Generic[R_co]):
             return await self.app._celeriac.producer.run_sync(lambda: self.notify(name, value, key=key))
 
     def _durable_target(self) -> AsyncResult[Any]:
-        """Return this result, or that of the only task before it in its workflow that may be durable."""
+        """Return this result, or that of the only task before it in its workflow that may be durable.
+
+        Tasks that are known to be durable come first. Only if there is none do those count that this process does not
+        know.
+        """
         if self._durability() is _Durability.DURABLE:
             return self
 
@@ -872,6 +881,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
     def __reduce__(self) -> tuple[Any, ...]:
         if self.parent is None:
             return (type(self), (self.id, None, self._name, None, None, self._ignored))
+        # The parents are pickled as a flat list, because a chain can be longer than the recursion limit.
         entries: list[tuple[Any, ...]] = []
         result: ResultBase | None = self
         while isinstance(result, AsyncResult) and type(result).__reduce__ is AsyncResult.__reduce__:

@@ -103,12 +103,15 @@ async def _stream_records(
 
     try:
         if get_worker_run() is not None:
+            # Results that arrive at once are not worth telling the pool that the slot is free.
             records = await arrivals.next(_QUICK_WAIT_S)
             pending_ids.difference_update(_finished_ids(records))
             yield records
         if not pending_ids:
             return
 
+        # `waiting` tells the pool that the slot is free. Exactly one of the two blocks does so: the outer for the whole
+        # loop, or the inner for each wait, so that the task has its slot while the caller handles a batch.
         with waiting(pending_ids) if single_wait else nullcontext():
             while pending_ids:
                 with nullcontext() if single_wait else waiting(pending_ids):

@@ -77,13 +77,17 @@ def encode_custom_state(
 
 
 def write_record(app: AppLike, record: Record, run: Run | None) -> None:
-    """Write the record of a state, after the STARTED record of `run` if that is the task's own run."""
+    """Write the record of a state, after the STARTED record of `run` if that is the task's own run.
+
+    The node writes STARTED while the task is already running, so a direct write could arrive first and be replaced. The
+    record is therefore written directly only once STARTED is seen in the store. Otherwise it takes the same way as
+    STARTED, and so do all later records of the run (`is_followed`).
+    """
     backend = app._celeriac.result_consumer.backend()
     if run is not None and run.started is not None:
         if run.started.is_followed or not _is_written(app, backend, run.started.record):
-            # Use the same channel as STARTED, which preserves the order. A time limit must not interrupt the write.
             run.started.is_followed = True
-            shielded(run.started.write)(record)
+            shielded(run.started.write)(record)  # a time limit must not interrupt the write
             return
         run.started = None
     backend.write([record])
@@ -366,7 +370,7 @@ class ResultStore(MissingAttributeHints):
         """Delete a saved group, but not the results of its members."""
         self.app.GroupResult(group_id).delete()
 
-    # no-ops for compatibility with Celery
+    # clean-up, and no-ops for compatibility with Celery
 
     def cleanup(self) -> None:
         """Delete expired results, if the store does not do so itself. Raises BackendUnavailable."""
@@ -408,7 +412,8 @@ def is_task_backend(value: object) -> bool:
 
 def _warn_of_workflow(request: Context | None) -> None:
     run = get_current_run()
-    is_counted = follows_celery() and run is not None and run.context is request  # also if the task raises Ignore
+    # In a program for Celery, a task that marks its own request is counted in its chord, even if it then raises Ignore.
+    is_counted = follows_celery() and run is not None and run.context is request
     links = ("chain", "errbacks") if is_counted else ("chord", "chain", "errbacks")
     if request is not None and any(getattr(request, name, None) for name in links):
         warnings.warn(

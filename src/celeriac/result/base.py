@@ -136,7 +136,7 @@ class ResultBase(ResultHandle):
         task_ids: list[str] = []
         for parent in self.parents():
             (*leaves,) = parent.leaves()
-            if leaves != [parent]:
+            if leaves != [parent]:  # the parent is a group, because a single result is its own only leaf
                 break
             task_ids += [leaf.id for leaf in leaves if leaf.known() is None]  # type: ignore[attr-defined]
         return task_ids

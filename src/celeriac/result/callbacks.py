@@ -83,7 +83,7 @@ def call_when_ended(app: AppLike, leaves: Sequence[SingleResult], callbacks: Res
     missing = {leaf.id for leaf in leaves} - metas.keys()
 
     def arrived(record: Record | None, error: BaseException | None) -> None:
-        if not missing:
+        if not missing:  # a read error has been reported already
             return
 
         if record is not None:

@@ -58,6 +58,7 @@ class HeaderWatch:
 
         task = asyncio.ensure_future(waiting)
         try:
+            # The first item of the value is the set of finished tasks, which is empty after a timeout.
             while not (await asyncio.wait([task], timeout=self._poll_s))[0]:
                 await asyncio.to_thread(self._check)
             return task.result()
@@ -74,6 +75,7 @@ class HeaderWatch:
         failures, missing = self._read()
         _raise_own(failures)
 
+        # No task has a failure of its own stored yet. The one that caused the ChordError may not be committed yet.
         if missing:
             wait_s = _COMMIT_WAIT_S if timeout_s is None else min(timeout_s, _COMMIT_WAIT_S)
             with closing(self._app._celeriac.result_consumer.wait_many(missing, wait_s)) as batches:
@@ -126,7 +128,7 @@ class HeaderWatch:
 
 
 def _raise_own(failures: Iterable[ResultMeta]) -> None:
-    """Raise the first failure that is not a ChordError."""
+    """Raise the first failure that is a task's own. A ChordError only passes on the failure of an earlier task."""
     for meta in failures:
         if not isinstance(meta.result, ChordError):
             throw(meta)

@@ -50,20 +50,25 @@ WAIT_S = 1.0
 REPLY_TIMEOUT_S = 0.5
 """How long to wait for workers to report which queues they consume and what they run."""
 LOOKUPS_BURST = 10
+"""The number of lookups that an app may make in quick succession."""
 LOOKUP_INTERVAL_S = 10.0
 """After a burst, an app makes one lookup in this time, so that logging every timeout does not load the broker."""
 DATA_FORMATS = frozenset({"json", "msgpack"})
 """The serializers that are decoded in order to inspect a task. Decoding others may run the sender's code."""
 _MESSAGES_MAX = 200
+"""For a TimeoutError, the number of messages that are read per queue and state."""
 _QUEUES_MAX = 10
-"""For a TimeoutError: the messages read per queue and state, and the queues searched if the task's is not known."""
+"""For a TimeoutError, the number of queues that are searched if the task's queue is not known."""
 _THOROUGH_FACTOR = 25
 """How many times more a thorough search reads."""
 _FRONT_MAX = 1000
 """What is read of a queue that is too long to be read whole."""
 _COUNTED = CountLimits.each(10_000)
+"""The numbers at which the counting of a queue's messages stops."""
 _NEAR_MAX = 500
+"""The number of messages that are read from a cursor that points only near the wanted message."""
 _NAMED_MAX = 10
+"""The most queues that a text names."""
 _WORKFLOW_SEARCH_S = 2.0
 """The time spent on decoding messages in search of an earlier step."""
 
@@ -329,8 +334,10 @@ class Explainer:
         self._admin = broker.admin
 
         self._searched_in_part: dict[str, None] = {}
+        """The queues that may hold messages which the search has not seen. The dictionary serves as an ordered set."""
         self._ids = ids
         self._wanted = {*ids, *before}
+        """The ids to search for: those of the awaited tasks and of their earlier steps."""
         self._is_thorough = is_thorough
         self._messages_max = _MESSAGES_MAX * (_THOROUGH_FACTOR if is_thorough else 1)
         self._queues_max = _QUEUES_MAX * (_THOROUGH_FACTOR if is_thorough else 1)
@@ -340,7 +347,11 @@ class Explainer:
         """The other messages that the search has seen, each with a function that describes it."""
 
     def explain(self, queue: str | None, eta_at: float | None) -> Reason:
-        """Return the reason, given the queue and the ETA of the task if they are known."""
+        """Return the reason, given the queue and the ETA of the task if they are known.
+
+        The most exact evidence comes first: the task's own message or that of an earlier step, the wait of a durable
+        task, the ETA, a worker that runs it, and last the state of the queues.
+        """
         message_reason = self.find_message(queue) or (None if queue else self._find_earlier_step())
         if message_reason is not None:
             return message_reason
@@ -367,7 +378,12 @@ class Explainer:
         return known_pauses(self._app._celeriac.state_store.open)
 
     def _explain_by_queues(self, queue: str | None) -> Reason:
-        """Return what the queues that could not be searched suggest about a task whose message was not found."""
+        """Return what the queues that could not be searched suggest about a task whose message was not found.
+
+        An *obstacle* is a pause or a missing worker. If the task's queue is known, its obstacle is the reason.
+        Otherwise an obstacle of a queue that may hide the message is only a likely reason, and a thorough search says
+        so.
+        """
         admin_sees_all = self._broker.facts.admin_sees_all
         unsearched = [depth for depth in self._depths if not admin_sees_all or depth.queue in self._searched_in_part]
         if queue:
@@ -404,6 +420,12 @@ class Explainer:
         return None
 
     def _messages(self, queues: Sequence[str]) -> Iterator[tuple[Message, Callable[[], Reason]]]:
+        """Yield the messages that the search can see, each with a function that describes it.
+
+        The lookups by id come first, among the dead letters and then among the waiting messages. After them each queue
+        is read from its front. That last part sets `_depths` and `_searched_in_part`. An empty `queues` means all
+        queues.
+        """
         if self._broker.failures is not None and self._broker.failures.is_in_broker:
             letters = self._broker.failures.find([*self._wanted][: self._messages_max])
             yield from (
@@ -433,7 +455,10 @@ class Explainer:
                     yield letter.message, partial(self._describe_letter, letter)
 
     def _seek(self, backlog: Backlog, queue: str) -> Iterator[PeekedMessage]:
-        """Yield the wanted messages that the broker finds by their ids. A database's cursor is exact."""
+        """Yield the wanted messages that the broker finds by their ids. A database's cursor is exact.
+
+        The cursor of another broker may point only near the message, so a second, larger read follows the first.
+        """
         states: tuple[WaitingState, ...] = ("delayed", "ready")
         for cursor in filter(None, (backlog.seek(queue, state, task_id) for state in states for task_id in self._ids)):
             for size in (1, _NEAR_MAX):
@@ -508,7 +533,8 @@ class Explainer:
 
     def _describe_letter(self, letter: DeadLetter) -> Reason:
         reason = _describe_dead(letter)
-        # A worker that it fits hands it back until its turn, and any other then parks it again.
+        # A worker whose task fits the call hands the message back until its limit allows it. Meanwhile any other worker
+        # may receive it and park it again.
         if reason.kind == "unfit_call" and (limit := self._limit_of(letter.message)):
             return replace(reason, text=f"{reason.text}; a worker that it fits also has to wait for {limit}")
         return reason
@@ -533,6 +559,12 @@ class Explainer:
         return None
 
     def _describe_delayed(self, peeked_message: PeekedMessage, word: str, due: str) -> Reason:
+        """Describe a delayed message by the cause of its delay. `word` is "delayed" or "suspended", and `due` the time
+        as text.
+
+        The causes are, in this order: a crash of its last run, a wait for an equal call, a limit, and its own ETA,
+        retry or debounce time. A message with an `attempt` has been delivered before, so a worker has delayed it.
+        """
         message = peeked_message.message
         if peeked_message.crashes:
             return Reason("not_due", f"is {word} until {due}, because the process of its last run died")
@@ -553,7 +585,8 @@ class Explainer:
         return f": it waits for its debounce time ({task._celeriac.policy.debounce.wait_s:g} s), and a later call supersedes it"
 
     def _describe_ready(self, depth: Depth, message: Message, lane: Lane | None) -> Reason:
-        if self._broker.backlog is not None:  # `_seek` has counted nothing
+        # The message may come from `_seek`, whose `depth` has no counts.
+        if self._broker.backlog is not None:
             (depth,) = self._admin.depth_up_to([depth.queue], replace(_COUNTED, delayed=0))
         waiting = f"is waiting in queue {depth.queue!r} ({self._length_of(depth)})"
 
@@ -595,7 +628,9 @@ class Explainer:
             state = self._describe(depth, replace(first, message=replace(first.message, lane="")))
         first_id = first.message.id
         text = f"runs after the earlier tasks with its key; the first of them, {first_id}, {state.text}"
-        is_shared = state.kind in _NEEDS_ACTION - {"task_paused"}  # the first may be a call of another task
+        # What needs action for the first message also holds up this one. A paused task is the exception, because the
+        # first message may be a call of another task.
+        is_shared = state.kind in _NEEDS_ACTION - {"task_paused"}
         return Reason(state.kind if is_shared else "in_order", text, first_id=first_id)
 
     def _describe_claimed(self, queue: str, message: Message) -> Reason:

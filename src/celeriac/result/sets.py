@@ -152,6 +152,8 @@ class ResultSet(ResultBase, Generic[R_co]):
         The batch doubles with the progress since the previous call, so a caller that waits for slow tasks reads little.
         """
         first, end = self._read_span
+        # The caller reads in order if `position` lies after the start of the previous span and at most at its end. A
+        # size of 1 reads nothing ahead, and leaves the member to its own `get`.
         size = min(2 * (position - first), _READ_AHEAD_MAX) if first < position <= end else 1
         self._read_span = (position, position + size)
         if size == 1:

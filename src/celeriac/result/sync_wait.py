@@ -133,6 +133,8 @@ def wait_for_ends(
         watched_ids, timeout_s, make_record_callback(app, on_message, pending.ids), on_interval, interval_s
     )
 
+    # `waiting` tells the pool that the slot is free. Exactly one of the two blocks does so: the outer for the whole
+    # loop, or the inner for each wait, so that the task has its slot while the caller handles the results.
     with closing(batches), waiting(missing) if single_wait else nullcontext():
         while missing:
             with nullcontext() if single_wait else waiting(missing):
