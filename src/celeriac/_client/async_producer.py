@@ -212,10 +212,10 @@ class AsyncProducer:
 
     def _run(self) -> None:
         while True:
-            sends, ends = self._next()
+            sends, may_exit = self._next()
             if sends:
                 self._publish(sends)
-            if ends:
+            if may_exit:
                 with self._lock:
                     if self._arriving.empty() and not self._retrying:
                         self._thread = None
@@ -228,15 +228,15 @@ class AsyncProducer:
 
         sends: list[_PendingSend] = []
         # An empty list is how `close` asks the thread to exit.
-        closes = False
+        is_closing = False
         try:
             if wait_s > 0:
                 sends += self._arriving.get(timeout=wait_s)
-                closes = not sends
+                is_closing = not sends
             while len(sends) < _BATCH_MAX:
                 arrival = self._arriving.get_nowait()
                 sends += arrival
-                closes = closes or not arrival
+                is_closing = is_closing or not arrival
         except queue.Empty:
             pass
 
@@ -245,7 +245,7 @@ class AsyncProducer:
             sends += [pending for pending in self._retrying if pending.due_at <= now]
             self._retrying = [pending for pending in self._retrying if pending.due_at > now]
 
-        return sends, closes or not sends
+        return sends, is_closing or not sends
 
     def _publish(self, sends: list[_PendingSend]) -> None:
         for pending in sends:

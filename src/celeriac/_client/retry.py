@@ -208,15 +208,16 @@ def _add_retry(run: Run, call: Call, options: Mapping[str, Any]) -> None:
     The first one counts, because it may already be encoded when a hook asks for another.
     """
     for earlier, earlier_options in zip(run.retry_calls, run.retry_options, strict=False):
-        if _is_equal((tuple(earlier.args), earlier.kwargs), (tuple(call.args), call.kwargs)):
-            if names := sorted(
-                name
-                for name in {*earlier_options, *options}
-                if not _is_equal(earlier_options.get(name), options.get(name))
-            ):
-                text = "Task %s[%s] called retry() again with equal arguments. Only the first call counts; this one differs in %s"
-                log.warning(text, call.task, call.id, ", ".join(names), extra={"action": "retry_dropped"})
-            return
+        if not _is_equal((tuple(earlier.args), earlier.kwargs), (tuple(call.args), call.kwargs)):
+            continue
+
+        names = {*earlier_options, *options}
+        differing = sorted(name for name in names if not _is_equal(earlier_options.get(name), options.get(name)))
+        if differing:
+            text = "Task %s[%s] called retry() again with equal arguments. Only the first call counts; this one differs in %s"
+            log.warning(text, call.task, call.id, ", ".join(differing), extra={"action": "retry_dropped"})
+        return
+
     run.retry_options = (*run.retry_options[: len(run.retry_calls)], options)
     run.retry_calls.append(call)
 

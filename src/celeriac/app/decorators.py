@@ -124,11 +124,12 @@ def warn_if_duplicate(task: Task[Any, Any], function: Callable[..., Any], option
 
     if not is_same and _source_location(registered_function) != _source_location(function):
         ignored = f"the function at {_source_location(function)}"
-    elif not (options.items() <= declared.items() if is_same else options.keys() <= declared.keys()):
-        # It is the same function, but with other options. After a second import only their names can be compared.
-        ignored = f"its second declaration, with {', '.join(options)},"
     else:
-        return
+        # The function is declared twice. After a second import, only the names of its options can be compared.
+        adds_nothing = options.items() <= declared.items() if is_same else options.keys() <= declared.keys()
+        if adds_nothing:
+            return
+        ignored = f"its second declaration, with {', '.join(options)},"
 
     message = (
         f"a task named {task.name} is already registered, so {ignored} is ignored; give one of them a different name="

@@ -219,12 +219,12 @@ def _autoscaler_path(conf: Settings) -> str:
 
 def _event_options(conf: Settings, other_options: dict[str, Any]) -> EventOptions:
     """Pop the options for events, heartbeats, gossip and mingle from `other_options` and combine them."""
-    silent = other_options.pop("without_heartbeat", None)
+    without_heartbeat = other_options.pop("without_heartbeat", None)
     heartbeat_s = other_options.pop("heartbeat_interval", None)
     without_mingle = other_options.pop("without_mingle", None)
     return EventOptions(
         task_events=bool(_first(other_options.pop("task_events", None), conf["worker_send_task_events"])),
-        heartbeat_s=None if silent else heartbeat_s or EventOptions().heartbeat_s,
+        heartbeat_s=None if without_heartbeat else heartbeat_s or EventOptions().heartbeat_s,
         exchange=conf["event_exchange"] or EventOptions().exchange,
         gossip=bool(other_options.pop("gossip", None)),
         mingle=bool(other_options.pop("mingle", None)) and not without_mingle,

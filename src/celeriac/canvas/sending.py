@@ -246,23 +246,25 @@ def _prepare_workflow(
     if headers or (has_chords and any(send.leaf.task == UNLOCK_TASK for send in sends)):
         check_chord(app, options)
 
-    return _PreparedWorkflow(result, sends, headers, isinstance(node, Chain), new_cancel_scope(app, frozen))
+    return _PreparedWorkflow(
+        result, sends, headers, is_chain=isinstance(node, Chain), cancel_scope=new_cancel_scope(app, frozen)
+    )
 
 
 def split_start_actions(app: AppLike, actions: Iterable[StartAction]) -> tuple[list[SendCall], list[ChordHeader]]:
     """Split start actions into the calls to send and the chord headers to record in the result backend."""
     sends: list[SendCall] = []
-    chord_store: list[BeginChord] = []
+    new_chords: list[BeginChord] = []
     for start in actions:
         if isinstance(start, SendCall):
             sends.append(start)
         else:
-            chord_store.append(start)
-    if not chord_store:
+            new_chords.append(start)
+    if not new_chords:
         return sends, []
     serializer = result_serializer(app.conf)
     expires_s = app.conf.seconds("result_expires")
-    return sends, [header_of(join, serializer, expires_s) for join in chord_store]
+    return sends, [header_of(new_chord, serializer, expires_s) for new_chord in new_chords]
 
 
 async def aapply_node(

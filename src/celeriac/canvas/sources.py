@@ -133,7 +133,7 @@ def sources_of(
             # A part that is not copied is a source. So is a copied group, but only for its members. Of any other copied
             # part, only the groups inside it remain sources.
             if index not in copied or type(node) is Group:
-                sources.append(LinkedSource(part, node, position, index in copied))
+                sources.append(LinkedSource(part, node, position, tasks_only=index in copied))
                 holder = part
                 while holder is not None:
                     holder.is_source = True

@@ -490,7 +490,7 @@ class Explainer:
                 if reason.text:
                     return self._about(message, reason)
             if time.monotonic() > ends_at:
-                self._searched_in_part |= {other_depth.queue: None for other_depth, _ in self._others[index + 1 :]}
+                self._searched_in_part |= {unread.queue: None for unread, _ in self._others[index + 1 :]}
                 break
         return None
 
