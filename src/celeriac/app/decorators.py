@@ -119,16 +119,17 @@ def warn_if_duplicate(task: Task[Any, Any], function: Callable[..., Any], option
     """
     registered_function = getattr(task, "__wrapped__", task.run)
     declared = getattr(task, "__task_options__", options)
-    is_same = (
-        getattr(registered_function, "__func__", registered_function) is function
-    )  # a shared task gets here on every use
+    # A shared task gets here on every use, with the very function that is registered.
+    is_same = getattr(registered_function, "__func__", registered_function) is function
 
     if not is_same and _source_location(registered_function) != _source_location(function):
         ignored = f"the function at {_source_location(function)}"
-    elif not (options.items() <= declared.items() if is_same else options.keys() <= declared.keys()):
-        ignored = f"its second declaration, with {', '.join(options)},"
     else:
-        return
+        # The function is declared twice. After a second import, only the names of its options can be compared.
+        adds_nothing = options.items() <= declared.items() if is_same else options.keys() <= declared.keys()
+        if adds_nothing:
+            return
+        ignored = f"its second declaration, with {', '.join(options)},"
 
     message = (
         f"a task named {task.name} is already registered, so {ignored} is ignored; give one of them a different name="

@@ -111,6 +111,7 @@ def send_node(
     if blocking_detector.is_on:
         warn_if_send_blocks()
 
+    # A plain chain has a faster path, which returns None if one of the steps needs the general one.
     if isinstance(node, Chain) and not (options or node.options or node.immutable):
         is_short = len(node.steps) <= _LONG_CHAIN_STEPS
         result = _send_flat_chain(node.steps, app, args, kwargs) if is_short else None
@@ -236,6 +237,7 @@ def _prepare_workflow(
     if has_chords:
         app._celeriac.result_consumer.require_chords()
     check_maps(app, frozen)
+    # The caller's serializer must not replace the encryption of the workflow's messages.
     if "serializer" in options and has_encrypted_task(app, (frozen,)):
         options = without(options, "serializer")
 
@@ -244,23 +246,25 @@ def _prepare_workflow(
     if headers or (has_chords and any(send.leaf.task == UNLOCK_TASK for send in sends)):
         check_chord(app, options)
 
-    return _PreparedWorkflow(result, sends, headers, isinstance(node, Chain), new_cancel_scope(app, frozen))
+    return _PreparedWorkflow(
+        result, sends, headers, is_chain=isinstance(node, Chain), cancel_scope=new_cancel_scope(app, frozen)
+    )
 
 
 def split_start_actions(app: AppLike, actions: Iterable[StartAction]) -> tuple[list[SendCall], list[ChordHeader]]:
     """Split start actions into the calls to send and the chord headers to record in the result backend."""
     sends: list[SendCall] = []
-    chord_store: list[BeginChord] = []
+    new_chords: list[BeginChord] = []
     for start in actions:
         if isinstance(start, SendCall):
             sends.append(start)
         else:
-            chord_store.append(start)
-    if not chord_store:
+            new_chords.append(start)
+    if not new_chords:
         return sends, []
     serializer = result_serializer(app.conf)
     expires_s = app.conf.seconds("result_expires")
-    return sends, [header_of(join, serializer, expires_s) for join in chord_store]
+    return sends, [header_of(new_chord, serializer, expires_s) for new_chord in new_chords]
 
 
 async def aapply_node(
@@ -407,6 +411,7 @@ def check_node_options(node: Node, app: AppLike) -> bool:
 
     has_chords = isinstance(node, Chord) and not is_empty(node.body)
     for part in node.links + node.errlinks if isinstance(node, Leaf) else parts_of(node):
+        # A single task without options and callbacks has nothing to check.
         if not isinstance(part, Leaf) or part.options or part.links or part.errlinks:
             has_chords |= check_node_options(part, app)
     return has_chords
