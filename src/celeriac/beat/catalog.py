@@ -139,6 +139,8 @@ class Schedules:
                 raise InvalidEntry(f"{taken}; replace that entry with replace=True (--replace), or use another name")
 
             own = given
+            # Unless the caller gives `enabled`, the new entry takes that field from the row that it replaces, so that a
+            # deployment which adds its entries again does not end a pause.
             if given.get("enabled") is None:
                 earlier = old if refusal is None else self._pause_in_refused(name)
                 enabled = None if earlier is None else decode_fields(earlier).get("enabled")
@@ -165,6 +167,8 @@ class Schedules:
 
         def change(old: StoredEntry | None, refusal: str | None) -> StoredEntry:
             is_override = old is None or old.is_override
+            # A refused row can be overwritten only if it is a forged change to an entry in the code, which is then
+            # edited as if it had no row. `old` is not None for a refused row that may be genuine.
             if refusal is not None and (declared is None or old is not None):
                 raise InvalidEntry(refusal)
             if is_override and declared is None:
@@ -308,7 +312,11 @@ class Schedules:
         return declared, stored or self._inherited().get(name)
 
     def _pause_in_refused(self, name: str) -> StoredEntry | None:
-        """Return a pause unless a refused row shows that it has none. A forger gains nothing by a pause."""
+        """Return `PAUSED` if the entry that replaces a refused row has to be paused, and otherwise None.
+
+        The fields of such a row are not trusted, but its pause is kept, because a forger gains nothing by a pause. A
+        row that cannot be read may hold one, and so counts as paused.
+        """
         row = self._store.entries.read([name]).get(name)
         plain_row = row and self._store.unverified(name, row)
         with suppress(Exception):  # anyone may have written the fields
@@ -366,6 +374,7 @@ class Schedules:
         return encode_fields(name, {key: dumped.get(key) or value for key, value in fields.items()})
 
     def _row(self, old: StoredEntry | None, fields: bytes, is_override: bool) -> StoredEntry:
+        """Return the row that replaces `old`. Its `since` is now if one of `_TIMING_FIELDS` changes, and else stays."""
         row = StoredEntry(fields, is_override, 0.0 if old is None else old.since)
         before = {} if old is None else decode_fields(old)
         after = decode_fields(row)
@@ -381,7 +390,11 @@ class Schedules:
         return self.get(name)
 
     def _skip_if_expired(self, entry: PeriodicEntry) -> None:
-        """Record a single time as dealt with if it is so old that its entry may have run and expired."""
+        """Record a single time as dealt with if it is so old that its entry may have run and expired.
+
+        A finished entry with a single time is removed, with its record, after `beat_keep_finished_s`. A program that
+        adds it again with ``replace=True`` would otherwise have it run a second time.
+        """
         now = self._app._celeriac.times.wall()
         kept_from = self._store.kept_from(now)
         if entry.is_single and not coming_runs(entry, 0.0, kept_from, 1):

@@ -99,6 +99,7 @@ class Beat:
         finally:
             set_alarm(0)
 
+        # SIGHUP asks for a restart, but is also sent when the terminal is closed. A lost terminal therefore means stop.
         if set(received) == {Signals.SIGHUP} and CAN_FORK and (not had_terminal or has_terminal()):
             logger.warning("The scheduler restarts after SIGHUP", extra={"action": "restart"})
             restart_process(runs_exit_handlers=True)

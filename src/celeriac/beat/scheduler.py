@@ -286,7 +286,8 @@ class Scheduler:
         was_set_back = now < self._ticked_at - CLOCK_SKEW_MAX_S
         self._ticked_at = now
 
-        # Always asked, because a subclass may reset its mark of a change there.
+        # `schedules_equal` is called even if the heap is rebuilt anyway, because a subclass may clear its own flag for
+        # changed entries in that method.
         has_changed = not self.schedules_equal(self.old_schedulers, entries)
         if has_changed or was_set_back or self._heap is None:
             self._rebuild_heap(entries)
@@ -355,7 +356,8 @@ class Scheduler:
             return
 
         if ahead_s > CLOCK_SKEW_MAX_S:
-            # Users put off a first run in this way, and other classes keep the time elsewhere.
+            # The time is reset only if a wrong clock must be the cause. An entry that has never run may have a future
+            # `last_run_at` on purpose, to put off its first run. An entry of another class keeps the time elsewhere.
             resumes = type(entry) is ScheduleEntry and entry.total_run_count > 0
             if resumes:
                 entry.last_run_at = now

@@ -68,6 +68,7 @@ class StoredEntry(Struct, frozen=True, array_like=True, gc=False):
 
 
 PAUSED = StoredEntry(b'{"enabled": false}', is_override=True, since=0.0)
+"""The row that pauses an entry of the code and changes nothing else."""
 
 
 class EntryOrigin(Struct, frozen=True, array_like=True):
@@ -264,7 +265,12 @@ class ScheduleStore:
         return replace(row, fields=seal(sealing, self._place(name, row), row.fields))
 
     def verify(self, name: str, row: StoredEntry | None) -> tuple[StoredEntry | None, str | None]:
-        """Return the row that applies, and the reason if that is not `row`. Pass every row through this before using it."""
+        """Return the row that applies, and the reason if that is not `row`. Pass every row through this before use.
+
+        - A valid row is returned with its fields unsealed, and without a reason.
+        - A row that may be genuine, because its certificate has expired or it cannot be decrypted, counts as `PAUSED`.
+        - A row whose signature is missing, untrusted or wrong counts as absent, which is None.
+        """
         if row is None or row.changes_nothing:
             return row, None
         try:
@@ -297,7 +303,8 @@ class ScheduleStore:
 
     def _sealing(self) -> Sealing:
         sealing = sealing_of(self.app.conf)
-        if sealing.signs and current_signer() is None:  # it may get its key later, and then sign what it has read
+        if sealing.signs and current_signer() is None:
+            # Without a key, rows would be read unverified. If the process got its key later, it could sign forged ones.
             raise ImproperlyConfigured("stored periodic tasks need the signing key; call app.setup_security() first")
         return sealing
 
@@ -374,7 +381,11 @@ def fingerprint_of(entry: PeriodicEntry, zone: object) -> int:
 
 
 def cursor_of(entry: PeriodicEntry, record: RunRecord | None, fingerprint: int, since: float, now: float) -> float:
-    """Return the time after which an entry's next run is due. `since` is its last edit or run on Celery, or else 0."""
+    """Return the time after which an entry's next run is due. `since` is its last edit or run on Celery, or else 0.
+
+    The record's cursor holds only for the schedule that it was made for, which `fingerprint` identifies. A new entry,
+    or one with another schedule, starts at `since` if that is later than its record, and otherwise now.
+    """
     kept = record.cursor if record is not None and record.fingerprint == fingerprint else None
     if isinstance(entry.schedule, clocked):
         return kept or 0.0  # its one run is due even if that time has passed

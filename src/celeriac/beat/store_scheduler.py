@@ -87,15 +87,20 @@ class _Active(Struct, eq=False):
 
     entry: PeriodicEntry
     key: str
+    """The name of its row in the table of runs."""
     zone: tzinfo
     fingerprint: int
     declared_by: str | None
+    """See `RunRecord.declared_by`. It is None for a stored entry."""
     owner: str | None
+    """The app that has its own runs of the entry, or None if all apps share them."""
     since: float
+    """The POSIX time of its last change in the store or of its last run on Celery, or 0."""
     cursor: float = 0.0
+    """The POSIX time up to which all runs are sent or left out."""
     has_warned_of_clock: bool = False
     blocked_by: bytes = b""
-    """The unfinished run for which a run was last left out."""
+    """The id of the unfinished run for which a run was last left out, or empty. Only its first skip is a warning."""
 
     def next_after(self, after: float) -> float | None:
         at: float | None = self.entry.schedule.next_run_at(self.cursor, after, self.zone)
@@ -119,8 +124,10 @@ class _Step(Struct):
 
     active: _Active
     cursor: float
+    """The entry's cursor once `runs` are sent."""
     runs: list[DueRun]
     keep_s: float
+    """For how long workers have to remember these runs, so that they drop a second copy."""
     check_at: float | None
     """When the entry is next looked at, or None for never."""
 
@@ -155,6 +162,7 @@ class StoreScheduler(Scheduler):
         self._token = random_id().encode("ascii")
 
         self._declared: dict[str, Any] = {}
+        """The entries of the code by name, in the form of `beat_schedule`."""
         self._configured: dict[str, Any] | None = None
         """`beat_schedule` as it was last read. None from the first tick on, when its changes no longer apply."""
         self._editable = EditableSchedule()
@@ -162,13 +170,16 @@ class StoreScheduler(Scheduler):
         self._stored: defaultdict[int, dict[str, StoredEntry]] = defaultdict(dict)
         """The unverified rows by bucket, so that a row in the wrong bucket cannot replace the right one."""
         self._stored_buckets: dict[int, bytes | None] = {}
+        """The encoded buckets as they were last read, so that only the changed ones are decoded."""
         self._version: bytes | None = None
+        """The last value seen of the key that `ScheduleStore.announce_change` writes."""
         self._read_at = -inf
         self._changed: set[str] = set()
         """The names of the entries that must be loaded again."""
 
         self._has_pruned = False
         self._expired: Sequence[_Active] = ()
+        """The entries that the last `_expire` has removed, whose records of runs the next one removes."""
         self._expired_at = -inf
 
         self._active: dict[str, _Active] = {}
@@ -177,10 +188,12 @@ class StoreScheduler(Scheduler):
         self._numbers = itertools.count()
 
         self._running_since = 0.0
+        """The POSIX time since which some scheduler has been able to send. Unsent runs due before it are missed."""
         self._announced_at = -inf
         self._ticked_at = -inf
 
         self._send_error: BaseException | None = None
+        """Carries an outage from `apply_async` to `_apply`, past `apply_entry`, which would only log it."""
         self._is_failing = False
         self._backoff = Backoff(0.1, min(2.0, self._lease_s / 3))
         self._report = LogOnce(lambda action, text: logger.error("%s", text, extra={"action": action}))
@@ -349,7 +362,12 @@ class StoreScheduler(Scheduler):
         return self._stored[bucket_of(str(name))].get(name)
 
     def _activate(self, now: float) -> None:
-        """Load the changed entries, and give those with a new schedule their starting point in the store."""
+        """Load the changed entries, and give those with a new schedule their starting point in the store.
+
+        Two apps that declare the same entry may both find its key in the table of runs free. The one that comes second
+        leaves the record alone, and its entry stays in `_changed`, so that the next tick loads it under a key of its
+        own.
+        """
         runs = self._read_changed_runs()
         loaded = {active.key: active for active in self._load_changed(runs)}
         contested_keys: set[str] = set()
@@ -482,7 +500,9 @@ class StoreScheduler(Scheduler):
         key = self.store.scheduler_keys()[0]
         age_s = now - self._announced_at
         if not 0 <= age_s <= self._lease_s:
-            # Another scheduler may be waiting for the lock of a dead one, so its recent runs are late, not missed.
+            # This scheduler is new, or has not renewed the key for a whole lease. If the key exists, another one has
+            # been running, and may be waiting for the lock of a dead one. The runs of the last two leases are then
+            # late, and not missed.
             (since,) = kv.get_many([key])
             self._running_since = now if since is None else min(max(float(since), now - 2 * self._lease_s), now)
         if not self._is_failing and not 0 <= age_s < self._lease_s / 3:
@@ -524,7 +544,9 @@ class StoreScheduler(Scheduler):
 
         steps = []
         for active in due:
-            if is_foreign(records.get(active.key), active.owner):  # the store was emptied
+            if is_foreign(records.get(active.key), active.owner):
+                # The store was emptied, and another app has taken the key since. Loading the entry again gives it a key
+                # of its own.
                 self._changed.add(active.entry.name)
                 continue
 
@@ -566,7 +588,12 @@ class StoreScheduler(Scheduler):
                 step.active.blocked_by = run_id
 
     def _unfinished_run(self, key: str, values: dict[str, bytes | None]) -> bytes | None:
-        """Return the id of the run that holds an overlap key, given the stored values of that key and its two others."""
+        """Return the id of the run that holds an overlap key, given the stored values of that key and its two others.
+
+        A run is unfinished in three cases, each with its own key: it is running, it waits for a retry or is suspended,
+        or it has left its work to a retry or a replacement that has not ended. A key that turns out to be outdated is
+        deleted.
+        """
         kv = self.store.kv()
         if running := values[key]:
             # The value is the run's id, the copy's id, the round, the retries and the attempt, separated by spaces.
@@ -597,7 +624,8 @@ class StoreScheduler(Scheduler):
     def _rewind(self, active: _Active, recorded: float, now: float) -> float:
         """Return the cursor of an entry whose progress lies in the future, and record it."""
         entry = active.entry
-        # These runs were all sent, though early. And if this clock is the wrong one, all since its time would follow.
+        # The cursor stays in the future if moving it back would repeat runs that were already sent, though early: the
+        # one run of a single time or, with missed="all", every run between this clock's time and the recorded one.
         stays = entry.missed == "all" or isinstance(entry.schedule, clocked)
         if not active.has_warned_of_clock:
             active.has_warned_of_clock = True

@@ -60,6 +60,7 @@ class Origin(Struct, frozen=True):
         events: list[Event] = []
         second = next_second = 0.0
         for clock, (kind, at, fields) in enumerate(notes, last_clock - len(notes) + 1):
+            # Looking up the UTC offset is skipped for an event in the same second as the previous one.
             if not second <= at < next_second:
                 second = at // 1
                 next_second = second + 1

@@ -130,6 +130,7 @@ class Task:
         if kind in _FIELDS:
             known[kind] = timestamp
 
+        # A greater `precedence` is an earlier state. A retry starts the states over, so nothing is late next to RETRY.
         is_late = RETRY not in (state, self.state) and precedence(state) > precedence(self.state)
         if is_late and state == RECEIVED:
             known.update({name: fields[name] for name in _CONSTANT_FIELDS if name in fields})

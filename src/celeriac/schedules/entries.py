@@ -69,6 +69,7 @@ class PeriodicEntry(Struct, frozen=True):
 
 @lru_cache(maxsize=256)
 def _has_only_standard_checks(kind: type) -> bool:
+    """Return whether a class of schedules overrides none of the methods by which Celery decides that a run is due."""
     return (
         issubclass(kind, BaseSchedule)
         and kind.is_due in (BaseSchedule.is_due, schedule.is_due, crontab.is_due)

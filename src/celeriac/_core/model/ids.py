@@ -44,7 +44,9 @@ class TimeOrderedIds:
     def _reset(self) -> None:
         self._lock = threading.Lock()
         self._last = 0
+        """The time of the last id, in 4096ths of a millisecond. Its lowest 12 bits are the counter."""
         self._random: list[str] = []
+        """The unused random values, each of 16 hexadecimal digits."""
 
     def __call__(self) -> str:
         """Return a new id as a string of 36 characters."""

@@ -174,6 +174,7 @@ def history_of(delivery: Delivery) -> int:
     """Return the run history of a delivery, or its upper bound if the broker keeps none."""
     if delivery.history is not None:
         return delivery.history
+    # A history is the number of starts times `CAUSES`, plus the last cause. Every earlier delivery counts as a start.
     return max(1, delivery.receipt.attempt - 1) * CAUSES + Cause.REDELIVERED if delivery.redelivered else 0
 
 

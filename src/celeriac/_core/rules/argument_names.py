@@ -68,7 +68,8 @@ class ArgumentNames:
             return False
 
         wrappers: list[Callable[..., Any]] = []
-        if passes_arguments_on(self._function):  # or else its signature is its own
+        # `unwrap` calls `stop` with each wrapper, and goes on because `append` returns None. That collects them all.
+        if passes_arguments_on(self._function):  # otherwise the wrapper lists its own parameters, whose names hold
             inspect.unwrap(self._function, stop=wrappers.append)
         methods = [inspect.unwrap(call, stop=wrappers.append) for call in self._calls]
         return not (all(map(wrapper_forwards, wrappers)) and all(map(method_forwards, methods)))
@@ -121,7 +122,11 @@ class ArgumentNames:
     # What a call that is about to be sent leaves open
 
     def left_open(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[str]:
-        """Return the parameters because of which the positional arguments of a call may be shifted."""
+        """Return the parameters because of which the positional arguments of a call may be shifted.
+
+        A wrapper may supply any parameter that the call leaves out, and may take arguments for itself. A hook changes
+        only a call that does not fit the function, so then only the required parameters count.
+        """
         if not args or self.are_known:
             return []
         if self._has_changing_wrapper:
@@ -134,7 +139,8 @@ class ArgumentNames:
         if not positions or not self.left_open(args, kwargs):
             return False
 
-        # Nothing can precede the first parameter. It is unclear only if it may be supplied itself.
+        # A key at a later position moves if an argument is inserted before it. A key at position 0 is in doubt only if
+        # a wrapper takes arguments for itself, or if a required one is missing, which may be that first parameter.
         is_first_unclear = bool(self.consumed or self.missing(args, kwargs))
         return any(positions) or is_first_unclear
 

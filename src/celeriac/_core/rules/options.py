@@ -79,11 +79,14 @@ def merge_options(base: Mapping[str, Any], options: Mapping[str, Any]) -> dict[s
                 if name in CHECKS:
                     CHECKS[name](name, value)
             except (TypeError, ValueError) as error:
+                # `with_converted` raises the error unless the compatibility package tolerates the value. The merge then
+                # starts over, with that value converted or left out.
                 return merge_options(base, with_converted(options, name, error))
             chosen[name] = value
         elif name in _CLEARABLE:
             chosen.pop(name, None)
 
+    # Only one start time can remain. One from `options` replaces one from `base`, and `countdown` wins a tie.
     if chosen.get("eta") is not None and chosen.get("countdown"):
         gives_eta = options.get("eta") is not None
         gives_countdown = options.get("countdown")
@@ -145,7 +148,12 @@ def with_converted(options: Mapping[str, Any], name: str, error: Exception) -> d
 
 
 def check_lane_options(policy: TaskPolicy, options: Mapping[str, Any]) -> None:
-    """Raise ValueError if the options of a call conflict with its lane."""
+    """Raise ValueError if the options of a call conflict with its lane.
+
+    A call is in at most one lane. The task's `ordered_by`, `fair_by` or `limit_by` may choose it, and so may the call's
+    `order_key` or `fair_key`. `keys` collects the options that would, and more than one is a conflict.
+    A call's key of the same kind as the task's rule does not count, because it has to name the same lane.
+    """
     keys = [name for name in ("fair_key", "order_key") if options.get(name) is not None]
     rule = policy.lane
     if rule is not None:
@@ -308,6 +316,8 @@ def _edits_allowed(length: int) -> int:
 
 def _edit_distance(one: str, other: str) -> int:
     """Return the edit distance, counting a transposition of neighbours as one edit."""
+    # In the usual table, `new[j]` is the distance between ``one[:i]`` and ``other[:j]``. `row` is the previous row, and
+    # `before` the one before that, which a transposition needs.
     before: list[int] = []
     row = list(range(len(other) + 1))
     for i, a in enumerate(one, 1):

@@ -200,6 +200,8 @@ def _set_independent_options(fields: dict[str, Any], options: Mapping[str, Any])
                 if name in CHECKS:
                     CHECKS[name](name, value)
             except (TypeError, ValueError) as error:
+                # `with_converted` raises the error unless the compatibility package tolerates the value. This function
+                # then starts over, with that value converted or left out.
                 return _set_independent_options(fields, with_converted(options, name, error))
             fields[field] = _CONVERTED[name](value) if name in _CONVERTED else value
     return dependent_options
@@ -390,6 +392,8 @@ class ArgumentCheck:
 
         code: CodeType | None = getattr(function, "__code__", None)
         is_plain = not hasattr(function, "__wrapped__") and not hasattr(function, "__signature__")
+        # A function is plain if all its parameters can be passed both by position and by name. Only then are `_names`
+        # and `_required`, the number of parameters without a default, used for the quick check.
         self._is_plain = False
         self.counts = range(0)
         """Numbers of positional arguments that are known to fit if there are no keyword arguments."""

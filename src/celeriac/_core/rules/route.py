@@ -105,6 +105,7 @@ class Router:
         self._has_exchanges = has_exchanges
         self._is_transient = delivery_mode_of(delivery_mode) == TRANSIENT
         self._keys = _queues_by_key(queues)
+        """The names of the declared queues, by routing key. A queue's name counts as a key too."""
         self.queues: tuple[str, ...] = tuple(dict.fromkeys(self._keys.values())) or (default_queue,)
         self._routers: list[RouterFunction | _Table] = [_router(item) for item in _as_list(routes)]
         self.is_static = all(isinstance(router, _Table) for router in self._routers)
@@ -206,7 +207,16 @@ class Router:
         return self._to_queue(target, key, options)
 
     def _without_exchange(self, queue: Any, key: Any, options: Mapping[str, Any]) -> Destination:
-        """Return the destination of a call that names no exchange, or one that the broker does not have."""
+        """Return the destination of a call that names no exchange, or one that the broker does not have.
+
+        The first case that applies decides:
+
+        - The call names a queue, and goes there.
+        - Its routing key belongs to a declared queue, and it goes there.
+        - The broker has exchanges and the default exchange is not direct, so that exchange routes the key.
+        - The call has a key and names an exchange that the broker lacks, so the key is taken for the name of a queue.
+        - Otherwise it goes to the default queue, with a warning if it has a key other than the default one.
+        """
         if queue is not None:
             return self._to_queue(self._known(queue), key, options)
 
@@ -235,6 +245,10 @@ class Router:
         return self._entities.queue(queue).name if self._entities.knows(queue) else queue
 
     def _known(self, value: Any, is_named: bool = True) -> Queue:
+        """Return the queue for a name or an object, and register it if it is new.
+
+        `is_named` is False for the default queue, which need not be declared even if missing queues are refused.
+        """
         name = queue_name(value, "queue")
         is_there = self._entities.knows(name)
         must_be_declared = is_named and not self.create_missing
@@ -256,6 +270,10 @@ class Router:
         return name in self.queues or (self._entities.knows(name) and self._entities.queue(name).name in self.queues)
 
     def _to_queue(self, queue: Queue, key: Any, options: Mapping[str, Any]) -> Destination:
+        """Return the destination of a call to a queue.
+
+        The message goes through the exchange of the queue only if that is not direct, and the broker has exchanges.
+        """
         exchange = queue.main_exchange
         is_transient = self._transient(exchange, options)
         if exchange.type == "direct" or not exchange.name:
@@ -269,6 +287,11 @@ class Router:
         return Destination(queue.alias or queue.name, exchange.name, routing_key, is_transient)
 
     def _to_exchange(self, exchange: Exchange, queue: Any, key: Any, options: Mapping[str, Any]) -> Destination:
+        """Return the destination of a call that names an exchange, on a broker that has exchanges.
+
+        Without a key, the call takes that of its queue, or else the default one. The exchange decides where the message
+        goes, so `Destination.queue` is only the best available label.
+        """
         is_transient = self._transient(exchange, options)
         named = None if queue is None else self._known(queue)
         has_key = bool(key)

@@ -143,9 +143,10 @@ class TaskModels:
         self.has_parameters = bool(codecs)
 
         self._by_name: dict[str, _Parameter | None] = {}
+        """The parameters that can be passed by name. Here and in `_by_position`, None is one that needs no codec."""
         self._by_position: list[_Parameter | None] = []
         self._annotations: list[Any] = []
-        """Those of the parameters that take positional arguments, also the ones that need no conversion."""
+        """The annotations of all parameters that take positional arguments, including those that need no codec."""
         self._var_positional: _Parameter | None = None
         self._var_keyword: _Parameter | None = None
         self._is_variadic = False
@@ -223,11 +224,14 @@ class TaskModels:
         """
         if not self.has_parameters or is_pickle(serializer):
             return False
+        # The call leaves out a parameter that has a codec, or has a model at a position that has none.
         others = [value for value, parameter in zip(args, self._by_position, strict=False) if parameter is None]
         if any(self._by_name.get(name) for name in missing) or holds_model(others):
             return True
         if self._is_meant_for_later_parameter(args):
             return True
+        # A shift does no harm if no value would be converted, and is not assumed of a complete call that fits. Any
+        # other call counts as shifted if its values would fit further to the right.
         if not self._changes_a_type(args) or (not missing and self._fits(args, 0)):
             return False
         return any(self._fits(args, shift) for shift in shifts if shift)

@@ -141,10 +141,13 @@ class _Template(NamedTuple):
     named: bytes
     """The expected start of this task's headers, up to the id."""
     types: bytes
+    """What stands between the body and the headers: the content encoding and the content type."""
     routing: bytes
+    """The properties from ``delivery_mode`` to ``body_encoding``, and ``celeriac_priority`` if that is needed."""
 
 
 _Kind = tuple[str, str, Priority, type, str, str]
+"""What a template depends on: the queue, the task, the priority and its type, the content type and the encoding."""
 _templates: dict[_Kind, _Template] = {}
 
 
@@ -361,6 +364,9 @@ def decode_envelope(raw: bytes, queue: str) -> Envelope:
 
     Unreadable data becomes a message with the content type `UNREADABLE` and the raw bytes as its body. `decode_head`
     reports the reason for such a message.
+
+    There are three paths. A usual envelope is turned into a message right here. One that the strict decoder reads, but
+    whose task, id, priority or ETA has to be worked out, goes through `_envelope`. Any other is parsed leniently.
     """
     try:
         strict, text = _split_body(raw)
@@ -374,6 +380,7 @@ def decode_envelope(raw: bytes, queue: str) -> Envelope:
         return _decode_lenient(raw, queue)
 
     mark = strict.celeriac
+    # A message from Celery has no marker. Without an ETA, it is the same as one with the marker of a new message.
     if mark is None and names.eta is None and strict.lane is None:
         mark = _NEW_MARK
     overrides_fields = sent.celeriac_id is not None or sent.celeriac_priority is not None
@@ -399,6 +406,7 @@ def decode_envelope(raw: bytes, queue: str) -> Envelope:
 
     if strict.lane is not None:
         message = _in_lane(message, raw)
+    # Celery's workers set this flag when they restore a message, and count nothing. It stands for one delivery.
     if info.redelivered:
         attempts = attempts or 1
         history = history or _RESTORED

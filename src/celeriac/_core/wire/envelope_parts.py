@@ -56,6 +56,7 @@ class EnvelopeFields(Struct, frozen=True, gc=False):
     content_encoding: str
     headers: bytes
     mark: tuple[int, Union[float, None], int, int, int] | None
+    """The marker as (version, ETA, deliveries, crashes, run history), or None if the envelope has no valid one."""
     correlation_id: str
     reply_to: str
     priority: int
@@ -63,9 +64,13 @@ class EnvelopeFields(Struct, frozen=True, gc=False):
     routing_key: str
     redelivered: bool
     task: str | None
+    """The property ``celeriac_task``, which takes precedence over the header."""
     id: str | None
+    """The property ``celeriac_id``, which takes precedence over the header."""
     given: Union[int, str, None]
+    """The property ``celeriac_priority``: the priority as the sender gave it, if the number alone would lose that."""
     properties: bytes = b""
+    """The custom properties as a JSON object, or empty if there are none."""
 
 
 class IdentityHeaders(Struct, frozen=True, gc=False):
@@ -246,7 +251,12 @@ def _body(value: object, encoding: object) -> bytes:
 
 
 def custom_properties(text: bytes, properties: Mapping[str, bytes], ours: bool) -> bytes:
-    """Return the custom properties: those after the delivery tag in Celeriac's envelopes, else all non-Celery ones."""
+    """Return the custom properties: those after the delivery tag in Celeriac's envelopes, else all non-Celery ones.
+
+    `text` is the JSON object of all properties, `properties` are its members, and `ours` says that the envelope has a
+    marker. `encode_envelope` writes the custom properties last, so they can be cut out byte for byte. If another
+    program has reordered the members, they are picked by name instead.
+    """
     names = list(properties)
     if ours and "delivery_tag" in names:
         cut = names.index("delivery_tag")

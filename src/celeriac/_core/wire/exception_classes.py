@@ -204,7 +204,7 @@ class StandIn:
         return f"{type(self).__name__}({str(self)!r})" if has_only_text else BaseException.__repr__(error)
 
     def __getattribute__(self, name: str) -> Any:
-        if _is_absent(self, name):  # the class may have a default
+        if _is_absent(self, name):  # a default of the class must not pass for the value that was not stored
             raise AttributeError(name)
         return object.__getattribute__(self, name)
 
@@ -255,6 +255,8 @@ def stand_in(
 
     error = _allocate(cls, args)
     if error is None:
+        # A compiled base has refused the recorded arguments. With blank ones, its attributes would show values that the
+        # original never had, so they count as absent.
         error = _allocate(cls, _BLANK_ARGS)
         origin = origin._replace(absent=origin.absent.union(public_names(_compiled_bases(cls)[0])))
 

@@ -317,6 +317,7 @@ def exception_from(record: Any) -> BaseException:
         SecurityError: The name refers to something other than an exception class.
         DecodeError: The record is malformed or has no type.
     """
+    # There are four forms: a bare text, a record, an unpickled exception, and one that carries a record to correct it.
     if isinstance(record, str):
         return Exception(record)
     if not isinstance(record, BaseException):
@@ -467,7 +468,11 @@ def caught_error_from(record: Mapping[str, Any]) -> Exception:
 def _rebuilt(
     record: Mapping[str, Any], args: Sequence[Any], attributes: Mapping[str, Any], pickled: BaseException | None = None
 ) -> BaseException:
-    """Return an instance of the recorded class if that shows the error as it was, and otherwise one of a stand-in."""
+    """Return an instance of the recorded class if that shows the error as it was, and otherwise one of a stand-in.
+
+    The class is called first. Its instance is returned if the record means only that class and `_is_intact` accepts it.
+    Otherwise the stand-in takes over the attributes that the constructor has set.
+    """
     text = str(record["exc_text"]) if "exc_text" in record else None
     origin = ErrorOrigin(record, exception_from, text, frozenset(map(str, record.get("exc_absent", ()))), pickled)
 
@@ -498,6 +503,10 @@ def _is_intact(error: BaseException, origin: ErrorOrigin) -> bool:
 
 
 def _stand_in_for(classes: Sequence[ErrorClass], args: Sequence[Any], origin: ErrorOrigin) -> BaseException:
+    """Return an instance of a stand-in with the closest bases that work.
+
+    Those are the recorded classes, or else the recorded bases that are loaded, or else `Exception`.
+    """
     record = origin.record
     make = partial(stand_in, record["exc_module"], record["exc_type"])
     if classes and (error := make(classes, args, origin)):
@@ -524,6 +533,11 @@ def classes_of(record: Mapping[str, Any]) -> list[ErrorClass]:
 
 
 def _classes_named(module: str, name: str, variant: int | None = None) -> list[ErrorClass]:
+    """Return the loaded exception classes of a name. Raises as `classes_of`.
+
+    A class that a function has made cannot be looked up in its module. If the lookup fails, or `variant` shows that the
+    class was made in that way, all loaded exception classes are searched for the name.
+    """
     found = _look_up(module, name)
     if found is ABSENT or variant is not None:
         namesakes = {id(cls): cls for cls in loaded_classes() if cls.__qualname__ == name and cls.__module__ == module}

@@ -66,7 +66,7 @@ class JobFrame(Struct, frozen=True, gc=False, array_like=True, omit_defaults=Tru
     group: str | None = None
     """The task's group, if the node can count its result in that group's chord."""
     is_cancelled: bool = False
-    """Whether the task is revoked. Only a durable task gets to a child then, because it may have to clean up."""
+    """Whether the task is revoked. Only a durable task gets to a child then, so that its body can undo its steps."""
     is_store_down: bool = False
     """Whether the node goes on without its state store."""
     may_stay: bool = False
@@ -222,7 +222,9 @@ class FrameReader:
         self._parts: list[bytes] = []
         """The received start of the next frame."""
         self._missing = 0
+        """How many more bytes complete that frame or, if its length is not known yet, its head."""
         self.fed_bytes = 0
+        """The number of bytes received so far."""
         self.wanted = _RECEIVE_BYTES
         """How many bytes to ask the socket for. It is larger while the rest of a large frame is outstanding."""
 

@@ -89,7 +89,10 @@ _BEFORE_LINKS = slice(-len(NO_LINKS))
 _LAZY_BYTES_MAX = 1500
 """Headers of this size hold no number that is too long, and no value that is nested too deeply."""
 _NO_STAMPS = b"{}}"
-"""The end of the standard headers of a call without stamps."""
+"""The end of the standard headers of a call without stamps: ``"stamps":{}}``.
+
+Custom headers come after the standard ones, so headers that end in this way most likely have none.
+"""
 NO_LINKS_SLICE = slice(-len(NO_LINKS), None)  # comparing a slice is faster than `endswith`
 _NO_STAMPS_SLICE = slice(-len(_NO_STAMPS), None)
 _ONLY_DICTS = frozenset({dict})
@@ -296,6 +299,7 @@ def _encode_json_body(call: Call) -> bytes:
     if type(args) not in _LISTS or type(kwargs) is not dict:
         return _encode_body(call, JSON)
 
+    # `end` is the encoded end of the body, from the links on. It stays None if no shortcut applies to these links.
     end = None
     if call.callbacks is None and call.errbacks is None:
         if call.chain is None:
@@ -457,6 +461,7 @@ def decode_request(
             message.body, message.content_type, message.content_encoding, compression, accept, decompressed_max
         )
 
+    # Some clients send the headers of protocol 2 with a body of protocol 1. That body also holds the links.
     if isinstance(body, dict):
         if "args" not in body:
             raise DecodeError("body is a mapping without 'args'; protocol 2 expects [args, kwargs, links]")
@@ -514,13 +519,15 @@ def decode_lazily(message: Message, accept: Collection[str]) -> LazyRequest | No
     if not is_own_json or message.content_encoding != "utf-8" or "json" not in accept:
         return None
 
-    # `decode_head` has skipped the values of custom headers, and the properties.
+    # The rest is decoded after the task has started, when it is too late to refuse the message. `decode_head` has not
+    # checked the values of custom headers or the properties, so a message in which they may be invalid is not deferred.
     if len(message.headers) > _LAZY_BYTES_MAX or not message.headers.isascii():
         return None
     if message.properties and message.properties.find(TYPE_MARK) >= 0:
         return None
 
     try:
+        # The body of a plain job ends with `NO_LINKS`. Without that end, and closed again, it is ``[args, kwargs]``.
         args, kwargs = decode(message.body[_BEFORE_LINKS] + b"]")
     except (DecodeError, ValueError):
         return None

@@ -225,7 +225,7 @@ def _record(head: RecordHead, state: str, result: Any, traceback: str | None, do
     if head.parent_id is not None:
         meta["parent_id"] = head.parent_id
     if head.extended is not None:
-        # Keep this key order, and do not let a stamp overwrite the task's outcome.
+        # `meta` is unpacked twice: first so that its keys come first, and last so that no stamp overwrites its values.
         meta = {**meta, **_extended(head.extended), **meta}
     meta["task_id"] = head.task_id
 

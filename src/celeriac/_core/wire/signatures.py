@@ -94,6 +94,7 @@ def _expose_errbacks(node: Chain | Chord, options: dict[str, Any]) -> None:
     while isinstance(last, (Chain, Chord)) and parts_of(last):
         last = parts_of(last)[-1]
     if isinstance(last, Leaf):
+        # An error callback belongs to the whole node if every step has it, so that adding it again changes nothing.
         shared = [_mapping_of(errback) for errback in last.errlinks if add_error_link(node, errback) == node]
         if shared:
             options["link_error"] = shared
@@ -168,6 +169,7 @@ def _node_of(signature: object) -> Node:
     else:
         raise DecodeError(f"a signature has the unknown type {str(kind)[:60]!r}")
 
+    # If `own` has lost no key, the options have no callbacks.
     return with_links(node, options) if len(own) != len(options) else node
 
 

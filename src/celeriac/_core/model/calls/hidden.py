@@ -15,6 +15,8 @@ ENCRYPTED_TEXT = "<encrypted>"
 """Shown instead of an encrypted task's data. `hides_all` recognizes it as the `argsrepr` of a call."""
 _DEPTH_MAX = 32
 _TOKEN = re.compile(r"""('(?:[^'\\]|\\.)*'?|"(?:[^"\\]|\\.)*"?)(: )?|(\w+)(=)?|[][(){},]""")
+"""One token of a `repr`: a string, with its colon if it is a key; a word, with its ``=`` if it is a keyword; a bracket;
+or a comma. A string may lack its closing quote, because the text may be cut off."""
 
 _Described = TypeVar("_Described", bound=Struct)
 
@@ -80,11 +82,15 @@ class HiddenArguments(Struct, frozen=True):
         return type(value)(self._in_value(item, depth - 1) for item in value)
 
     def _in_text(self, text: str, has_positions: bool) -> str:
-        """Mask a `repr`, so that ``{'password': 'secret', 'n': 1}`` becomes ``{'password': '********', 'n': 1}``."""
+        """Mask a `repr`, so that ``{'password': 'secret', 'n': 1}`` becomes ``{'password': '********', 'n': 1}``.
+
+        A hidden value starts after a hidden key or keyword or, with `has_positions`, at a hidden position of the
+        outermost brackets. It ends at the next comma or closing bracket of the same depth.
+        """
         parts: list[str] = []
-        copied = 0
+        copied = 0  # where the text begins that is not yet in `parts`
         depth = 0
-        index = 0
+        index = 0  # the position of the current argument
         hidden_depth = None  # the depth of the value that is being skipped
 
         for token in _TOKEN.finditer(text):

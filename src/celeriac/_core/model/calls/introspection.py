@@ -47,7 +47,11 @@ def unbound_signature(function: Callable[..., Any]) -> inspect.Signature:
 
 
 def wrapper_keeps_self(function: Callable[..., Any]) -> bool:
-    """Like `wrapper_may_keep_self`, if the function declares it: its first parameter is annotated as something else."""
+    """Return whether a wrapper certainly keeps the bound task, and does not pass it on to its function.
+
+    That is so if `wrapper_may_keep_self`, and the function has no first positional parameter, or annotates it as
+    something other than a task.
+    """
     if not wrapper_may_keep_self(function):
         return False
     first = next(iter(unbound_signature(function).parameters.values()), None)
@@ -68,6 +72,7 @@ def wrapper_may_keep_self(function: Callable[..., Any]) -> bool:
     if type(method) is not MethodType or not passes_arguments_on(method):
         return False
     wrappers: list[Any] = []
+    # `unwrap` calls `stop` with each wrapper, and goes on because `append` returns None. That collects them all.
     declared = _positional_names(inspect.unwrap(method, stop=wrappers.append))
     taken = [name for wrapper in wrappers for name in _positional_names(wrapper)[:1]]
     return bool(taken) and not any(name in taken or name.rpartition("_")[2] in _BOUND_NAMES for name in declared[:1])

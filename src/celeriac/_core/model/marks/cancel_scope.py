@@ -130,6 +130,7 @@ def scope_of_next_step(fields: RequestFields) -> str | None:
             text = scope.encode()
         if scope.watched[-1:] == (fields.id,):
             text = replace(scope, watched=scope.watched[:-1]).encode()
+    # A text without a space has only the time, and so names no call.
     return text if text and " " in text else None
 
 

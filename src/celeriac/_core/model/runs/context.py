@@ -188,7 +188,9 @@ class Context:
 
             if value is None and name == "due_at":
                 return self._unscheduled_due_time()
-            if value is not None or name not in LINKS:  # `cleared_links` must tell reading from assigning
+            # The value is cached, except for a link that is None. `cleared_links` takes a stored None to mean that the
+            # task has assigned it, so merely reading the attribute must not store one.
+            if value is not None or name not in LINKS:
                 own[name] = value
             return value
 

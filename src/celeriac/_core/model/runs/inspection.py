@@ -79,9 +79,13 @@ class LogTail:
         self._lines_max = lines_max
         self._share = share
         self._of_seq = 0
+        """The job that `_data` belongs to. The lines of an earlier job are dropped only when a later one logs."""
         self._count = 0
+        """The number of lines that this job has logged, including the dropped ones."""
         self._kept = 0
+        """The number of lines in `_data`."""
         self._data = b""
+        """The kept lines, each a `LogLine` in JSON and a line break."""
 
     @property
     def data(self) -> bytes:

@@ -69,7 +69,8 @@ class Guard:
         """
         self._await_check()
         if self.pending_interrupt is InterruptPhase.SENT:
-            # The interpreter raises a pending asynchronous exception at a loop iteration.
+            # The interpreter checks for an asynchronous exception at each turn of a loop. This empty loop makes it
+            # raise one that is still on its way here, and not later, inside the critical section.
             for _ in range(2):
                 pass
             # Nothing was raised, so the exception was delivered earlier.

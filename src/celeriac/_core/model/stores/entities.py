@@ -282,6 +282,7 @@ class Entities:
         ]
 
     def _settled(self, queue: Queue) -> Queue:
+        """Return the queue with the defaults for its exchange, its routing key and its priorities filled in."""
         changes: dict[str, Any] = {}
         if not queue.bindings and not isinstance(queue.exchange, (list, tuple)):
             exchange = queue.exchange

@@ -115,7 +115,12 @@ class BrokerFacts(Struct, frozen=True):
     broker should then deliver first.
     """
     own_store_id: str = ""
-    """Set by a broker whose `store_id` may be that of results in another database of its server."""
+    """The identity of the database that has the queues, or "" if `store_id` always says that. Read `queues_id` instead.
+
+    A Redis broker can commit results that are in another database of the same server. It then reports the id of that
+    result store as its `store_id`, because equal ids are how a worker knows that the two share transactions. Such a
+    `store_id` no longer says where the queues are, so the broker gives the id of its own database here.
+    """
 
     @property
     def queues_id(self) -> str:

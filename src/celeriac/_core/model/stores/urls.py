@@ -173,7 +173,15 @@ def _parsed(entries: list[re.Match[str]], scheme: str) -> list[Url] | None:
 
 
 def _is_ambiguous(entries: list[re.Match[str]], scheme: str) -> bool:
-    """Return whether something that reads as a host, port or path could be part of an unescaped password."""
+    """Return whether something that reads as a host, port or path could be part of an unescaped password.
+
+    There are two such cases. `before` is the text of the earlier entries, without their schemes.
+
+    - A ``;`` in a password has split the URL, as in ``redis://ann:12;34@host``. The entry after it lacks a scheme of
+      the same family, and has the ``@`` that ends the password or follows a secret parameter.
+    - A ``/``, ``?`` or ``#`` in a password has ended the host early, as in ``redis://ann:12/34@host``. The ``@`` is
+      then in the path or the query, with a colon somewhere before it.
+    """
     before = ""
     for entry in entries:
         text = entry[0].removeprefix(f"{entry['scheme']}://")

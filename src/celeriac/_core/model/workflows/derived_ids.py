@@ -45,9 +45,12 @@ class DerivedIds:
     """
 
     _count = 0
+    """The number of ids generated so far."""
     _block = ""
     _prefix = ""
+    """What the ids of the current *row* begin with. A row is the `_ROW_SIZE` consecutive ids that share one hash."""
     _hashes = ""
+    """The ``S`` of all ids of that row, one after the other."""
     seed = ""
     """What `id_at` needs to repeat these ids. Empty until it is known."""
 
@@ -82,6 +85,12 @@ class DerivedIds:
         self._prefix, self._hashes = _row(self._block, count % _BLOCK_SIZE, self.seed)
 
     def _derive_block(self, number: int) -> str:
+        """Return a block for this origin. Its time is up to `_SPREAD_MS` before that of the origin or the previous
+        block.
+
+        If the origin has no time, the block gets a value of at least `SHORT_TIME_MS`, which says that it has none
+        either.
+        """
         digits = _hash(f"{self._origin_id}/{self._purpose}/block {number}", 8)
         arbitrary = int(digits[5:], 16)
         origin_ms = _short_time_of(self._block or self._origin_id)
@@ -154,7 +163,7 @@ def position_of(task_id: str) -> int:
 
 
 def ids_before(task_id: str, seed: str, limit: int) -> list[str]:
-    """Return up to `limit` ids that come before this one in its block, the nearest first. None without its seed."""
+    """Return up to `limit` ids that come before this one in its block, the nearest first. Empty for a wrong seed."""
     if not is_from_seed(task_id, seed):
         return []
     positions = range(position_of(task_id) - 1, -1, -1)[:limit]

@@ -135,7 +135,16 @@ def as_bits(values: frozenset[int]) -> int:
 
 
 def next_match(spec: CronSpec, zone: tzinfo, after: float) -> float:
-    """Return the first matching time that is later than `after`. Both are POSIX seconds."""
+    """Return the first matching time that is later than `after`. Both are POSIX seconds.
+
+    Local times are tried in order, but near a clock change that is not the order of their instants. `_instants` gives
+    two for each local time, which tell three cases apart:
+
+    - ``again == first``: an ordinary time.
+    - ``again > first``: a time that occurs twice.
+    - ``again < first``: a skipped time, which is moved forward to `first`. A later local time may then come sooner, so
+      the search goes on.
+    """
     is_cached = zone.__hash__ is not None  # dateutil's zones have no hash
     lowest_offset_s = _lowest_offset_s if is_cached else _lowest_offset_s.__wrapped__
     instants = _instants if is_cached else _instants.__wrapped__

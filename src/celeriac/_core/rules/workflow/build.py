@@ -123,10 +123,13 @@ def concatenate(left: Node, right: Node) -> Node:
         if steps and isinstance(steps[-1], Leaf):  # fast path for building a long chain step by step
             return Chain((*steps, right))
 
+    # `strip_empty_group` returns the same object unless the node ends in an empty group, so ``is not`` tests for one.
+    # The result ends in one if `right` does, or if `left` does and `right` adds no task.
     before = strip_empty_group(left)
     after = strip_empty_group(right)
     is_open = after is not right or (before is not left and is_empty(after))
     if before is not left and not is_empty(after):
+        # The body of a chord without members receives an empty list.
         after = Chord(Group(), after)
 
     header = _as_group(before)
@@ -134,6 +137,7 @@ def concatenate(left: Node, right: Node) -> Node:
     if is_open:
         return Chain((*chain.steps, Group()))
 
+    # If the steps start with a chord and `left` was no chain, the result is that chord, with the rest in its body.
     if isinstance(left, Chain) or not chain.steps or not isinstance(chain.steps[0], Chord):
         return chain
     first = chain.steps[0]
@@ -167,7 +171,7 @@ def _as_steps(node: Node) -> tuple[Node, ...]:
         header, body = split_chord(node)
         if is_empty(body):
             return _as_steps(header)
-        wide = _as_group(body)  # a body is never unrolled
+        wide = _as_group(body)  # a group of one stays a group here, so that its result stays a list
         first, *more = _as_steps(body) if wide is None else (wide,)
         return (Chord(header, first, immutable=node.immutable), *more)
 

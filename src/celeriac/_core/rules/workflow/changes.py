@@ -1,7 +1,17 @@
 """Repeating the changes of a signature in the workflows that were built from it.
 
+A program may change a signature after it has put it into a workflow, and expects the workflow to follow::
+
+    workflow = group(first, second)
+    first.set(queue="fast")  # the workflow now sends `first` to that queue
+
+Nodes are immutable, so the workflow has its own copy of each task, which it may have changed too, for example by giving
+it an id. The change is therefore applied as a *three-way merge* (`_changed_task`): what differs between the signature's
+old and new form is repeated in the workflow's copy, and the rest of that copy stays. `celeriac.canvas.sources` notices
+the changes.
+
 Building and freezing change the shape of a workflow, but never the order of its tasks. So a task is found by its
-position in `tasks_of`. Only the difference is applied, because the workflow may have changed its own copy too.
+position in `tasks_of`.
 """
 
 from __future__ import annotations
@@ -44,7 +54,7 @@ def moved_positions(old: Node, new: Node) -> dict[int, int]:
     """Return the new position of each task that is still in a rearranged workflow, by its old position."""
     old_positions: defaultdict[int, deque[int]] = defaultdict(deque)
     for position, task in enumerate(tasks_of(old)):
-        old_positions[id(task)].append(position)
+        old_positions[id(task)].append(position)  # one object may be at several positions, which are matched in order
     moves: dict[int, int] = {}
     for position, task in enumerate(tasks_of(new)):
         if candidates := old_positions[id(task)]:
@@ -61,6 +71,8 @@ def with_options_on_tasks(node: Node) -> Node:
     if isinstance(node, Chord):
         header, body = map(with_options_on_tasks, split_chord(node))
         return replace(node, header=header, body=body, options={})
+    # The `task_id` of a group is the id of the group itself, so it stays here. `flat_members` passes the options for
+    # the members on to them.
     own_options = {name: value for name, value in node.options.items() if name == "task_id"}
     return Group(tuple(map(with_options_on_tasks, flat_members(node))), own_options, node.immutable)
 
@@ -93,7 +105,18 @@ def with_changed_callback(workflow: Node, option: str, old: Node, new: Node) -> 
 
 
 def _changed_task(task: Leaf, old: Leaf, new: Leaf) -> Leaf:
-    if task is old:
+    """Merge the change from `old` to `new` into `task`. Where both sides have changed a field, the signature wins.
+
+    Arguments and the values of options are compared by identity. They are the user's objects, for which ``==`` may
+    raise, or may hide a change such as that from 1 to True. A value that nobody has assigned is the same object in
+    `old` and `new`. Keyword arguments and options are merged name by name; `_changed_options` has the exceptions.
+
+    Args:
+        task: The workflow's copy of the task, with the changes that the workflow has made.
+        old: The signature's task when the workflow last took it over. It is the base of the merge.
+        new: The signature's task now.
+    """
+    if task is old:  # the workflow has changed nothing
         return new
     has_same_args = len(old.args) == len(new.args) and all(map(is_, old.args, new.args))
     return Leaf(
@@ -108,6 +131,7 @@ def _changed_task(task: Leaf, old: Leaf, new: Leaf) -> Leaf:
 
 
 def _changed_options(options: Mapping[str, Any], old: Mapping[str, Any], new: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Merge the change from `old` to `new` into the workflow's `options`. The workflow keeps its own id and stamps."""
     assigned = _assigned(old, new)
     if options.get("task_id") != old.get("task_id"):  # the workflow was frozen, and its result has this id
         assigned.pop("task_id", None)
@@ -117,15 +141,23 @@ def _changed_options(options: Mapping[str, Any], old: Mapping[str, Any], new: Ma
 
 
 def _assigned(old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the items that `new` has added to `old`, or has given another object."""
     return {name: value for name, value in new.items() if name not in old or old[name] is not value}
 
 
 def _without_removed(values: Mapping[str, Any], old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, Any]:
+    """Return `values` without the names that `old` has and `new` lacks."""
     return {name: value for name, value in values.items() if name in new or name not in old}
 
 
 def _changed_callbacks(callbacks: tuple[Node, ...], old: tuple[Node, ...], new: tuple[Node, ...]) -> tuple[Node, ...]:
-    # A workflow adds its callbacks after those of the task, which it may have stamped.
+    """Merge the change from `old` to `new` into the `callbacks` of the workflow's copy of a task.
+
+    A workflow adds its own callbacks after those of the signature. So the first ``len(old)`` of `callbacks` are its
+    copies of `old`, which it may have stamped, and the rest are its own. The result has the signature's callbacks, and
+    then the workflow's own, without those that the signature now has too.
+    """
+    # If the signature has only appended callbacks, the earlier ones stay as the workflow has them, with its stamps.
     if new[: len(old)] == old:
         new = (*callbacks[: len(old)], *new[len(old) :])
     return (*new, *(callback for callback in callbacks[len(old) :] if callback not in new))

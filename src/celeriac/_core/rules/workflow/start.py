@@ -102,7 +102,8 @@ def freeze(node: Node, new_id: NewId, task_id: str | None = None, reply_to: str 
         return Chord(frozen, freeze(body, new_id, chosen, reply_to), immutable=node.immutable)
 
     members = tuple(freeze_members(flat_members(node), new_id, reply_to))
-    # The group's options have already been applied to its members. Without any, its delay is left for a chord's body.
+    # `flat_members` has applied the group's options to its members, so the group need not keep them. An empty group
+    # keeps its delay: if it is the header of a chord, `_begin_body` passes that delay on to the body.
     delay = {} if members else delay_of(node)
     return Group(members, {"task_id": chosen or new_id(), "root_id": None, "parent_id": None, **delay})
 
@@ -287,6 +288,7 @@ def streamed_starts(chord: Chord, members: Iterable[Node]) -> Iterator[Sequence[
 
 
 def _join_of(group_id: str, members: Sequence[Node], body: Node) -> BeginChord:
+    """Return the action that registers a chord. Its size is the number of `counted_tasks` of all members."""
     if {*map(type, members)} == {Leaf}:
         return BeginChord(group_id, len(members), members, body)
     header = header_handle(group_id, members)

@@ -76,6 +76,8 @@ class Codec:
         except ValueError:
             if not self.names_models:
                 raise
+        # The form has refused the value, which may be plain data that stands for a model. That is accepted if `load`
+        # can build the model from it.
         return dump_models(value, self.load, transmit, name)
 
     def dump_if_fitting(self, value: Any, transmit: Transmit, name: str = _ROOT) -> Any:

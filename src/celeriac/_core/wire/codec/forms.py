@@ -140,6 +140,10 @@ def dump_models(value: Any, load: Converter, transmit: Transmit, path: str) -> A
 
 
 def _checked_dump(value: Any, load: Converter, transmit: Transmit, path: str, *, may_omit: bool) -> Any:
+    """Return the data of a value, after a trial in which it is serialized and loaded as its reader would do it.
+
+    The loaded value must equal `value`, unless that was plain data already. For `may_omit`, see `marked_value`.
+    """
     try:
         data = marked_value(value, may_omit=may_omit)
     except (TypeError, ValueError, RecursionError):  # the serializer knows more types, or else names the culprit
@@ -150,6 +154,7 @@ def _checked_dump(value: Any, load: Converter, transmit: Transmit, path: str, *,
     except EncodeError:
         if data is value:
             raise
+        # The serializer may have refused a key such as a date, so the second try has those keys as text.
         data = with_plain_keys(data)
         received = transmit(data)
 
@@ -389,7 +394,8 @@ class _TypedDict(_Class):
             raise _misfit(self.cls, data, path)
         hints = class_hints(self.cls)
         for name in sorted(self.cls.__required_keys__ - data.keys()):
-            # The class takes a key for required if its annotation is a string.
+            # `__required_keys__` also lists a ``NotRequired`` key if its annotation is a string, so the resolved
+            # annotation decides.
             if name in hints and getattr(typing.get_origin(hints[name]), "_name", None) != "NotRequired":
                 raise ValueError(f"{path} lacks the key {name!r} of {self.cls.__name__}")
 
@@ -473,6 +479,12 @@ class _Union(Form):
         return incomplete[0]
 
     def dump(self, value: Any, transmit: Transmit, path: str) -> Any:
+        """Return the data of the first member that takes the value, and whose data the reader would load in the same
+        way.
+
+        The data does not say which member has written it, and the reader chooses by itself. So each candidate is loaded
+        both by the union and by its member, and is used only if the two agree.
+        """
         if value is None and self._is_optional:
             return None
         if self._only is not None:

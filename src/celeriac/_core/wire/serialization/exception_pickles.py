@@ -58,7 +58,12 @@ class _Carrier(Exception):
 
 
 def ensure_picklable(exc: BaseException) -> BaseException:
-    """Return what to pickle for an exception: itself, or else a wrapper. It carries a record if unpickling changes it."""
+    """Return what to pickle for an exception: itself, or else a wrapper. It carries a record if unpickling changes it.
+
+    - An error that was rebuilt from a pickle is passed on as that pickle, with its record.
+    - An ordinary exception is pickled itself, in a `_Carrier` if its copy would differ.
+    - One that cannot be pickled, and an instance of any other stand-in, becomes an `UnpickleableExceptionWrapper`.
+    """
     origin = origin_of(exc)
     if origin is not None and origin.pickled is not None:
         return _Carrier(origin.pickled, {**origin.record})
@@ -79,6 +84,7 @@ def keep_carried_record(value: Any) -> Any:
 
 
 def _with_corrections(exc: BaseException) -> BaseException:
+    """Return an exception, or a `_Carrier` with what its unpickled copy gets wrong. Raises if it cannot be pickled."""
     copy = _round_trip(exc)
     if _is_unchanged(copy, exc):
         return exc
@@ -87,7 +93,7 @@ def _with_corrections(exc: BaseException) -> BaseException:
     if "exc_group" in record:
         record["exc_group"][1] = [ensure_picklable(member) for member in members_of(exc)]
     carrier = _Carrier(exc, record)
-    _round_trip(carrier)
+    _round_trip(carrier)  # only to raise now if the carrier cannot be pickled
     return carrier
 
 

@@ -246,6 +246,7 @@ def encode_text(value: Any) -> str:
         _idle_encoders.append(encoder)
         return text
 
+    # The text has one placeholder for each item of `written`, in the same order. Each is replaced by that JSON.
     parts = [""] * (2 * len(written) + 1)
     parts[::2] = text.split(_QUOTED_PLACEHOLDER)
     parts[1::2] = written
@@ -273,6 +274,8 @@ def encode_bytes(value: Any) -> bytes:
     try:
         data = _encode_fast(value)
         if len(data) >= LARGE_BYTES:
+            # The fast output is right only for plain data. Another value is encoded again, with its other parts written
+            # by the standard encoder, unless it has too many items for that to pay off.
             items_max = len(data) // _BYTES_PER_ITEM_MIN
             is_plain, items = _inspect(value, items_max)
             if is_plain:

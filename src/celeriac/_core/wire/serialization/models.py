@@ -75,6 +75,7 @@ def plain_model(value: Any) -> Any:
         return msgspec.to_builtins(value, builtin_types=_PASSTHROUGH_TYPES, enc_hook=plain_model)
     with suppress(Exception):  # validators are user code, and need not expect a default, which pydantic never checks
         return _check_round_trip(value, _dump(value))
+    # The full dump does not rebuild the model. The second try leaves out the unset fields that have their defaults.
     data = _dump(value)
     for model, mapping in _models_with_data(value, data):
         _omit_defaults(model, mapping)
@@ -334,6 +335,7 @@ def difference(sent: Any, received: Any, path: str) -> str | None:
             for name in {**sent_fields, **received_fields}
         )
     elif is_model(type(received)):
+        # Plain data has become a model, whose validation may convert values. Only the models inside it must not change.
         sent_fields = sent if isinstance(sent, dict) else {}
         received_fields = _fields(received)
         pairs = (

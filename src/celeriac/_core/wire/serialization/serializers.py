@@ -202,7 +202,8 @@ _YAML_PARTS_MAX = 1_000_000
 def _count_parts(value: Any, known: dict[int, int]) -> int:
     """Count a value's elements with aliases expanded. Raise `ValueError` if it is too large or circular.
 
-    A few lines of nested aliases can expand to more than fits in memory.
+    A few lines of nested aliases can expand to more than fits in memory. `known` has the count of each container that
+    was visited, by its `id`, so that an alias is not walked again.
     """
     if not isinstance(value, (dict, list, tuple, set)):
         return 1
@@ -244,7 +245,8 @@ class YamlSerializer:
                 )
             ) from exc
 
-        if b"*" in data:  # no reader takes more than this
+        # An alias is written with "*". `loads` refuses aliases that expand too far, so the sender gets that error now.
+        if b"*" in data:
             try:
                 _count_parts(value, {})
             except ValueError as exc:
