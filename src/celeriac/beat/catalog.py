@@ -415,9 +415,11 @@ class Schedules:
         now = self._app._celeriac.times.wall()
         since = 0.0 if stored is None else stored.since
         cursor = cursor_of(entry, record, fingerprint_of(entry, getattr(entry.schedule, "tz", None)), since, now)
-        return next(
-            (at for at in coming_runs(entry, cursor, cursor, 1) if max(at.timestamp(), since) < now - LATE_S), None
-        )
+
+        for due_at in coming_runs(entry, cursor, now=cursor, count=1):  # the first run that is not sent, if any
+            if max(due_at.timestamp(), since) < now - LATE_S:
+                return due_at
+        return None
 
     def _info(self, name: str, declared: Any, stored: StoredEntry | None, runs: RunIndex) -> EntryInfo:
         stored, refusal = self._store.verify(name, stored)

@@ -86,7 +86,10 @@ class Beat:
         if not get("quiet") and sys.__stderr__ is not None:
             print(banner, file=sys.__stderr__, flush=True)
 
-        if self.app.conf["beat_enable_remote_control"] if get("remote_control") is None else get("remote_control"):
+        answers_pings = get("remote_control")
+        if answers_pings is None:
+            answers_pings = self.app.conf["beat_enable_remote_control"]
+        if answers_pings:
             from celeriac.beat.ping import PingResponder  # imported lazily: rarely needed
 
             PingResponder(self.service, node).start()

@@ -312,22 +312,26 @@ class StoreScheduler(Scheduler):
     def _read_entries(self, now: float) -> None:
         """Read the stored entries if they may have changed."""
         (version,) = self.store.kv().get_many([self.store.key("version")])
-        if version != self._version or not 0 <= now - self._read_at < _REREAD_S:
-            table = self.store.entries
-            for bucket, value in table.read_buckets().items():
-                if value != self._stored_buckets.get(bucket):
-                    self._stored_buckets[bucket] = value
-                    try:
-                        old = self._stored[bucket]
-                        new = table.decode(value)
-                    except BackendRejected as exc:
-                        logger.error("Stored periodic tasks are unreadable: %s", exc, extra={"action": "beat.invalid"})
-                        continue
-                    self._changed.update(name for name in old.keys() | new.keys() if old.get(name) != new.get(name))
-                    self._stored[bucket] = new
+        if version == self._version and 0 <= now - self._read_at < _REREAD_S:
+            return
 
-            self._version = version
-            self._read_at = now
+        table = self.store.entries
+        for bucket, value in table.read_buckets().items():
+            if value == self._stored_buckets.get(bucket):
+                continue
+            self._stored_buckets[bucket] = value
+
+            old = self._stored[bucket]
+            try:
+                new = table.decode(value)
+            except BackendRejected as exc:
+                logger.error("Stored periodic tasks are unreadable: %s", exc, extra={"action": "beat.invalid"})
+                continue
+            self._changed.update(name for name in old.keys() | new.keys() if old.get(name) != new.get(name))
+            self._stored[bucket] = new
+
+        self._version = version
+        self._read_at = now
 
     def _prune(self) -> None:
         """Forget the runs of entries that were removed from this app's code or disabled there."""
@@ -559,7 +563,7 @@ class StoreScheduler(Scheduler):
             except Exception:  # noqa: BLE001 - a schedule may be user code
                 text = "Periodic task %r: its schedule raised an error"
                 logger.exception(text, active.entry.name, extra={"action": "beat.entry_failed"})
-                steps.append(_Step(active, active.cursor, [], 0.0, now + _BROKEN_RETRY_S))
+                steps.append(_Step(active, active.cursor, runs=[], keep_s=0.0, check_at=now + _BROKEN_RETRY_S))
 
         self._skip_overlapping([step for step in steps if step.runs and step.active.entry.overlap == "skip"])
         return steps
@@ -667,11 +671,11 @@ class StoreScheduler(Scheduler):
         is_due, next_s = active.entry.schedule.is_due(datetime.fromtimestamp(active.cursor, active.zone))
         check_at = now + max(self.max_interval if next_s is None else min(next_s, self.max_interval), CHECK_MIN_S)
         if not is_due:
-            return _Step(active, active.cursor, [], 0.0, check_at)
+            return _Step(active, active.cursor, runs=[], keep_s=0.0, check_at=check_at)
         # The schedule has read the clock after `now`, and must not find the same run due again.
         ran_at = self.app._celeriac.times.wall()
         run = DueRun(tick_id(seed, active.key, active.cursor), moment_at(ran_at, active.zone))
-        return _Step(active, ran_at, [run], _DAY_S, check_at)
+        return _Step(active, ran_at, runs=[run], keep_s=_DAY_S, check_at=check_at)
 
     def _record(self, steps: Iterable[_Step], now: float) -> None:
         moved = {step.active.key: step for step in steps if step.cursor != step.active.cursor}

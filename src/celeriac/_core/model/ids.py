@@ -56,10 +56,10 @@ class TimeOrderedIds:
             self._last = ticks
             if not self._random:
                 self._random = os.urandom(8 * self._BLOCK).hex(" ", 8).split()
-            random = self._random.pop()
+            random_digits = self._random.pop()
         when = ticks.to_bytes(8, "big").hex()
         # The digit before the random ones is the variant of RFC 9562: two bits 10, and two that are 0 here.
-        return f"{when[1:9]}-{when[9:13]}-7{when[13:]}-8{random[:3]}-{random[4:]}"
+        return f"{when[1:9]}-{when[9:13]}-7{when[13:]}-8{random_digits[:3]}-{random_digits[4:]}"
 
 
 new_id = TimeOrderedIds()

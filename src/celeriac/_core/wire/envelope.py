@@ -172,7 +172,7 @@ def encode_envelope(message: Message, *, tag: str, reply_to: str = "") -> bytes:
     headers = message.headers
     routing = template.routing
     task_id = _text("id", message.id)
-    first = b'"correlation_id": ' + task_id + b", "
+    correlation = b'"correlation_id": ' + task_id + b", "
     own = b""
     # Headers that begin with this task and id, as ours do, need not be parsed.
     if properties or not headers.startswith(template.named + task_id):
@@ -181,7 +181,7 @@ def encode_envelope(message: Message, *, tag: str, reply_to: str = "") -> bytes:
         headers = headers or b"{}"
         own = _celeriac_properties(message, headers)
         if properties:
-            first, routing, properties = _merge_properties(first, routing, properties)
+            correlation, routing, properties = _merge_properties(correlation, routing, properties)
 
     if message.exchange or message.routing:
         routing = routing.replace(_direct_route(message.queue), _exchange_route(message), 1)
@@ -197,7 +197,7 @@ def encode_envelope(message: Message, *, tag: str, reply_to: str = "") -> bytes:
             template.types,
             headers,
             b', "properties": {',
-            first,
+            correlation,
             b'"reply_to": ',
             _text("reply_to", message.reply_to or reply_to),
             routing,
@@ -288,7 +288,7 @@ def _celeriac_properties(message: Message, headers: bytes) -> bytes:
     return own
 
 
-def _merge_properties(first: bytes, routing: bytes, properties: bytes) -> tuple[bytes, bytes, bytes]:
+def _merge_properties(correlation: bytes, routing: bytes, properties: bytes) -> tuple[bytes, bytes, bytes]:
     """Remove the standard properties that the caller overrides. Return both fragments and the custom properties."""
     try:
         given = split_json_object(properties, "the field 'properties'")
@@ -299,13 +299,13 @@ def _merge_properties(first: bytes, routing: bytes, properties: bytes) -> tuple[
             raise BrokerRejected(f"the property {name!r} is reserved for the broker; use another name")
 
     if "correlation_id" in given:
-        first = b""
+        correlation = b""
     if "delivery_mode" in given:
         routing = routing.replace(_MODE, b"", 1)
 
     inner = properties.strip()[1:-1]
     custom = b", " + inner if inner.strip() else b""
-    return first, routing, custom
+    return correlation, routing, custom
 
 
 # ------------------------------------------------------------------------------------------------------ reading

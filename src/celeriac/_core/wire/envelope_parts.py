@@ -204,7 +204,7 @@ def _parts(pieces: Mapping[str, bytes]) -> EnvelopeFields:
         task=_text(sent.get("celeriac_task")),
         id=_text(sent.get("celeriac_id")),
         given=sent.get("celeriac_priority"),
-        properties=custom_properties(text, properties, "celeriac" in pieces),
+        properties=custom_properties(text, properties, ours="celeriac" in pieces),
     )
 
 

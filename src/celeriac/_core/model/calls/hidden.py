@@ -62,7 +62,8 @@ class HiddenArguments(Struct, frozen=True):
         """Return the `repr` of a call's arguments with `MASK` for what is hidden. They may be cut off, or already masked."""
         if self.is_all:
             return ENCRYPTED_TEXT, ""
-        return self._in_text(args, has_positions=args.startswith(("(", "["))), self._in_text(kwargs, False)
+        masked_args = self._in_text(args, has_positions=args.startswith(("(", "[")))
+        return masked_args, self._in_text(kwargs, has_positions=False)
 
     def in_fields(self, described: _Described) -> _Described:
         """Return a copy of a struct that has `argsrepr` and `kwargsrepr`, with these masked."""

@@ -174,18 +174,12 @@ def add_error_link(node: Node, errback: Node, *, on_headers: bool = False) -> No
 
     _require_parts(node)
     if isinstance(node, Chord):
-        if on_headers or is_empty(node.body):
-            node = replace(
-                node,
-                header=node.header
-                if is_empty(node.header)
-                else add_error_link(node.header, errback, on_headers=on_headers),
-            )
-        return (
-            node
-            if is_empty(node.body)
-            else replace(node, body=add_error_link(node.body, errback, on_headers=on_headers))
-        )
+        has_body = not is_empty(node.body)
+        if (on_headers or not has_body) and not is_empty(node.header):
+            node = replace(node, header=add_error_link(node.header, errback, on_headers=on_headers))
+        if has_body:
+            node = replace(node, body=add_error_link(node.body, errback, on_headers=on_headers))
+        return node
 
     parts = node.steps if isinstance(node, Chain) else node.members
     parts = tuple(part if is_empty(part) else add_error_link(part, errback, on_headers=on_headers) for part in parts)

@@ -123,18 +123,20 @@ def concatenate(left: Node, right: Node) -> Node:
         if steps and isinstance(steps[-1], Leaf):  # fast path for building a long chain step by step
             return Chain((*steps, right))
 
-    # `strip_empty_group` returns the same object unless the node ends in an empty group, so ``is not`` tests for one.
-    # The result ends in one if `right` does, or if `left` does and `right` adds no task.
+    # `strip_empty_group` returns the same object unless the node ends in an empty group.
     before = strip_empty_group(left)
     after = strip_empty_group(right)
-    is_open = after is not right or (before is not left and is_empty(after))
-    if before is not left and not is_empty(after):
+    left_had_empty_group = before is not left
+    right_had_empty_group = after is not right
+
+    ends_in_empty_group = right_had_empty_group or (left_had_empty_group and is_empty(after))
+    if left_had_empty_group and not is_empty(after):
         # The body of a chord without members receives an empty list.
         after = Chord(Group(), after)
 
     header = _as_group(before)
     chain = chain_of((before, after) if header is None else (Chord(header, after),))
-    if is_open:
+    if ends_in_empty_group:
         return Chain((*chain.steps, Group()))
 
     # If the steps start with a chord and `left` was no chain, the result is that chord, with the rest in its body.
@@ -171,8 +173,8 @@ def _as_steps(node: Node) -> tuple[Node, ...]:
         header, body = split_chord(node)
         if is_empty(body):
             return _as_steps(header)
-        wide = _as_group(body)  # a group of one stays a group here, so that its result stays a list
-        first, *more = _as_steps(body) if wide is None else (wide,)
+        body_group = _as_group(body)  # a group of one stays a group here, so that its result stays a list
+        first, *more = _as_steps(body) if body_group is None else (body_group,)
         return (Chord(header, first, immutable=node.immutable), *more)
 
     node = strip_empty_group(node)

@@ -250,7 +250,7 @@ def _begin_chord(chord: Chord, rest: FollowingSteps | None) -> Iterator[StartAct
         return
     group_id = header.options["task_id"]
     place = _header_place(group_id, body, rest)
-    yield _join_of(group_id, members, place["chord"])
+    yield _registration_of(group_id, members, place["chord"])
     for member in members:
         yield from starts(as_part(member, place))
 
@@ -284,10 +284,10 @@ def streamed_starts(chord: Chord, members: Iterable[Node]) -> Iterator[Sequence[
         yield tuple(starts(as_part(seen[-1], place)))
         seen.append(member)
 
-    yield (_join_of(group_id, seen, place["chord"]), *starts(as_part(seen[-1], place)))
+    yield (_registration_of(group_id, seen, place["chord"]), *starts(as_part(seen[-1], place)))
 
 
-def _join_of(group_id: str, members: Sequence[Node], body: Node) -> BeginChord:
+def _registration_of(group_id: str, members: Sequence[Node], body: Node) -> BeginChord:
     """Return the action that registers a chord. Its size is the number of `counted_tasks` of all members."""
     if {*map(type, members)} == {Leaf}:
         return BeginChord(group_id, len(members), members, body)
