@@ -86,7 +86,10 @@ class Beat:
         if not get("quiet") and sys.__stderr__ is not None:
             print(banner, file=sys.__stderr__, flush=True)
 
-        if self.app.conf["beat_enable_remote_control"] if get("remote_control") is None else get("remote_control"):
+        answers_pings = get("remote_control")
+        if answers_pings is None:
+            answers_pings = self.app.conf["beat_enable_remote_control"]
+        if answers_pings:
             from celeriac.beat.ping import PingResponder  # imported lazily: rarely needed
 
             PingResponder(self.service, node).start()
@@ -99,6 +102,7 @@ class Beat:
         finally:
             set_alarm(0)
 
+        # SIGHUP asks for a restart, but is also sent when the terminal is closed. A lost terminal therefore means stop.
         if set(received) == {Signals.SIGHUP} and CAN_FORK and (not had_terminal or has_terminal()):
             logger.warning("The scheduler restarts after SIGHUP", extra={"action": "restart"})
             restart_process(runs_exit_handlers=True)

@@ -141,10 +141,13 @@ class _Template(NamedTuple):
     named: bytes
     """The expected start of this task's headers, up to the id."""
     types: bytes
+    """What stands between the body and the headers: the content encoding and the content type."""
     routing: bytes
+    """The properties from ``delivery_mode`` to ``body_encoding``, and ``celeriac_priority`` if that is needed."""
 
 
 _Kind = tuple[str, str, Priority, type, str, str]
+"""What a template depends on: the queue, the task, the priority and its type, the content type and the encoding."""
 _templates: dict[_Kind, _Template] = {}
 
 
@@ -169,7 +172,7 @@ def encode_envelope(message: Message, *, tag: str, reply_to: str = "") -> bytes:
     headers = message.headers
     routing = template.routing
     task_id = _text("id", message.id)
-    first = b'"correlation_id": ' + task_id + b", "
+    correlation = b'"correlation_id": ' + task_id + b", "
     own = b""
     # Headers that begin with this task and id, as ours do, need not be parsed.
     if properties or not headers.startswith(template.named + task_id):
@@ -178,7 +181,7 @@ def encode_envelope(message: Message, *, tag: str, reply_to: str = "") -> bytes:
         headers = headers or b"{}"
         own = _celeriac_properties(message, headers)
         if properties:
-            first, routing, properties = _merge_properties(first, routing, properties)
+            correlation, routing, properties = _merge_properties(correlation, routing, properties)
 
     if message.exchange or message.routing:
         routing = routing.replace(_direct_route(message.queue), _exchange_route(message), 1)
@@ -194,7 +197,7 @@ def encode_envelope(message: Message, *, tag: str, reply_to: str = "") -> bytes:
             template.types,
             headers,
             b', "properties": {',
-            first,
+            correlation,
             b'"reply_to": ',
             _text("reply_to", message.reply_to or reply_to),
             routing,
@@ -285,7 +288,7 @@ def _celeriac_properties(message: Message, headers: bytes) -> bytes:
     return own
 
 
-def _merge_properties(first: bytes, routing: bytes, properties: bytes) -> tuple[bytes, bytes, bytes]:
+def _merge_properties(correlation: bytes, routing: bytes, properties: bytes) -> tuple[bytes, bytes, bytes]:
     """Remove the standard properties that the caller overrides. Return both fragments and the custom properties."""
     try:
         given = split_json_object(properties, "the field 'properties'")
@@ -296,13 +299,13 @@ def _merge_properties(first: bytes, routing: bytes, properties: bytes) -> tuple[
             raise BrokerRejected(f"the property {name!r} is reserved for the broker; use another name")
 
     if "correlation_id" in given:
-        first = b""
+        correlation = b""
     if "delivery_mode" in given:
         routing = routing.replace(_MODE, b"", 1)
 
     inner = properties.strip()[1:-1]
     custom = b", " + inner if inner.strip() else b""
-    return first, routing, custom
+    return correlation, routing, custom
 
 
 # ------------------------------------------------------------------------------------------------------ reading
@@ -361,6 +364,9 @@ def decode_envelope(raw: bytes, queue: str) -> Envelope:
 
     Unreadable data becomes a message with the content type `UNREADABLE` and the raw bytes as its body. `decode_head`
     reports the reason for such a message.
+
+    There are three paths. A usual envelope is turned into a message right here. One that the strict decoder reads, but
+    whose task, id, priority or ETA has to be worked out, goes through `_envelope`. Any other is parsed leniently.
     """
     try:
         strict, text = _split_body(raw)
@@ -374,6 +380,7 @@ def decode_envelope(raw: bytes, queue: str) -> Envelope:
         return _decode_lenient(raw, queue)
 
     mark = strict.celeriac
+    # A message from Celery has no marker. Without an ETA, it is the same as one with the marker of a new message.
     if mark is None and names.eta is None and strict.lane is None:
         mark = _NEW_MARK
     overrides_fields = sent.celeriac_id is not None or sent.celeriac_priority is not None
@@ -399,6 +406,7 @@ def decode_envelope(raw: bytes, queue: str) -> Envelope:
 
     if strict.lane is not None:
         message = _in_lane(message, raw)
+    # Celery's workers set this flag when they restore a message, and count nothing. It stands for one delivery.
     if info.redelivered:
         attempts = attempts or 1
         history = history or _RESTORED
