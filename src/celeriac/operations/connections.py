@@ -137,6 +137,7 @@ class Connections:
             state = NamedStore(
                 "state store", lambda: self.app._celeriac.state_store.backend("warnings"), is_needed=True
             )
+            # If the state store is also the broker or the result store, it keeps that name, but is needed in any case.
             found[store_id] = found.get(store_id, state)._replace(is_needed=True)
         return list(found.values())
 

@@ -99,6 +99,7 @@ class AtomicGuard(RunGuard):
         atomic_run = AtomicRun(builder.env, builder.run, receipt, needs_value, sealing_of(self._task.app.conf))
         builder.run.atomic = atomic_run
 
+        # In an ordinary run, `perform_atomic` looks for the completion record when it begins the transaction.
         if final_state is None:
             return None
 

@@ -41,7 +41,7 @@ from celeriac._settings.adapters import make_broker
 from celeriac.adapters.registry import CLIENT_BROKERS
 
 _ATTEMPTS_MAX = 20
-"""The start of a task from which a conflict or a lost connection in its body is the task's own error."""
+"""From this attempt on, a conflict or a lost connection no longer requeues the message, but is the task's own error."""
 _STORE_ERRORS = (OperationalError, ImproperlyConfigured)
 _UNAVAILABLE_DELAY_S = 1.0
 _FIRST_DELAY_S = 0.02
@@ -52,12 +52,21 @@ _sessions: ContextVar[set[Any]] = ContextVar("celeriac_atomic_sessions")
 
 
 def perform_atomic(task: TaskLike, body: Callable[[], Any]) -> Any:
-    """Call `body` in a transaction and return its value, or the value with which this call has committed before."""
+    """Call `body` in a transaction and return its value, or the value with which this call has committed before.
+
+    In a worker, `phase` says how far the transaction has got, which decides what an error means:
+
+    - ``begin``: The body has not run. After an error of the store, the message is requeued.
+    - ``body``: Nothing is committed. A transient error requeues the message, and any other is the task's own.
+    - ``commit``: The work may be stored despite the error, so the completion record is looked up. If it exists, the
+      task succeeds, and otherwise the error is treated like one of the body. So is any other error of ``begin``.
+    """
     run = get_current_run()
     app = task.app
     assert run is not None, "a body is only called in a run"
 
     control = run.atomic
+    # Only the delivery of a message has a completion record. A plain call or an eager run has none.
     if control is None:
         _refuse_in_task_body(run)
         return _perform_unrecorded(app, run, body)
@@ -70,7 +79,6 @@ def perform_atomic(task: TaskLike, body: Callable[[], Any]) -> Any:
     except _STORE_ERRORS as error:
         raise _requeued(run, control, error, _UNAVAILABLE_DELAY_S) from error
 
-    # The phase tells the handler what has failed. Only the error of a commit leaves it open whether the work is stored.
     phase = "begin"
     try:
         if completion is None and (completion := transaction.begin(control.call)) is None:
@@ -95,6 +103,7 @@ def perform_atomic(task: TaskLike, body: Callable[[], Any]) -> Any:
             _requeue_if_passing(run, control, transaction, error)
             raise
 
+    # The call has committed, in an earlier attempt or despite an error in this one.
     return restore_result(run, control.replay(completion))
 
 
@@ -159,6 +168,7 @@ def _enclosing(run: Run | None) -> TaskTransaction | None:
 
 @contextmanager
 def _inside(run: Run, transaction: TaskTransaction) -> Iterator[None]:
+    """Make `transaction` that of the run for the block, and raise at its end if the transaction must not commit."""
     run.transaction = transaction
     token = _sessions.set(set())
     try:
@@ -179,10 +189,16 @@ def _require_flushed(session: Any) -> None:
 
 @cache
 def _watch_sessions() -> None:
+    """Start collecting the SQLAlchemy sessions that atomic bodies use, once for each process.
+
+    Changes that a session has not flushed would be missing from the task's commit, so `_inside` checks each session
+    when the body ends. A session that the body has closed would pass that check, because `close` discards the pending
+    changes, and SQLAlchemy sends no event before it does. The method is therefore wrapped, to check first.
+    """
     from sqlalchemy import event, orm
 
     def close(session: Any) -> None:
-        if session in _sessions.get(()) and sys.exc_info()[0] is None:  # an error gives the changes up
+        if session in _sessions.get(()) and sys.exc_info()[0] is None:  # after an error, they are meant to be lost
             _require_flushed(session)
         type(session).close(session)
 
@@ -190,7 +206,7 @@ def _watch_sessions() -> None:
         transaction = _enclosing(get_current_run())
         if transaction is not None and session.bind is not None and session.bind is transaction.connection:
             _sessions.get(set()).add(session)
-            session.close = partial(close, session)  # it forgets its changes before any event is sent
+            session.close = partial(close, session)
 
     event.listen(orm.Session, "after_transaction_create", on_begin)
 
@@ -204,7 +220,11 @@ def _end_interrupts(run: Run) -> None:
 
 
 def _committed_despite(app: AppLike, run: Run, control: AtomicControl, error: BaseException) -> Record | None:
-    """Look the record up after an error outside the body, such as a lost reply or that of a callback of the commit."""
+    """Return the completion record if the call has committed despite an error outside the body, or else None.
+
+    The reply to the commit may have been lost, or a callback may have raised after the commit. If the record cannot be
+    looked up, the message is requeued, and its next delivery finds out.
+    """
     try:
         completion = find_completion(app, control.call)
     except _STORE_ERRORS:
@@ -215,7 +235,7 @@ def _committed_despite(app: AppLike, run: Run, control: AtomicControl, error: Ba
 
 
 def _requeue_if_passing(run: Run, control: AtomicControl, transaction: TaskTransaction, error: BaseException) -> None:
-    """Requeue the message if the transaction has ended for a reason that is not the task's."""
+    """Requeue the message if the error is transient: a conflict, a lost connection or a lost claim."""
     if not isinstance(error, Exception) or isinstance(error, TaskPredicate) or run.interrupted_by is not None:
         return
     attempt = run.context.attempt
@@ -264,7 +284,12 @@ def _unblocked_broker(app: AppLike) -> Broker:
 
 
 def _perform_unrecorded(app: AppLike, run: Run, body: Callable[[], Any]) -> Any:
-    """Run a plain call, an eager run or that of a sandbox. Inside another atomic task, it has a savepoint."""
+    """Run the body in a transaction without a completion record: a plain call, an eager run or that of a sandbox.
+
+    Inside another atomic task, the transaction is a savepoint. The messages that the body sends are stored in the
+    transaction. In a sandbox they cannot be, because the transaction is on the real database and the queues are in
+    memory. They are then held back, and published after the commit.
+    """
     is_simulated = _is_simulated(app)
     with closing(_unblocked_broker(app)) if is_simulated else nullcontext(app._celeriac.producer.broker()) as broker:
         transaction = _required(broker).task_transaction(_enclosing(run))

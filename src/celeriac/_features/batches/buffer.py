@@ -117,7 +117,9 @@ class BatchBuffer:
         self._body = body
         self._size = size
         self._waiting: dict[asyncio.Future[Any], _Member] = {}
+        """The items that are in no batch yet, oldest first, each under the future that gets its outcome."""
         self._running: dict[asyncio.Future[Any], _Member] = {}
+        """The items of the running batch, without those whose coroutines were interrupted."""
         self._due_at = inf
         self._changed = asyncio.Event()
         self._flusher: asyncio.Task[None] | None = None
@@ -149,7 +151,9 @@ class BatchBuffer:
         try:
             outcome = await done
         except INTERRUPT_ERRORS as error:
-            # The body goes on for the other items. The last waits for its end, so that the node kills one that is stuck.
+            # Only this item is interrupted, and the body goes on for the others. If it was the last item of its batch,
+            # the body is interrupted too. The item then waits for the body to end, so that the node still sees a
+            # running task, and kills the process if the body is stuck.
             if self._running.pop(done, None) and not self._running and self._call is not None:
                 call, interrupt = self._call
                 interrupt(unwrap_interrupt(error))
@@ -216,9 +220,11 @@ class BatchBuffer:
         if not call.done():
             assert hard_limit is not None
             call.cancel()
+            # A thread cannot be stopped, so later batches get a new one. The stuck call is charged to one item, whose
+            # outcome then makes the worker replace this process.
             if isinstance(call, ThreadCall):
                 self._thread = ThreadPoolExecutor(1, "batch")
-                for member in islice(self._running.values(), 1):  # its outcome has the process replaced
+                for member in islice(self._running.values(), 1):
                     member.run.thread_calls = {call}
                     member.run.interrupted_by = hard_limit
             return Raised(reported_error(hard_limit), None)

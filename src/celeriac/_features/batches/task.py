@@ -96,20 +96,27 @@ class _ItemCalls:
         self._batching = batching
 
     def begin(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Callable[[], Any], bool]:
-        """Return the function that runs the body or joins the buffer, and whether it runs a batch of this item alone."""
+        """Return the function that carries out a call, and whether that runs a batch of this item alone.
+
+        If it does, the function returns the list of a batch, from which the caller has to take the only value.
+        """
         import celeriac._features.batches.buffer as batches  # lazily, as it loads asyncio; this form is faster
 
         item = self._item_of(args, kwargs)
+        # This call carries a whole batch, so it is the one that reaches the user's function.
         if type(item) is batches.BatchItems:
             return partial(self._function, list(item)), False
 
         run = get_current_run()
         task: Any = None if run is None or run.context.called_directly else run.task
+        # The task is called as a plain function.
         if run is None or task is None or task._celeriac.batching is not self._batching:
             return partial(self._function, [item]), True
+        # The task has a run that joins no batch, such as an eager one. It calls itself with a batch of one item.
         if not is_batch_item(run):
             return partial(task, batches.BatchItems([item])), True
 
+        # The item waits for a batch: that of the sandbox, if there is one, or else that of the worker's buffer.
         collect = batches.collector.get()
         if collect is not None:
             return partial(collect, run, item), False

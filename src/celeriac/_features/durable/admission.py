@@ -103,8 +103,11 @@ class _Claim(Struct):
     is_of_other_task: bool = False
     """Whether the first journal of the id belongs to a task of another name."""
     follows_retry: bool = False
+    """Whether the task was waiting for a retry, of a step or of its whole body."""
     follows_failure: bool = False
+    """Whether the task had finally failed."""
     renews_output: bool = False
+    """Whether the task's custom state and stream need a new lifetime."""
 
     def apply_to_first(self, journal: Journal) -> Journal | None:
         """Like `apply`, for the id's first journal. If another task owns it, add this task to its `others`."""
@@ -129,13 +132,16 @@ class _Claim(Struct):
         if self.job.is_cancelled:
             journal = rules.revoked(journal, "cancel") or journal
         self.admission = rules.admit(journal, claimant, self.now)
-        is_recorded_by_other = final_state == journal.end and claimant.copy != journal.ended_by  # the timer or a wakeup
+        # A wait has several messages, its timer and its wakeups, and the node may give each the same final state. Only
+        # the message that has recorded this state goes on to the failure path.
+        is_recorded_by_other = final_state == journal.end and claimant.copy != journal.ended_by
         if is_recorded_by_other and self.admission is not Admission.DUPLICATE:
             self.admission = Admission.DISCARD
 
         if self.admission in (Admission.DISCARD, Admission.DUPLICATE, Admission.LOST):
             return None
 
+        # The node has decided how the task ends. The new token keeps any earlier run from writing afterwards.
         if final_state is not None:
             if journal.owner is None or journal.end:
                 journal = rules.claimed(journal, claimant, self.token, self.now)
@@ -198,6 +204,7 @@ def begin_run(task: TaskLike, fields: RequestFields, job: DurableJob) -> Durable
     if claim.admission is not Admission.RUN:
         return _keep_waiting(stored, claim)
 
+    # The message may run, but if the claim has written nothing, the task ends without a run (`_Claim.ends_unrun`).
     if stored.journal.owner is None:  # it has never begun
         has_expired = is_expired and not job.is_cancelled
         return replace(_REVOKE, summary=OutcomeSummary(discard_reason="expired" if has_expired else "revoked"))
@@ -222,7 +229,7 @@ def _claimant_of(fields: RequestFields, job: DurableJob) -> Claimant:
 
     # A stamp is the time of sending and a random id: ``1767225600.25:019b76da-a8fa-7c3e-9f21-5d0c8e4b7a16``.
     sent_at = None
-    with suppress(ValueError):  # its sender does not know the task
+    with suppress(ValueError):  # there is no stamp if the sender did not know that the task is durable
         sent_at = float(send_stamp.partition(":")[0])
 
     return Claimant(
@@ -279,6 +286,7 @@ def _make_claim(stored: StoredJournal, claim: _Claim) -> StoredJournal:
 def _failing_run(
     task: TaskLike, run: Run, stored: StoredJournal, job: DurableJob, error: CeleriacError
 ) -> DurableRun | None:
+    """Return a run that fails with `error` without calling the body, or None if the job has a final state already."""
     if job.final_state is not None:
         return None
     failing_run = DurableRun(task, run, stored)
@@ -287,10 +295,12 @@ def _failing_run(
 
 
 def _keep_waiting(stored: StoredJournal, claim: _Claim) -> JobResult:
+    """Settle a message of a task that stays suspended. The admission is WAIT or RESEND."""
     wait = stored.journal.wait
     assert wait is not None
     if claim.admission is Admission.WAIT:
         return JobResult(states.SKIPPED, Release(rules.delay_s(stored.journal, wait, claim.now)))
+    # This message has suspended the task, and the messages of that suspension may not have been published.
     wakeup, *child_messages = wait.messages
     return JobResult(states.SKIPPED, Ack(), follow_ups=(new_copy(wakeup), *child_messages))
 

@@ -59,7 +59,8 @@ class Branch(Struct, eq=False):
     def has_dropped_cancellation(self) -> bool:
         """Return whether its asyncio task has ended with a `Cancelled` that nothing has raised again.
 
-        That is so after ``gather(return_exceptions=True)`` and ``asyncio.wait``. Raising it would extend its traceback.
+        That is so after ``gather(return_exceptions=True)`` and ``asyncio.wait``. Raising the error again would add
+        frames to its traceback, so it was not raised if that still begins in the asyncio task's own coroutine.
         """
         task = self.caller
         if task is None or isinstance(task, threading.Thread) or self.is_in_task_group:
@@ -125,8 +126,10 @@ class Branches:
         self._outer_error: BaseException | None = None
         self._moments = itertools.count(1)
         self._body_call_moment = 0
+        """The moment at which the body began its latest call, which is `_body_use`."""
         self._body_use: Use | None = None
         self._last_uses: dict[str, Use] = {}
+        """The latest use of each name."""
         self._open_uses: set[Use] = set()
         self._lock = threading.Lock()
 
@@ -210,6 +213,11 @@ class Branches:
         return key in self._last_uses or (number.isdecimal() and int(number) <= self.occurrences(name))
 
     def _is_in_sequence(self, last_use: Use, branch: Branch) -> bool:
+        """Return whether `branch` may use a name again, because the last use comes first in every run.
+
+        That is so if the use `precedes` the branch's call, or if the body has made a call between the end of that use
+        and the branch's first call.
+        """
         if last_use.end_moment is None:
             return False
         return self.precedes(last_use, branch) or last_use.end_moment < self._body_call_moment < branch.start_moment
@@ -219,10 +227,13 @@ class Branches:
         call_branch = use.branch
         if use.end_moment is None:
             return False
+        # The call was made by this branch, or by one that it has started.
         if call_branch is branch or call_branch.descends_from(branch):
             return True
+        # The call was made by an ancestor, which goes on concurrently once this branch has started.
         if branch.descends_from(call_branch):
             return use.end_moment < branch.start_moment
+        # The branches are unrelated, so they are in sequence only if one had ended before the other began.
         return call_branch.has_ended_before(branch.start_moment)
 
     def surely_precedes(self, use: Use, branch: Branch) -> bool:

@@ -191,6 +191,9 @@ class DurableCall(ABC):
             self._writer.fail(RuntimeError, forgotten_call.name, forgotten_call.problem)
 
     def _leave(self) -> None:
+        """Note that the call returns or raises. An outcome that is only provisional is added to the run's
+        `uncaught_calls`.
+        """
         run = self.run
         run.branches.end_use(self._use)
         run.order.note_return(self.key)
@@ -198,11 +201,17 @@ class DurableCall(ABC):
             run.uncaught_calls[self.key] = self._use
 
     def _outcome(self) -> RecordedStep | None:
+        """Return the final record of this call, or else its provisional one (`OpenStep.raised`), or None."""
         step = self._writer.step(self.key)
         progress = None if step is not None else self._writer.open_step(self.key)
         return step if progress is None else progress.raised
 
     async def _reach_outcome(self) -> RecordedStep:
+        """Work or wait until the call has an outcome, and return that.
+
+        If the body cancels the asyncio task of a call that does work, as a timeout block does, the call is noted as
+        *abandoned*. The body has then got neither a value nor an error from it, so a replay has none to give either.
+        """
         step = self._outcome()
         abandoned_step = None
         if step is not None and step.outcome == "abandoned":
@@ -237,6 +246,7 @@ class DurableCall(ABC):
             self.run.warn(text)
 
     def _check_entry(self) -> None:
+        """Fail the task if this call cannot have an entry of its kind. If it has one, take over its start time."""
         if self._options.get("limits") and self.kind != "step":
             text = f"durable.{self.kind} cannot take limits; give them to a step, or to the task that is called"
             self._writer.fail(ValueError, self.key, text)
@@ -250,7 +260,11 @@ class DurableCall(ABC):
             self._started_at = entry.started_at
 
     async def _check_path(self) -> None:
-        """Fail the task if changed code would do work for the past here, or would skip work that is due."""
+        """Fail the task if changed code would do work for the past here, or would skip work that is due.
+
+        A call that has an outcome is only replayed, and must be the one that its record was made for. Any other call
+        is *work*, and must not come before entries of earlier runs that this run has yet to reach (`replay.py`).
+        """
         replay = self.run.replay
         is_in_body = self._use.branch is self.run.branches.body
         problem = None
@@ -317,6 +331,7 @@ class DurableCall(ABC):
         return None
 
     async def _lasting_problem(self, find_problem: Callable[[], str | None]) -> str | None:
+        """Return a problem only if it lasts for `GRACE_S`, in which other branches may reach their entries."""
         # Counting the turns keeps a blocked event loop from using up the time.
         for _ in range(round(GRACE_S / _POLL_S)):
             if find_problem() is None:
@@ -398,7 +413,11 @@ class DurableCall(ABC):
         return self._is_cancellable()
 
     def _is_cancellable(self) -> bool:
-        """Return whether a revocation applies to this call: it is no clean-up, and does not follow a `Cancelled`."""
+        """Return whether a revocation applies to this call: it is no clean-up, and does not follow a `Cancelled`.
+
+        The calls after a `Cancelled` are the body's reaction to it, and have to run. That holds only if the error
+        has reached the code that makes this call, so one that a branch has dropped does not count.
+        """
         if self._is_cleanup:
             return False
         run = self.run

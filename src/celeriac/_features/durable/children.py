@@ -94,6 +94,9 @@ class WorkflowCall(WaitCall):
         return [(leaf.task, leaf.args, leaf.kwargs) for leaf in tasks_of(self._node)]
 
     async def _advance(self) -> None:
+        """Send the members if that is still to do. Otherwise read their outcomes, and take the next step that they
+        allow.
+        """
         is_cancelled = await self._is_cancelled()
         progress = self._progress()
         sent_call = progress.sent
@@ -114,6 +117,7 @@ class WorkflowCall(WaitCall):
         revoked_members = [member for member, error in errors.items() if isinstance(error, TaskRevokedError)]
 
         if progress.stopping_since is not None:
+            # An earlier turn has revoked the members. The call ends once they have stopped.
             if not await self._have_stopped(sent_call, [*pending_members, *revoked_members]):
                 await self._poll_later(progress.stopping_since)
             await self._record("cancelled" if is_cancelled else "timeout")
@@ -124,12 +128,15 @@ class WorkflowCall(WaitCall):
             await self._revoke([self.run.fields.id, *filter(is_derived, _task_ids_of(sent_call, pending_members))])
             self._keep_open(stopping_since=self.run.now(), is_reopened=False, retry_at=None)
         elif progress.is_reopened and old_errors:
+            # These errors have ended an earlier run, and the task is being retried.
             await self._repeat(progress, sent_call, pending_members, old_errors)
         elif pending_members or progress.retry_at is not None:
             await self._keep_waiting(progress, sent_call, pending_members, errors)
         elif await self._have_stopped(sent_call, revoked_members):
+            # Every member has ended, and some have failed.
             await self._handle_errors(progress, sent_call, outcomes, errors)
         elif rules.is_due(progress.until_at, self.run.now()):
+            # Here and below, every member has an outcome, but tasks of a revoked one may still be running.
             await self._time_out(sent_call, pending_members)
         else:
             last_outcome_at = max(outcome.at for outcome in outcomes if outcome is not None)
@@ -138,6 +145,7 @@ class WorkflowCall(WaitCall):
     async def _keep_waiting(
         self, progress: OpenStep, sent_call: SentCall, pending_members: Sequence[int], errors: Mapping[int, Exception]
     ) -> None:
+        """Wait for the pending members or for the retry of the failed ones, unless the deadline or the retry is due."""
         now = self.run.now()
         if rules.is_due(progress.until_at, now) and not self.run.is_eager:
             await self._time_out(sent_call, pending_members)
@@ -145,6 +153,7 @@ class WorkflowCall(WaitCall):
             self._keep_open(is_reopened=False, retry_at=None)
             await self.run.suspend(self._driver, Suspension("call", self.key, progress.until_at))
         elif rules.is_due(progress.retry_at, now):
+            # `retries` already counts this retry, so the members are chosen with the count from before it.
             await self._send(self._to_retry(errors, progress.retries - 1) or errors)
         else:
             deadlines = [deadline for deadline in (progress.retry_at, progress.until_at) if deadline is not None]
@@ -170,7 +179,12 @@ class WorkflowCall(WaitCall):
             await self._record_values(outcomes, errors)
 
     def _to_retry(self, errors: Mapping[int, Exception], count: int) -> Mapping[int, Exception]:
-        """Return the errors of the members that are to be sent again, after `count` retries."""
+        """Return the errors of the members that are to be sent again, after `count` retries.
+
+        If the retry options cover `ChordError`, which a group raises, all its failed members are sent again.
+        Otherwise each error is judged by itself, and none is retried if another one is going to fail the call
+        anyway.
+        """
         retries = retries_of(self.run.task, self._options)
         if self._is_group and retries.allows(ChordError(), count):
             return errors
@@ -280,8 +294,11 @@ class WorkflowCall(WaitCall):
         messages = workflows.relay_messages(run.task, run.fields, offer.id)
         if await self._driver.do_io(partial(self._publish_offer, offer, messages)):
             await run.stays.wait(self._driver, stay_s, run.signals, _FIRST_POLL_S)
+        # The end of a call changes `signals`. Without a change, the call has not ended during the stay.
         if writer.journal.signals == run.signals:
             writer.add(partial(rules.with_slow_call, entry_count=writer.step_count))
+        # A relay that accepts the offer writes the call to the journal. If none has, the offer must be withdrawn before
+        # this run may send the member itself.
         if writer.open_step(self.key) is not None:
             return True
         return not await self._driver.do_io(partial(writer.use_store, partial(withdraw_offer, self._app, offer)))

@@ -64,12 +64,15 @@ class RecordedErrors:
         replays_max = _REPLAYS_MAX_IF_LOADED if classes else _REPLAYS_MAX_IF_UNLOADED
         watched = _Watched(key, error, identity, replays_max)
 
+        # The class is loaded, but the error could not be rebuilt as an instance of it.
         if classes and not isinstance(error, tuple(classes)):
             self._fail(watched, _FINAL)
+        # The class is not loaded, and a stand-in for it would not be safe.
         if not classes and not _can_substitute(identity, is_remote):
             self._fail(watched, _GONE)
 
-        # Concurrent runs of one function make its local classes all the time, and before they use them.
+        # The body may yet load or make the class, so the error is watched. Classes that are local to a function are an
+        # exception: concurrent runs of that function make them all the time, and before they use them.
         is_made_on_demand = "exc_variant" in identity and "<locals>" not in identity["exc_type"]
         if is_made_on_demand or not classes:
             self._watched.setdefault(identity["exc_type"], watched)

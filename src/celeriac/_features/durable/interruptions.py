@@ -65,6 +65,7 @@ class _Block:
         """Keep the cancellation from the code after the block."""
         self._is_open = False
         if self.is_cancelled:
+            # Python 3.10 has no `uncancel`, and `int` stands in as a function that does nothing.
             getattr(self._task, "uncancel", int)()
 
     def has_caused(self, error: BaseException) -> bool:

@@ -67,8 +67,9 @@ def end_members(task: TaskLike, workflow: Workflow, result: JobResult) -> JobRes
 
 def _end_member(task: TaskLike, workflow: Workflow, end: MemberEnd, result: JobResult) -> JobResult:
     is_store_down = workflow.run.context.get("_is_store_down")
-    # The message needs neither store, and its task retries or reports what has gone wrong here. Serializers and result
-    # backends may be the user's, so that can be any error.
+    # If the outcome cannot be stored, it is sent as a message below. That needs neither store, and ``celery.notify``
+    # retries or reports what has gone wrong here. Serializers and result backends may be the user's, so any error can
+    # occur.
     with suppress(Exception):
         if not is_store_down and end.options["headers"].get(STORE_HEADER) == store_digest(task.app):
             return _store(task, workflow, end, result)
@@ -92,7 +93,8 @@ def _store(task: TaskLike, workflow: Workflow, end: MemberEnd, result: JobResult
         payload = codec.encode(end.value)
 
     _write_records(task, fields, result.records)
-    # The node may not have written STARTED yet, which must not be the last state.
+    # The records are written, so the node need not commit them. But if it has a STARTED state to write, that may come
+    # after this write, and the node then has to write the records again.
     records = () if workflow.run.started is None else result.records
 
     outcome = MemberOutcome(
@@ -182,6 +184,8 @@ class MemberGuard(RunGuard):
         delivery = self._delivery
         builder = delivery.builder
         is_repeated = delivery.history > 0 and builder.policy.acks_late is not False
+        # An earlier job can have left a settlement only if the message was delivered before, or if this job is the
+        # failure path that follows a run. In the second case alone, an outage of the store does not delay the message.
         if not is_repeated and (final_state is None or delivery.slot.is_store_down):
             return final_state
 

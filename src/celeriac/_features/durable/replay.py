@@ -42,6 +42,7 @@ class Replay:
         records = writer.stored.steps
         open_steps = writer.journal.open_steps
         self._positions = {key: position for position, key in enumerate(records)}
+        """The place of each record in the order of recording, by key."""
         self._wait_position = -1
         """The position of the last wait that the body has passed."""
 
@@ -55,6 +56,7 @@ class Replay:
                 self._last_keys["branch"] = key
 
         self._open_keys = [key for key, step in open_steps.items() if step.place == "body" and not _is_void(step)]
+        """The calls in which the body had stopped. New work must not come before them."""
         self.last_branch_key = self._last_keys.get("body")
         """The record that branches wait for, until one of them does work."""
         self.waiting_callers: set[object] = set()
@@ -63,6 +65,7 @@ class Replay:
         entries: dict[str, RecordedStep | OpenStep] = {**calls, **open_steps}
         self._cleanups = {key: step for key, step in entries.items() if step.is_cleanup and step.place != "overlap"}
         self._last_uses = {rules.name_of(key): key for key, step in calls.items() if step.place == "body"}
+        """For each name, the key of the body's last recorded use of it, such as ``charge#3``."""
         self._void_steps = {key: step for key, step in open_steps.items() if _is_void(step)}
         self._last_guards = _last_guards(records)
         self.is_concurrent = any(step.place != "body" for step in calls.values())
@@ -94,6 +97,11 @@ class Replay:
         return _problem_of_new_call(key)
 
     def _missing_use(self) -> str | None:
+        """Return the problem if the body has used a name, but less often than the earlier runs did.
+
+        The uses of a name are numbered in their order, so after the removal of one, each later use takes the record of
+        the one before it.
+        """
         for name, key in self._last_uses.items():
             if self._branches.occurrences(name) and not self._branches.has_used(key):
                 return f"a use of the name {name!r} was removed, so the others may have got wrong records; {_ADVICE}"
@@ -126,6 +134,8 @@ class Replay:
                 self._withdrawals.drop_call(key)
                 writer.add(partial(rules.without_open_step, key=key, begun=step))
 
+        # An earlier run got an answer from `durable.changed`, but no call ended after that. This code does new work
+        # without having asked, so it takes the old path, and the answer becomes False.
         for key, guard in self._last_guards.items():
             if not self._branches.has_used(key):
                 writer.record(key, replace(guard, payload=writer.encode(key, False)))

@@ -159,6 +159,7 @@ class Wait(Struct, frozen=True, omit_defaults=True):
     """The suspension of a task."""
 
     ticket: str
+    """A random id that the continuations of this wait carry, which tells them from those of other waits."""
     since_at: float
     signals: int
     """`Journal.signals` when the run last looked. The wait is over when that changes."""
@@ -216,6 +217,7 @@ class Journal(Struct, frozen=True, omit_defaults=True):
     """The number of entries when a call last stayed in its run in vain, or 0."""
     wait: Wait | None = None
     has_timers: bool = False
+    """Whether the task was ever suspended. That adds it to the index, and may leave a timer in its queue."""
     has_stream: bool = False
     """Whether the task has an output stream, whose lifetime it has to look after."""
     other_streams: tuple[str, ...] = ()
@@ -324,6 +326,7 @@ def admit(journal: Journal, message: Claimant, now: float) -> Admission:
     # What is left is a continuation that is not the owner, such as a timer or a wakeup.
     if journal.wait is not None and message.ticket == journal.wait.ticket and not journal.is_over:
         return Admission.WAIT if delay_s(journal, journal.wait, now) else Admission.RUN
+    # It does not end the present wait. It runs only if it is the kept failure of the task, which is being retried.
     is_retried = journal.end not in ("", SUCCESS) and message.copy == journal.ended_by
     if is_retried or message.copy == journal.displaced:
         return Admission.RUN
@@ -331,6 +334,12 @@ def admit(journal: Journal, message: Claimant, now: float) -> Admission:
 
 
 def _is_owner(journal: Journal, message: Claimant, now: float) -> bool:
+    """Return whether a message is the owner, delivered again.
+
+    A continuation is known by its copy id. The sender's message has none, and is known by its stamp, `Claimant.sent`.
+    Without a stamp it looks like a second call, and counts as the owner only if the broker has redelivered it, or if
+    the first run claimed the journal more than `TIMER_S_MAX` ago and has neither suspended nor ended the task.
+    """
     if message.copy != journal.owner:
         return False
     if message.copy:
@@ -379,10 +388,13 @@ def claimed(journal: Journal, message: Claimant, token: str, now: float) -> Jour
     """Make a run the only one that may write."""
     is_new = journal.owner is None or message.nesting > journal.nesting
     if message.nesting > journal.nesting:
+        # A replacement takes over the journal, and starts without the entries of the task that it replaces.
         journal = replace(
             journal, nesting=message.nesting, steps={}, pages=(), pages_at=0.0, open_steps={}, result=None
         )
     else:
+        # If a sender's message resumes a task that a continuation has ended, that continuation is noted as `displaced`,
+        # so that it may still run. The note is removed when it does.
         is_displaced_message = message.copy == journal.displaced
         displaces_failure = journal.end and not message.copy and journal.ended_by
         if is_displaced_message or displaces_failure:
@@ -395,6 +407,7 @@ def claimed(journal: Journal, message: Claimant, token: str, now: float) -> Jour
     if journal.end:
         journal = _with_new_deadlines(journal, now)
 
+    # `sent` and `workflow` describe the call that has started or resumed the task, so a continuation leaves them.
     is_call = is_new or not message.copy
     return replace(
         journal,

@@ -128,8 +128,10 @@ class DurableRun:
         self.is_eager = isinstance(stored, UnstoredJournal)
         """Whether it runs in its sender's process, where it cannot be suspended."""
         self.follows_retry = False
+        """Whether the run follows the wait for a retry, or resumes a task that has failed."""
         self.has_lost_state = False
         self.eager_caller: Caller | None = None
+        """The call whose member an eager run is running at this moment."""
         self.is_dry = isinstance(stored, JournalCopy)
 
         self.writer = JournalWriter(stored, task.name, self._fresh_s(), run)
@@ -148,6 +150,7 @@ class DurableRun:
         self.unawaited = UnawaitedCalls()
 
         self.new_steps: list[tuple[str, float]] = []
+        """The key and the duration in seconds of each call that this run has recorded."""
         self.running_keys: set[str] = set()
         """The keys of the steps whose functions are running."""
         self.interruptible_keys: set[str] = set()
@@ -161,6 +164,7 @@ class DurableRun:
         self.cancelled_calls: list[Use] = []
         """The calls that have raised `Cancelled`."""
         self.has_deferred_cancellation = False
+        """Whether the run has warned that it goes on with clean-up despite a revocation."""
         self.signals = stored.journal.signals
         """The value of `Journal.signals` at the last check for a revocation."""
         self.repeats_lost_steps = stored.journal.may_be_in_step and not self._was_only_unfit()
@@ -177,6 +181,7 @@ class DurableRun:
         """Maps the `id` of each error that a call raised to that error and the original that it was rebuilt from."""
         self._suspension: Suspension | None = None
         self._predicate: TaskPredicate | None = None
+        """The first exception given to `end_with`, such as `Retry`. It ends the run even if the body catches it."""
         self._pause_at = task.app._celeriac.times.monotonic() + _TIME_LIMIT_SHARE * self._default_time_limit_s()
         self._has_progress = False
         self._has_returned = False
@@ -493,7 +498,15 @@ class DurableRun:
     # Ending the run
 
     def _finish(self, value: Any, body_error: BaseException | None) -> BaseException | None:
-        """Write the suspension or the end of the task. Return the exception that ends the run, if any."""
+        """Write the suspension or the end of the task. Return the exception that ends the run, if any.
+
+        Several parties may have decided how the run ends. The first of these counts:
+
+        1. The node, with a time limit or a termination (`Run.ended_by`), unless the run would otherwise succeed.
+        2. A durable call, which has suspended the run or found a problem (`JournalWriter.ending`).
+        3. The task, with an exception that it has given to `end_with`.
+        4. The body, with what it has returned or raised.
+        """
         run = self.run
         writer = self.writer
         run.in_body = False  # a time limit must not separate this write from the outcome
@@ -514,6 +527,7 @@ class DurableRun:
             elif writer.may_write:
                 ending = self._write_end(value, ending)
         except Suspended:
+            # The write has failed, and the writer has put the reason into its `ending`.
             run.retry_calls.clear()
             ending = run.ended_by or writer.ending
         finally:
@@ -527,6 +541,9 @@ class DurableRun:
         return ending
 
     def _ending_of_body(self, error: BaseException | None) -> BaseException | None:
+        """Return the exception with which the task ends after the body has raised `error` or returned. None is a
+        success.
+        """
         error = None if error is None else ungrouped(error)
         if isinstance(error, Replacing):
             # A replacement would be cancelled too, and would clean up and replace itself again.
@@ -558,6 +575,12 @@ class DurableRun:
         return None
 
     def _write_end(self, value: Any, ending: BaseException | None) -> BaseException | None:
+        """Write the suspension, the retry or the final state that `ending` stands for, and return the exception to
+        raise.
+
+        A suspension that cannot be written ends the run with that error instead. For a message that returns to its
+        queue, and for an eager run, only the changes so far are saved.
+        """
         suspension = self._suspension
         if suspension is not None and isinstance(ending, Suspended):
             try:

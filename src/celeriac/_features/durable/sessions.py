@@ -65,7 +65,11 @@ class SessionCheck:
         return None
 
     def uncommitted_by(self, step: object) -> str | None:
-        """Describe a transaction in which a step has left changes. Those without any pass to the step's caller."""
+        """Describe a transaction in which a step has left changes, if there is one.
+
+        An open transaction without changes is allowed. The step's caller becomes one of its users, so that it is
+        checked again at the caller's next durable call.
+        """
         caller = current_caller()
         for holder, transaction in self._open_for(step, caller):
             if _has_changes(holder, transaction):

@@ -68,6 +68,8 @@ def decide_step(
     changed = [rules.without_waiter(record, asker) for record in records]
     limit, record = buckets[index]
     if len(rules.waiters_before(record, asker)) >= _WAITERS_MAX:
+        # The queue has no room for this step. A fraction from 0 to 1 that depends on its task spreads the times at
+        # which such steps ask again.
         scatter = crc32(asker.node.encode()) / 2**32
         return StepTurn(changed, asker.now + wait_s * _RECHECK_SHARE + (wait_s + waited_s * _PATIENCE) * scatter)
 
@@ -106,6 +108,7 @@ def _fair_position(waiters: Sequence[Waiter], line: str) -> int:
 
 
 def _is_due(limit: SharedLimit, record: BucketRecord, asker: Asker) -> bool:
+    """Return whether a step may start. It gives way to nodes and, if its lane had the latest turn, to other lanes."""
     had_latest_turn = record.line == asker.line
     before = [
         waiter

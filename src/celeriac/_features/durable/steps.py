@@ -118,12 +118,16 @@ class _Work(DurableCall):
     async def _advance(self) -> None:
         run = self.run
         if await self._is_cancelled():
+            # A lost run may have been in this step, which may then have had its effect without a record. The step is
+            # repeated once despite the revocation, so that the clean-up knows what it has to undo.
             must_repeat_lost_step = not self._is_interruptible and not self.attempt_count and run.repeats_lost_steps
             if not must_repeat_lost_step:
                 await self._leave_limits()
                 await self._record_cancellation()
                 return
-            run.signals -= 1  # treat the revocation as unseen, so that it ends any wait for a retry
+            # A wait is over once the journal's count of signals differs from the run's. Lowering the run's count treats
+            # the revocation as unseen, so that it ends any wait for a retry at once.
+            run.signals -= 1
 
         retry_at = self._progress().retry_at
         if retry_at is not None and not rules.is_due(retry_at, run.now()):
@@ -318,6 +322,7 @@ class LoopCall(_Work):
     kind = "loop"
     _iterator: Any = None
     _is_in_item = False
+    """Whether an item has begun and has not delivered its cursor."""
 
     async def _attempt(self) -> None:
         run = self.run

@@ -71,7 +71,9 @@ class JournalWriter:
         self._token = stored.journal.token
         self._began_at = stored.app._celeriac.times.monotonic()
         self._synced_at = time.monotonic()
+        """When the journal was last read or written."""
         self._seen_at = self._synced_at
+        """The time from which `is_stale` counts. It is later than `_synced_at` after `discount_loop_delay`."""
 
         self._lock = threading.Lock()
         self._open_steps: dict[str, OpenStep] = {}
@@ -141,9 +143,11 @@ class JournalWriter:
             steps = dict(self._steps)
             transitions = [*self._transitions]
             has_changes = open_steps or steps or transitions
+            # A writer that may not write goes on to `_sync` even without changes, which then raises `Suspended`.
             if self.may_write and not has_changes:
                 return
-            if self.may_write and self._run.output is not None:  # a replay does not repeat it
+            # A replay does not emit the output of recorded work again, so that output has to be stored first.
+            if self.may_write and self._run.output is not None:
                 self.use_store(self._run.output.flush)
 
             calls: dict[str, SentCall] = {}
@@ -189,6 +193,7 @@ class JournalWriter:
         self._check_token()
 
     def _check_token(self) -> None:
+        """Raise unless this run still owns the journal. A journal without an owner has expired or was deleted."""
         if self.journal.token == self._token:
             return
         if self.journal.owner is None:

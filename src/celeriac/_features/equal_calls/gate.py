@@ -170,6 +170,7 @@ class _Run(Struct, frozen=True, omit_defaults=True):
     key: str
     nesting: int
     phase: Literal["running", "queued", "replaced", "ended"] = "running"
+    """It is ``queued`` while another delivery is to continue the run, and ``replaced`` after `Task.replace`."""
     outcome: Record | None = None
     queue: str = ""
     purge: str = ""
@@ -239,9 +240,11 @@ class CallGate:
         self._sent_stamp = read_stamp(fields.properties)
         self._call = _compared_call(fields, self._sent_stamp, self._now)
         self._is_continued = bool(fields.retries) or COPY_PROPERTY in fields.properties
+        """Whether the message continues a call that has run before: it is a retry, or a durable task's continuation."""
 
         self._run_key = RUN_KEY + fields.id
         self._mark_key = (SKIPPED_KEY if isinstance(rule, Uniqueness) else SUCCESSOR_KEY) + fields.id
+        """The key of the call's *mark*: whose run a unique call shares, or which call supersedes a debounced one."""
         self._started_at = self._now
 
     @cached_property
@@ -304,11 +307,14 @@ class CallGate:
         history_data, run_data, mark = self._store.get_many([history_key, self._run_key, self._mark_key])
         history = decode(history_data, KeyHistory) or KeyHistory()
         has_started = history.has_started(self._call)
+        # The call is an owner already, and is delivered again.
         if has_started and must_finish and run_data is not None:
             return None
         if superseded := self._known_successor(history, mark):
             return superseded
 
+        # The first owner that still counts stands for this call. If none does, they are dropped from the history when
+        # this call becomes an owner.
         history, owners = self._without_finished(history, self._owners_in(history), mark)
         for owner in owners:
             run = self._run_of(owner)
@@ -320,7 +326,9 @@ class CallGate:
             if decision := self._await_burst(history, burst, self._rule):
                 return decision
 
-        if WAITING_PROPERTY not in self._fields.properties:  # otherwise it needs its turn first
+        # A message with this property has skipped the task's limits. It becomes an owner only in a later delivery, once
+        # it has had its turn under them.
+        if WAITING_PROPERTY not in self._fields.properties:
             self._become_owner(rules.with_owner(history, self._call, owners, self._now), history_data, run_data)
         return None
 
@@ -339,9 +347,11 @@ class CallGate:
         if needs_no_outcome and (run.phase == "ended" or not owner.has_dependents):
             return Superseded(owner.id)
 
-        if history.has_started(self._call) and owner.id != self._call.id:  # those that wait for it must follow too
+        # This call was an owner itself. Deleting its record makes the calls that wait for it follow `owner` too.
+        if history.has_started(self._call) and owner.id != self._call.id:
             self._store.compare_and_set(self._run_key, run_data, None, None)
-        if run.phase != "ended":  # the owner may take longer than the history is kept
+        # The owner may take longer than the history is kept, so the history is written unchanged to renew it.
+        if run.phase != "ended":
             self._store.compare_and_set(HISTORY_KEY + self._key, history_data, history_data, self._keep_s)
 
         if needs_no_outcome or self._runs_after_owners():
@@ -394,6 +404,7 @@ class CallGate:
         return history, remaining
 
     def _waiting_mark(self, owner: ComparedCall) -> bytes:
+        """Return the mark which says that this call has waited for `owner`, and so was made before the owner's end."""
         return f"{self._call.stamp.token} {owner.stamp.token}".encode()
 
     def _swap(self, key: str, old_data: bytes | None, value: Struct, ttl_s: float) -> None:
@@ -410,6 +421,7 @@ class CallGate:
         if run.key != self._key and run.nesting <= owner.nesting:  # another call has used the id since
             return None
 
+        # The message of a queued owner is gone if its queue has been purged since, unless a worker held it then.
         if run.phase == "queued":
             purge, *survivors = last_purge(self._store, run.queue)
             if purge != run.purge and owner.id not in survivors:
@@ -448,6 +460,8 @@ class CallGate:
         if self._fields.parent_id == owner.id and waited_s > _CHILD_WAIT_MAX_S:
             return self._failure(owner, TaskError, "has sent it and may be waiting for it; use retry() to run again")
 
+        # In an ordered lane, the tasks of the owner's replacement may be queued behind this call, and then cannot start
+        # until it ends. So it ends at once if it needs no result, and otherwise waits only for a short time.
         may_block_owner = run.phase == "replaced" and self._fields.lane.startswith(ORDER)
         if may_block_owner and self._ignores_result():
             return self._outcome_of(run, owner)
@@ -521,7 +535,11 @@ class CallGate:
     def _expected_call(
         self, history: KeyHistory, burst: Burst, late_s: float, debounce: Debounce
     ) -> ComparedCall | None:
-        """Return a call of the burst that supersedes this one and may still start."""
+        """Return a call of the burst that supersedes this one and may still start.
+
+        The calls are tried from the last one backwards. Each is given up for lost once the burst is late by
+        `lost_after_s`, which grows from one call to the next, so that they take over one at a time.
+        """
         lost_after_s = debounce.wait_s + LEASE_S
         for call in (burst.last, *burst.fallbacks):
             if history.has_started(call) and not self._is_revoked(call.id):

@@ -65,7 +65,8 @@ class EqualCallGuard(RunGuard):
             skips_limits = builder.policy.limits is not None and not message.ordered
             return _requeue(message, builder, decision, is_waiting=skips_limits or builder.policy.debounce is not None)
         if WAITING_PROPERTY in builder.fields.properties:
-            # It needs its turn under the task's limits. The node publishes this copy only if it cannot keep the message.
+            # The call is to run, but its message has skipped the task's limits. A copy without the property gets its
+            # turn under them. The node publishes that copy only if it cannot keep the message.
             return _requeue(message, builder, Postponed(0.0), is_waiting=False)
         return None
 
@@ -79,9 +80,8 @@ class EqualCallGuard(RunGuard):
         builder = self._builder
         run = builder.run
 
-        if (
-            isinstance(result.verdict, Bury) and result.verdict.parked
-        ):  # its arguments do not fit, so it has not started
+        if isinstance(result.verdict, Bury) and result.verdict.parked:
+            # The arguments do not fit, so the call has not started.
             gate.withdraw()
         elif isinstance(result.verdict, Release):
             gate.record_queued(builder.fields.queue, builder.env.clock.wall() + result.verdict.after_s)

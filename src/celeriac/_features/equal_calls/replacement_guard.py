@@ -124,7 +124,11 @@ class ReplacementGuard(RunGuard):
                     replacement.record_sent(self._scope.sent_at, messages)
 
     def _end_of(self, task_id: str, state: str, records: Sequence[Record], runtime_s: float) -> End | None:
-        """Return how the replacement of a call ends with this delivery, or None if it goes on."""
+        """Return how the replacement of a call ends with this delivery, or None if it goes on.
+
+        It ends in three cases: the delivery stores a final state under the call's id, or it is that of the last
+        task, which has this id, or it leaves the last task without any state (`_drops`).
+        """
         builder = self._builder
         if builder.run.retry_calls:
             return None

@@ -187,9 +187,8 @@ class WatchedReplacement:
         """Return whether the work of a revoked replacement is known to have ended. Users often start again at once."""
         broker = self._app._celeriac.producer.broker()
         can_ask_workers = broker.bus is not None and self._app.conf["worker_enable_remote_control"]
-        if follows_celery() or not (
-            broker.facts.admin_sees_all or can_ask_workers
-        ):  # Celery revokes only the last task
+        # Under Celery's rules, a revocation reaches only the last task of a replacement, and the others go on.
+        if follows_celery() or not (broker.facts.admin_sees_all or can_ask_workers):
             return False
 
         with suppress(CeleriacError):  # a later reader looks again
@@ -197,7 +196,11 @@ class WatchedReplacement:
         return False
 
     def _is_lost(self, record: Replacement) -> bool:
-        """Return whether a replacement of which no task is running has no waiting message either."""
+        """Return whether a replacement of which no task is running has no waiting message either.
+
+        The absent `ACTIVE_KEY` serves as a lock, so that only one reader searches the broker. A task that starts
+        meanwhile overwrites the lock, which shows that the replacement is alive.
+        """
         searching = b"searching"
         if not self._store.add_if_absent(self._active_key, searching, ACTIVE_S):
             return False
@@ -208,6 +211,7 @@ class WatchedReplacement:
             if is_found:
                 self.record_sent(record.sent_at, ())
             else:
+                # None means that the search could not tell.
                 is_lost = is_found is False or self._is_presumed_lost(record)
 
         # One of its tasks may have started during the search.

@@ -136,6 +136,7 @@ def stamped_last(stamp: SendStamp, history: KeyHistory) -> SendStamp:
 
 
 def _can_follow(stamp: SendStamp, event: Moment) -> bool:
+    """Return whether a call can be put after an event. One too far in the future comes from a wrong clock."""
     return event[0] <= stamp.sent_at + _SKEW_MAX_S
 
 
@@ -220,6 +221,11 @@ def _has_started_after(owner: ComparedCall, stamp: SendStamp) -> bool:
 
 
 def _is_duplicate(call: ComparedCall, owner: ComparedCall, rule: Uniqueness) -> bool:
+    """Return whether a unique call shares the run of an owner, because they were sent within the period of each other.
+
+    There are two exceptions. Each due time of a schedule runs, unless the task has `unique_until`. And a task that
+    replaces the owner has to run, because the owner ends only with its replacement.
+    """
     is_other_tick = bool(call.periodic_entry) and call.periodic_entry == owner.periodic_entry
     if rule.until_finished:  # only a fixed period would swallow the later runs of a schedule
         is_other_tick = False

@@ -168,6 +168,7 @@ def send_once(
             if value is not None and value.startswith(_SENT):
                 if _still_counts(app, store, rule, first_id := value[len(_SENT) :].decode()):
                     return first_id
+                # That call no longer counts. Its key is deleted, so that the next turn can claim it.
                 store.compare_and_set(key, value, None, None)
         finally:
             shield.mine.leave()
@@ -212,6 +213,7 @@ def _still_counts(app: AppLike, store: AtomicKvStore, rule: Uniqueness, task_id:
     if call is None or skipped is not None:
         return False
 
+    # A call that has expired counts only if it had started by then, which its record shows.
     if expires_at is not None and float(expires_at) <= app._celeriac.times.wall():
         (run,) = store.get_many([RUN_KEY + task_id])
         if run is None:

@@ -45,6 +45,7 @@ class Pages:
         self._count = 0
         """The number of pages that this object has passed."""
         self._last: Page | None = None
+        """The last page that this object has appended, or has found while seeking the end."""
 
     def read(self) -> Iterator[Page]:
         """Yield the pages that were added since the last call."""
@@ -94,6 +95,9 @@ class Pages:
         self.append(Page(sections=[Section(origin, [])]), bytes_max, ttl_s)
 
     def _seek_end(self) -> None:
+        """Move to the end of the stream with few reads: the stride doubles after a page, and halves after a missing
+        one.
+        """
         stride = 1
         while stride:
             (data,) = self._get([self._count + stride - 1])

@@ -77,11 +77,21 @@ Decode = Callable[[bytes, Page], Any]
 
 
 class _Scope(Struct):
+    """What a reader knows of one scope.
+
+    Work with a token is repeated when another token appears. A durable body has no token, and a replay emits its values
+    again. A value that equals the one at its position is then ignored, and a different one replaces that value and all
+    later ones.
+    """
+
     token: bytes = b""
+    """That of the current attempt."""
     old_tokens: set[bytes] = set()
+    """Those of the attempts that were replaced."""
     offsets: dict[int, list[int]] = {}
     """The offsets of its values, by position."""
     fingerprints: dict[int, object] = {}
+    """The encoded value that was last emitted at each position."""
 
     def ignores(self, attempt: ScopeAttempt, fingerprint: object) -> bool:
         """Return whether a value comes from an attempt that was replaced, or from a replay."""

@@ -85,6 +85,7 @@ class RunOutput:
         self._attempt_thread: threading.Thread | None = None
         self._is_finished = False
         self._state = ""
+        """The state that `finish` was last given."""
 
     @cached_property
     def caller(self) -> Caller | None:
@@ -127,7 +128,12 @@ class RunOutput:
         return StoredPages(self._app, task_id, is_encrypted=is_encrypted)
 
     def origin(self, task_id: str) -> ValueOrigin | None:
-        """Return the origin of a value that is being emitted, or None if an earlier run has stored it."""
+        """Return the origin of a value that is being emitted, or None if an earlier run has stored it.
+
+        A reader discards the value when any scope in its origin is repeated. In its own stream, a task needs only
+        its own scopes. In the stream of another task, the value also belongs to the work that has started this run,
+        which is either a `durable.call` or the code around an ``apply()``.
+        """
         run = self._run
         origin = self._own_origin(task_id)
         if origin is not None and task_id != run.context.id and self.caller is not None:
@@ -148,19 +154,25 @@ class RunOutput:
         return None if outer_origin is None else ValueOrigin(origin.source, origin.attempts + outer_origin.attempts)
 
     def _own_origin(self, task_id: str) -> ValueOrigin | None:
+        """Like `origin`, with only the scopes that this run has by itself."""
         run = self._run
         label = self._source(task_id)
+        # A task that is not durable is repeated as a whole.
         if run.durable is None:
             return ValueOrigin(label, self._plain_attempts)
 
         place = run.durable.output_place()
+        # Outside the body of a durable task, as in a hook, a value has no scope, so it is never discarded.
         if place is None:
             return ValueOrigin(label, ())
 
+        # In a step, each attempt has a token of its own, and a loop keeps the values of its finished items.
         if place.attempt:
             attempt = ScopeAttempt(self._scope("step", place.key), digest(self._token, place.attempt), place.item)
             return ValueOrigin(self._source(task_id, place.key), (attempt,))
 
+        # In the body, a value is known by the last call before it and by its position after that call. It is left out
+        # if an earlier run has stored it, or if it is emitted only because a suspension or a retry unwinds the body.
         position = self._next_position(place.key)
         is_unwinding = place.is_abandoned and sys.exc_info()[1] is not None  # ``finally`` runs at each suspension
         if place.is_stored or is_unwinding:
@@ -191,7 +203,12 @@ class RunOutput:
 
     @cached_property
     def _plain_attempts(self) -> tuple[ScopeAttempt, ...]:
-        if self._run.run_coroutine is None and not self._run.is_on_loop:  # only the hooks of a lost run are called
+        """The attempts of a task that is not durable: this run and, if a durable task has called it, that of its
+        member.
+        """
+        # A run that calls the body is on an event loop or has `run_coroutine`. Any other only calls the hooks of a task
+        # whose earlier run was lost. It is no new attempt, so its values must not displace those of that run.
+        if self._run.run_coroutine is None and not self._run.is_on_loop:
             return ()
         own_attempt = ScopeAttempt(self._scope(), self._token)
         caller = self.caller
@@ -276,11 +293,15 @@ class RunOutput:
         """See to it that what was added to a writer is stored before the run's outcome."""
         run = self._run
         if run.in_body and self.may_buffer:
+            # In a worker, the body does not wait for the store.
             writer.flush_soon()
         elif run.in_body:
+            # An eager run and a sandbox write at once.
             with suppress(CeleriacError):  # the end of the run tries again
                 writer.flush()
         elif run.is_on_loop and run.hooks is not None:
+            # Here and below, the body has ended and its output is finished, so that has to be done again for a hook's
+            # output. An event loop must not wait for the store, so there it is deferred.
             run.hooks.defer("output", partial(self.afinish, self._state))
         else:
             self.finish(self._state)

@@ -97,8 +97,11 @@ def _write_in_run(task: TaskLike, run: Run, state: CustomState, own_request: Con
         write = partial(_write_progress, app, run, record)
 
     place = None if run.durable is None else run.durable.output_place()
+    # A retry or a suspension is decided, so the task goes on, and a final state would be wrong.
     if place is not None and place.is_abandoned and state.name in READY_STATES:
         return
+    # A replay does not report a state again. If the start of this run has overwritten the custom state, the last
+    # skipped write is kept, so that `restore_states` can make up for it.
     is_replayed = place is not None and place.is_replayed
     if is_own and run.durable is not None and run.durable.has_lost_state:
         output.skipped_state = write if is_replayed else None
@@ -110,6 +113,7 @@ def _write_in_run(task: TaskLike, run: Run, state: CustomState, own_request: Con
         output.schedule(output.states)
         return
 
+    # The state is written at once. Buffered states go first, so that none can overwrite it.
     output.states.finish()
     if must_wait:
         call_with_queries(write)

@@ -160,7 +160,8 @@ class StreamWriter(BufferedWriter):
         self._empty_page = Page(os.urandom(TOKEN_BYTES), content_type, sections=[])
 
         self._is_plain = run.durable is None
-        """A durable run needs no last page, because what it has not stored is repeated."""
+        """Whether the run is not durable. Only such a run ends with a last page, by which readers know that no value is
+        missing. A durable run needs none, because what it has not stored is repeated."""
         self._is_own = task_id == run.context.id
         self._bytes_max: int = self._task.app.conf["result_stream_bytes_max"]
         self._emitted_bytes = 0
@@ -169,6 +170,7 @@ class StreamWriter(BufferedWriter):
         self._room_bytes = 0
         """What the last of the unwritten pages can still take."""
         self._has_journal = False
+        """Whether the stream is that of an unfinished durable task, which looks after its lifetime."""
         self._renews_at = -math.inf
 
     @shielded
@@ -252,6 +254,7 @@ class StreamWriter(BufferedWriter):
             return
 
         app = self._task.app
+        # A durable task notes the other streams that it writes to, so that a later run can withdraw values there.
         if not self._is_own and not self._is_plain and not self._run.context.is_eager:
             own_journal = find_stored(app, str(self._run.context.id), self._task.name)
             own_journal.change(partial(with_other_stream, task_id=self._task_id))

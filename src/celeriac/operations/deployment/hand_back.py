@@ -77,7 +77,9 @@ class HandBackPreview(Struct):
 class _Fate(Enum):
     HAND_BACK = auto()
     DELETE = auto()
+    """The message is obsolete."""
     ALREADY_THERE = auto()
+    """The message is in Celery's list."""
 
 
 class HandBack:
@@ -182,7 +184,10 @@ class HandBack:
             parked = [view.message for view in self._parked(queue) if rules.fate_of_parked(view) is _Fate.HAND_BACK]
             if parked:
                 self._connections.admin().revive([message.id for message in parked])
-                yield sum(without_lane(message) is message for message in parked)  # the others return to their lanes
+                # `without_lane` returns the same object for a message that has no lane. Such a message is revived
+                # straight into Celery's list, and is counted here. The others return to their lanes, and are counted
+                # when the loop below moves them.
+                yield sum(without_lane(message) is message for message in parked)
             cursor = None
             while True:
                 step = self._connections.backlog().change(queue, None, cursor, STEP_SIZE, change)
@@ -237,6 +242,8 @@ class _Rules:
         if not is_durable(view.message):
             return is_revoked or self._is_superseded(view)
         journals = DurableMessages(self._connections.app, [view.message])
+        # A revoked durable task that has begun needs this message to run its clean-up, which only a worker of Celeriac
+        # can do. The message is therefore kept, unless the hand-back is forced.
         may_clean_up = bool(journals.carried()) and not self._force
         return journals.is_spent(view.message) or (is_revoked and not may_clean_up)
 
@@ -268,13 +275,20 @@ class _Rules:
         return next(filter(applies.get, applies), None)
 
     def _awaits_equal_call(self, view: ScannedMessage) -> bool:
-        """Return whether a worker has delayed a call that may take the outcome of another."""
+        """Return whether a worker has delayed a call that may take the outcome of another.
+
+        Celery would run such a call, although it is meant to share a run.
+        """
         call = request_of(view.message, self._connections.message_formats())
         stamp = None if call is None else read_stamp(call.properties)
+        # An unreadable or unstamped call shows no sign of waiting, and a retry belongs to a call that has run itself.
         if call is None or stamp is None or call.retries:
             return False
+        # A debounced call that waits for its burst needs the outcome of a later call only if something depends on it.
+        # Otherwise it is revoked when it is superseded.
         if stamp.arrived_at is not None and self._tasks[call.task]._celeriac.policy.debounce is not None:
             return has_dependents(call, stamp)
+        # A worker marks a unique call as skipped when it makes that call wait for its owner.
         (skipped,) = self._state.get_many([SKIPPED_KEY + call.id])
         return skipped is not None
 

@@ -186,10 +186,12 @@ class _Check:
         own = [task for name, task in self._tasks.items() if not name.startswith(_BUILT_IN)]
         self._queues = {task._celeriac.usual_queue() for task in own}
         self._packages = {task.name.partition(".")[0] for task in own}
+        """The first parts of the app's task names. With `_queues`, they tell a removed task from another app's."""
 
         self._steps: set[object] = set()
         """The ids of later steps that were counted. Every member of a chord carries its body."""
         self.stranded: dict[tuple[str, str], StrandedCalls] = {}
+        """By the name of the task and the doubt."""
         self._chord_bodies: dict[str, tuple[Leaf, RequestFields]] = {}
         """By group id, each body whose header results can be checked, and a call that leads to it."""
 
@@ -232,6 +234,7 @@ class _Check:
                 self._add(body.task, self._problem_of_chord(chord, body, request), "in chords", request.id)
 
     def _note_chord(self, position: ChordPosition, request: RequestFields) -> None:
+        """Remember the body of a chord for `add_chords`, if it builds models from the header's results."""
         body = resolve_next_step(position.following).node
         while isinstance(body, Chain) and body.steps:
             body = body.steps[0]
@@ -304,6 +307,9 @@ class _Check:
         return None
 
     def _unknown(self, name: str, queue: str | None) -> _Problem:
+        """Return the problem of an unknown task. It has a doubt if neither its queue nor its package is one of this
+        app's.
+        """
         if queue is None or queue in self._queues or name.partition(".")[0] in self._packages:
             return _Problem(_UNKNOWN)
         return _Problem(_UNKNOWN, f"the queue {queue} may be that of another app")

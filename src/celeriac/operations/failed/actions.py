@@ -70,7 +70,9 @@ _SUPERSEDED = "not retried, because a later call has superseded it (debounce), w
 _MAY_BE_SUPERSEDED = "debounced and over a day old, so it is not known whether a retry undoes the work of a later call"
 
 _ALL_GROUPS = "*"
+"""The `_Position.group` of an action that reads the failures of all groups in one sequence."""
 _UNGROUPED = "~"
+"""The `_Position.group` once the groups are done, and the letters that are in no index follow."""
 _UNGROUPED_STEPS = 8
 
 _CHORDS_MAX = 10_000
@@ -99,7 +101,11 @@ class _Position(Struct, frozen=True, array_like=True):
     group: str = ""
     """The id of the only group that can match, or `_ALL_GROUPS`; later `_UNGROUPED`. Empty before the first step."""
     offset: int | None = None
-    """The cursor within that group, or the index of the next id."""
+    """Where the next step begins.
+
+    In a group, it is the store's cursor. Among the ungrouped letters, it is the time in microseconds of the last one
+    that was taken. For an action on named ids, it is the index of the next id.
+    """
     chords: _Chords | None = {}
     """None once there were too many to follow."""
     done: frozenset[int] = frozenset()
@@ -245,6 +251,11 @@ class RetryLetters(LetterAction):
     """Returns letters to their queues unchanged, so that a signature stays valid, and makes their tasks PENDING again."""
 
     def _apply(self, letters: Sequence[DeadLetter], state: _StepState, dry_run: bool) -> BulkReport:
+        """Retry the selected letters of one step together with the rest of their jobs, and count the selected ones.
+
+        A letter that is *refused* is never retried. One with an *objection* is left out by a filter, but is retried
+        with a warning if its id was given (`called_tasks.py`).
+        """
         warnings = state.warnings
         refused = self._refused(letters)
         if self._query is not None:
@@ -323,8 +334,9 @@ class RetryLetters(LetterAction):
         revoked = () if store is None else sorted(store.cancelled([each.message for each in ended]))
         refused = dict.fromkeys(_ids_of(expired), _EXPIRED) | dict.fromkeys(revoked, _REVOKED)
         refused |= dict.fromkeys(superseded_among(self._connections.app, _ids_of(ended)), _SUPERSEDED)
+        # A durable task that has begun and is not over is retried all the same, because it goes on or cleans up.
         for stored in journals_of(self._connections.app, [*refused], unreadable=set()):
-            if stored.journal.owner is not None and not stored.journal.is_over:  # it goes on, or cleans up
+            if stored.journal.owner is not None and not stored.journal.is_over:
                 refused.pop(stored.task_id, None)
         return refused
 
@@ -344,7 +356,8 @@ class RetryLetters(LetterAction):
                 left_ids.update(task_id for task_id, _ in objections)
             letters = [letter for letter in letters if letter.message.id not in left_ids]
 
-            # The broker requeues all letters of an id.
+            # The broker requeues all letters of an id, so the failures of earlier attempts with that id are deleted
+            # first.
             earlier_attempts = called.earlier_attempts(letters)
             for letter in earlier_attempts:
                 admin.drop([letter.message.id], until_at=letter.buried_at)
@@ -417,6 +430,8 @@ def _warnings(letters: Sequence[DeadLetter], resumptions: Sequence[Resumption], 
 
         if each.task_id in state.member_ids:
             continue
+        # Each selected task subtracts its own failures from those of its chord. A chord stays in `chords` only while
+        # some are left, so those that remain after the last step have failures that were not selected.
         for group_id, (own, total) in each.chords.items():
             key = digest_of(group_id)
             missing, tasks = chords.pop(key, (total, 0))

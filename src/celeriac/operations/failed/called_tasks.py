@@ -123,6 +123,7 @@ class CalledTasks:
 
         self._callers: dict[LetterKey, Caller | None] = {}
         self._undecoded: set[LetterKey] = set()
+        """The letters whose messages cannot be decoded here, so that their callers are unknown."""
         self._journals: dict[str, list[Journal]] = {}
         self._unreadable_ids: set[str] = set()
         self._objections: dict[LetterKey, Objection | None] = {}
@@ -135,13 +136,17 @@ class CalledTasks:
         self._repeating_ids: set[str] = set()
         """The tasks whose retry would send a workflow again, of which some tasks may have succeeded."""
         self._roots: dict[LetterKey, DeadLetter] = {}
+        """For each letter that `plan` has put into a job, the root of that job."""
 
     def plan(self, letters: Sequence[DeadLetter], *, are_named: bool) -> RetryPlan:
         """Return the jobs of some selected letters. Those with an objection are left out, unless they `are_named`."""
+        # First go up from each letter to its root. An objection to the root holds for every letter below it.
         self._read_callers(letters)
         roots = {key_of(letter): self._root_of(letter) for letter in letters}
         objections = {key: found for key, root in roots.items() if (found := self._objections[key_of(root)])}
 
+        # Then go down from the other roots to their failed members. A job cannot resume if one of its tasks would have
+        # to send a workflow again that may have done work.
         open_roots = {key_of(root): root for key, root in roots.items() if key not in objections}
         named_letters = letters if are_named else ()
         self._read_members([*open_roots.values(), *named_letters])
@@ -151,6 +156,7 @@ class CalledTasks:
                 resumable.update(map(key_of, job))
         objections = dict.fromkeys(roots.keys() - resumable, _NOT_RESUMABLE) | objections
 
+        # Each letter goes into one job. A named letter with an objection is retried without its callers.
         jobs = []
         for letter in letters:
             key = key_of(letter)
@@ -223,7 +229,8 @@ class CalledTasks:
         caller = self._caller_of(letter)
         if caller is None:
             journals = (journal for task_id in caller_ids for journal in self._journals[task_id])
-            # A task that has waited for a call has had a timer.
+            # The letter names no caller, or cannot be decoded. In the second case, a possible caller matters only if it
+            # was ever suspended (`has_timers`), as a task that has waited for a call has been.
             return _UNREADABLE if any(journal.has_timers for journal in journals) else None
 
         journal = self._journal_of(caller)
@@ -260,7 +267,12 @@ class CalledTasks:
     # From a caller to the tasks that it has called
 
     def _read_members(self, level: Sequence[DeadLetter]) -> None:
-        """Find the letters that have failed the open calls of these tasks, and then those of the found ones."""
+        """Find the letters that have failed the open calls of these tasks, and then those of the found ones.
+
+        A member is *unexplained* if it has an error, but no kept failures under its known ids that would resume it.
+        Its failure may be that of a replacement, so those are searched. If it still cannot resume, its caller would
+        send it again, and is added to `_repeating_ids` if that could repeat work.
+        """
         while task_ids := {letter.message.id for letter in level} - self._failed_members.keys():
             self._read_journals(task_ids)
             self._failed_members |= {task_id: [] for task_id in task_ids}
@@ -290,7 +302,8 @@ class CalledTasks:
         has_failed_at_first_task = len(member.task_ids) == 1 or error.failed_id == member.task_ids[0]
         if not has_failed_at_first_task or error.is_of_replacement:
             return True
-        return any(has_fanned_out(self._app, task_id) for task_id in member.task_ids)  # a deletion does not tell
+        # The error that a deletion stores does not say whether the task had replaced itself, so that is looked up.
+        return any(has_fanned_out(self._app, task_id) for task_id in member.task_ids)
 
     def _with_errors(self, members: Sequence[_Member]) -> list[_Member]:
         for sent in {member.sent.id: member.sent for member in members}.values():
@@ -331,6 +344,7 @@ class CalledTasks:
         }
 
     def _job_of(self, root: DeadLetter) -> list[DeadLetter]:
+        """Return a root and the failed members below it, the deepest first."""
         job: list[DeadLetter] = []
         seen: set[LetterKey] = set()
         level = [root]

@@ -247,6 +247,10 @@ class _Batch:
         return [self._resumption(letter.message.id) for letter in self._letters]
 
     def _resumption(self, task_id: str) -> Resumption:
+        """Follow the failure of a task through its chords, and from their bodies through the outer chords.
+
+        A chord ends the walk with an obstacle if it cannot be read, or has counted one of these tasks for good.
+        """
         own = self._steps[task_id]
         obstacle = own.obstacle
         if obstacle is None and own.ids and self._sends_replies:
@@ -286,12 +290,14 @@ class _Batch:
 
     def reset(self, letters: Sequence[DeadLetter]) -> None:
         """Withdraw the failures from their chords, from the inside out, and make the failed tasks PENDING."""
+        # Without stored results there is nothing to reset, apart from the errors that durable callers would read.
         if self._sends_replies or not self._results.keeps_results():
             self._resume_calls(self._steps[letter.message.id] for letter in letters)
             return
 
         if self._results.backend().facts.store_id == self._connections.broker().facts.store_id:
-            # The broker resets a task's own record when it requeues the task.
+            # The broker resets a task's own record when it requeues the task. That leaves only the letters that are
+            # part of a workflow, whose `_Steps` are not empty.
             letters = self._still_kept([letter for letter in letters if self._steps[letter.message.id] != _Steps()])
             ids = []
         else:
@@ -301,7 +307,8 @@ class _Batch:
         ids += self._withdraw_all(letters)
         failed = self._failed([*dict.fromkeys(ids)])
 
-        # If the letters are still there after the read, none of these failures comes from a newer run.
+        # If the letters are still there after the read, none of these failures comes from a newer run. Otherwise
+        # somebody has retried some of them, and the reset is repeated without those.
         kept = self._still_kept(letters) if failed else letters
         if len(kept) < len(letters):
             self.reset(kept)
@@ -392,6 +399,7 @@ def _by_chord(level: Iterable[_Steps]) -> dict[str, list[ChordPosition]]:
 
 
 def _merged(first: ChordFailures | None, later: ChordFailures | None) -> ChordFailures | None:
+    """Combine two answers about one chord. The totals are those of the first, from before anything was withdrawn."""
     if first is None or later is None:
         return later
     failed_ids = first.failed_ids | later.failed_ids

@@ -86,6 +86,7 @@ class RetryFromStep(RetryLetters):
 
         stored.read_pages()
         keys = [*stored.steps]
+        # The steps that have not ended are always forgotten, so a retry from one of them keeps all recorded steps.
         if self._key in journal.open_steps:
             return _Plan(stored, {})
 

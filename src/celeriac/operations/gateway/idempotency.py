@@ -58,6 +58,9 @@ class KeyedCall:
         secret = key_secret(task.app.conf)
         self._name = f"idempotency:{_digest(secret, task.app.main, caller, key)}"
         self._lock = (f"{self._name}:lock", new_id().encode())
+        """The key of the lock, and the value by which this attempt holds it."""
+        # `_fresh` is the record for a key that has none. `_record` is the one that counts: the same object, until a
+        # stored one is read.
         self._record = self._fresh = _Record(_digest(secret, task.name, call), new_marked_id(task.name))
 
     @property
@@ -114,6 +117,7 @@ class KeyedCall:
                     new = msgspec.json.encode(_Record(self._record.fingerprint, sent_id, is_sent=True))
                     self._store().compare_and_set(self._name, old, new, self._ttl_s)
                 elif is_refused and self._record is self._fresh:
+                    # Only a record of this attempt is deleted. An earlier attempt may have published its task.
                     self._store().compare_and_set(self._name, old, None, None)
         except BackendError as exc:
             text = "The idempotency key of task %s was not updated: %s"

@@ -135,7 +135,10 @@ def _sorted_entries(store: SortedStore) -> Iterator[Item]:
 
 
 def result_kinds(source: StateBackend, destination: StateBackend, conf: Settings) -> Iterator[Kind]:
-    """Yield the results and the chords."""
+    """Yield the results and the chords.
+
+    Neither is stored verbatim, so their `Kind.read` returns ``b""`` for one that exists, whatever its content.
+    """
     target = destination.transfer()
     counter = destination.chords
     assert counter is not None
@@ -231,7 +234,8 @@ def broker_kinds(source: Broker, destination: Broker, *, is_in_use: bool) -> lis
         "revocations", target, lambda: (Item(name, name, left_s) for name, left_s in origin.cancellations()), cancel
     )
 
-    # A revocation lasts as long as its message only if that is there in time, but a worker must not be faster.
+    # A revocation lasts as long as its message only if the message is stored first, so revocations usually come last.
+    # But running workers could take a message before its revocation is there, so then they come first.
     return [pauses, completions, revocations, *messages] if is_in_use else [pauses, completions, *messages, revocations]
 
 

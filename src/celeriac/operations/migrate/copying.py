@@ -76,6 +76,11 @@ def differences(kind: Kind, move_id: str) -> Iterator[Difference]:
 
 
 def _may_replace(kind: Kind, item: Item, present: bytes, receipt: bytes | None) -> bool:
+    """Return whether what the destination has in an item's place may be overwritten.
+
+    A verbatim value may be if it equals the item, is an unused counter, or is an earlier copy according to its receipt.
+    Any other kind cannot be compared, so a receipt alone shows that this move has written it.
+    """
     if kind.is_verbatim:
         return present in {item.content, _UNUSED_COUNTER} or _digest(present) == receipt
     return receipt is not None

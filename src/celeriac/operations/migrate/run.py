@@ -75,6 +75,11 @@ class StoreMove:
         """Whether workers may use the destination. A further run copies what has been sent to the source since."""
 
     def _check_marks(self, record: MoveMark | None) -> None:
+        """Raise MoveRefused unless this move is new, or continues the one that has marked the stores.
+
+        A *mark* keeps workers from using a store. That of the source stays, and that of the destination is removed when
+        the move is complete. `record` is the destination's lasting note of a move from this source.
+        """
         mark = self._mark
         name = self.destination.name
         is_for_other_destination = record is None and mark.destination != name
@@ -177,6 +182,7 @@ class StoreMove:
                 for item in conflicts:
                     survey.conflicts[kind.noun].add(item.name)
 
+        # Messages have no keys that could conflict, so before the first copy they are compared by task and id.
         if not self._has_begun:
             present = set(islice(_calls_in(self.destination), _COMPARED_CALLS_MAX))
             compared = _calls_in(self.source) if present else ()
@@ -202,7 +208,8 @@ class StoreMove:
         self.require_unused()  # one may have been starting when the marks were written
         left = self.survey()
 
-        # Otherwise a late message may have been copied without its state.
+        # Workers may use the destination only once nothing is left to copy. If the source has changed during the copy,
+        # a late message may have been copied without its state.
         if self.is_complete or not (left.missing or left.conflicts):
             self._hand_over_state()
             record = replace(self._mark, is_on_source=False, is_complete=True)

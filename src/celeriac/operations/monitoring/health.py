@@ -214,6 +214,7 @@ class HealthOperations:
 
         latest = cache(lambda: _runs_by_task(self._workers.records()))
         for record in filter(None, connections.records(ids)):
+            # Where failures are kept, only a kept one counts, so that deleting it ends the warning.
             has_failed = record.state == FAILURE and not are_kept
             if record.state == SUCCESS:
                 self._succeeded.add(record.id)
@@ -221,6 +222,7 @@ class HealthOperations:
                 has_failed = b"expired" in record.payload
             elif record.state == RETRY:  # its retries may outlast the interval, so that the last run never has failed
                 counts = latest()[tasks[record.id]]
+                # An error that has not led to a retry is a final failure.
                 has_failed = counts.errors > counts.retries
             if has_failed:
                 failed.add(record.id)
@@ -329,6 +331,10 @@ class HealthOperations:
         return _warning("expiring_tasks", "Calls expire before they can run", details)
 
     def _of_failures(self) -> Sequence[HealthWarning]:
+        """Warn if the rate of failures in the last 5 minutes is well above that of the hour before.
+
+        The rates come from samples of the kept failures if those can be used, and otherwise from the task history.
+        """
         store = self._connections.broker().failures
         if store is not None and not store.is_in_broker and self._connections.has_history():
             store = None  # unlike the state store's index, the history includes the dead letters

@@ -160,6 +160,7 @@ class _Announcer:
         self._holder = _Holder.UNKNOWN
         self._record = _Record(new_seed())
         self._unrecorded: list[Announcement] = []
+        """The announcements that were sent, and that the stored record may not have yet."""
         self._app_name = app_name
         self._lease_s = lease_s
         self._token = new_seed().encode("ascii")
@@ -178,7 +179,8 @@ class _Announcer:
         except CeleriacError as exc:
             self._log_error("warnings_not_shared", f"The state store cannot record who announces warnings: {exc}")
             if self._holder is _Holder.UNKNOWN:
-                # In an outage it may be the only process; without the right to write it is not.
+                # The store has never answered. In an outage, no other process may be announcing, so this one does. If
+                # this one only lacks the right to write, it leaves that to the others.
                 return isinstance(exc, BackendUnavailable)
             return was_held
 
@@ -196,6 +198,7 @@ class _Announcer:
         """Send what has changed. What cannot be delivered is tried again after the next check."""
         self._update_record()
         while change := next(_changes(checks, self._record), None):
+            # The lease is extended to cover the send, and gets its usual length again afterwards.
             if not self.hold(extra_s=_SEND_S):
                 return
 

@@ -222,6 +222,10 @@ class TaskOperations:
         return found.message.task
 
     def _search(self, task_id: str) -> Reason:
+        """Return where a task is or how it has ended, without regard to its workflow.
+
+        A message that is found decides. Otherwise a final state does, and then whatever else the search has learned.
+        """
         broker = self._connections.broker()
         reason = Reason("not_found", "")
         state = self._final_state(task_id)
@@ -514,7 +518,9 @@ class TaskOperations:
         with _warning_of_untold_journals():
             journals = revoke_durable_tasks(app, ids, terminate=terminate)
 
-        is_stored = broker.facts.cancels and not journals.sealed  # otherwise the workers write to the journals
+        # The request tells the workers whether the revocation is stored already. If this process has no key for a
+        # journal, it says no, so that the workers write the revocation to that journal.
+        is_stored = broker.facts.cancels and not journals.sealed
         options: dict[str, object] = {"terminate": terminate, "stored": is_stored}
         if signal is not None:
             options["signal"] = str(signal)

@@ -148,6 +148,11 @@ class DurableOperations:
         *,
         with_running: bool,
     ) -> DurablePage:
+        """Return the next page of the tasks for which `compare` says yes.
+
+        `after` is the key of the last task that was dealt with, and becomes the cursor. A full page ends only at the
+        next match, so that a list without further matches usually ends without a cursor.
+        """
         wanted = listing_limit(limit)
         after = _key_in(cursor)
         app = self._connections.app

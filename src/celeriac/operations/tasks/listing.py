@@ -230,6 +230,7 @@ class TaskList:
             tasks = self._connections.app._celeriac.load_tasks().values()
             keys = {name for task in tasks for name in key_names(task._celeriac.policy)} - dict(words.values).keys()
             shown = [name for name in arguments if name in keys]
+            # Of keys that equally many tasks have, the one with the fewest values is chosen.
             by = max(shown, key=lambda name: (values[name].total(), -len(values[name])), default=None)
 
         counts = {} if by is None else dict(values[by].most_common())
@@ -399,6 +400,7 @@ def _positions(queues: Sequence[QueueCounts], cursor: str | None) -> list[_Queue
     if cursor is None:
         return starts
     at = decode_cursor(cursor, _QueuePosition)
+    # The queue of the cursor goes on where it was left, if it still exists. The queues that sort after it follow.
     current = [at for each in starts if each.queue == at.queue]
     return current + [each for each in starts if each > at and each.queue != at.queue]
 

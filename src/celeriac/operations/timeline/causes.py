@@ -57,12 +57,15 @@ class CauseFinder:
         later_steps: list[str] = []
         remedy: Remedy = "retry"
 
+        # Each turn finds the step that has failed `task`. If that is a call whose error the task has passed on, the
+        # failed member becomes `task`.
         while journal is not None and len(step_names) < _NESTING_MAX:
             step, call = self._failed_step(task, journal, known_calls)
             if step is None:
                 break
 
-            if not step.has_failed:  # its error is recorded for good
+            # The body has caught this error, so it is recorded for good, and a plain retry would only replay it.
+            if not step.has_failed:
                 later_steps += [later.name for later in journal.steps if later.started_at > step.started_at]
                 is_of_called_task = bool(step_names)
                 remedy = "send_again" if later_steps or is_of_called_task else "retry_from_step"

@@ -113,6 +113,7 @@ class MemberReader:
         if not wanted:
             return {}
 
+        # The members by the name of their call and by their id. Three sources add to them.
         found: defaultdict[str, dict[str, MemberTask]] = defaultdict(dict)
         self._add_from_history(found, task_id, root_id, calls)
         self._add_kept_failures(found, task_id, calls, wanted)
@@ -313,17 +314,21 @@ def _set_state(
 ) -> None:
     """Give a task of an open call its state, from the outcome of its member, its result and its last run."""
     if outcome is not None and not outcome.is_error:
+        # The whole member has succeeded, and so has each of its tasks.
         member.state = SUCCESS
     elif outcome is not None and outcome.failed_id == member.id:
+        # This is the task that has failed the member.
         member.state = stored_state or FAILURE
         member.ended_at = member.ended_at or outcome.at
     elif outcome is not None and outcome.failed_id and stored_state == FAILURE:
-        member.set_unfinished(UNFINISHED)  # a failure is stored for the later steps of a chain too
+        # Another task has failed the member. Its failure is also stored for the later steps, which have not run.
+        member.set_unfinished(UNFINISHED)
     elif stored_state is not None and stored_state in READY_STATES:
         member.state = stored_state
     elif RETRY in {stored_state, member.state}:
         member.set_unfinished(SCHEDULED)
     elif member.state != SUCCESS:
+        # In a workflow, the task may be waiting for an earlier step instead of in a queue.
         member.set_unfinished(QUEUED if is_only_task else PENDING)
 
     if outcome is not None and is_only_task:

@@ -297,6 +297,7 @@ def _as_member(task: TaskDetails, letter: DeadTask | None, ended_at: float | Non
 def _has_ended_run(task: TaskDetails) -> bool:
     """Return whether a run of the task has certainly ended, so that a complete history would have it."""
     if task.journal is not None:
+        # An owner other than None and "" is a continuation, which only an earlier run can have sent.
         return task.journal.owner not in {None, ""} or task.journal.wait is not None or task.journal.end is not None
     has_own_outcome = task.why.failed_id in {None, task.id} and not task.is_group
     return has_own_outcome and task.state in {SUCCESS, *_FAILED_STATES}

@@ -80,6 +80,7 @@ class Matcher:
                 raise InvalidArgument(name, "it is empty; leave it out to select all tasks")
         self.state: WaitingState | None = selection.state
         self._has_timers = not isinstance(selection, DelayedFilter)
+        """Whether the selection includes the continuations of durable tasks."""
         self._calls = CallMatcher(connections, selection.search, selection.task)
         self.words = self._calls.words
 
@@ -130,7 +131,12 @@ class _Scan(Struct):
 
 
 class _WaitingAction(BulkAction):
-    """An action on the tasks of one queue that have certain ids or match a filter."""
+    """An action on the tasks of one queue that have certain ids or match a filter.
+
+    A *pass* goes through the queue once, in steps. Workers go on meanwhile, and one that delays a task may put it
+    where the pass has already been. So if a pass has selected a task that was delayed or delivered before, another
+    pass follows, up to `_PASSES_MAX`. A few named ids are looked up before the queue is scanned for them.
+    """
 
     makes_ready = False
 
@@ -173,6 +179,7 @@ class _WaitingAction(BulkAction):
         else:
             go_on = self._scan_on(scan)
 
+        # These warnings are about tasks that stay in the queue, so the first pass has counted them already.
         if at.passes > 1:
             for counted_before in (PICKLED, _ORDERED, UNREADABLE):
                 del scan.warnings[counted_before]
@@ -388,7 +395,10 @@ class Flatten(_WaitingAction):
 
 
 def without_lane(message: Message) -> Message:
-    """Return a message that Redis keeps out of the lanes: the same object, if that is one already."""
+    """Return a copy of a message that Redis would put into Celery's list instead of a lane.
+
+    A message that needs no change is returned itself, so ``without_lane(message) is message`` says that it has no lane.
+    """
     is_high = message.priority == "high"  # workers keep such messages with the lanes
     if not (message.lane or is_high):
         return message
@@ -414,9 +424,11 @@ class Delete(_WaitingAction):
         self._tasks = tasks
         self._ender = CallEnder(connections, tasks)
         self._moved: set[str] = set()
+        """The ids that this action has last moved to `DELETING_QUEUE`, whose original queue is therefore known."""
 
     def step(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
         """Carry out one step. Nothing is deleted while the result store is known to be unavailable."""
+        # The result is not used. The read only raises if the result store is unavailable.
         self._connections.records([self._queue])
         self._ender = CallEnder(self._connections, self._tasks)
         return super().step(cursor, dry_run=dry_run)
@@ -456,7 +468,7 @@ class Delete(_WaitingAction):
             found = [view.message for view in step.messages if self._ender.can_read(view.message)]
             done += (each.id for each in found)
             if found and not dry_run and self._remove(found, cursor):
-                continue  # others have taken their places
+                continue  # the same cursor now leads to the messages after the removed ones
             if (cursor := step.cursor) is None:
                 return done
 

@@ -88,6 +88,7 @@ class RateMeter:
                     measure = backlog.measure(depth.queue, last_mark)
                 elif depth.is_estimate:
                     return _rates(samples)
+                # The last sample is kept even if it is older than the window, so that there is one to compare with.
                 samples = [each for each in samples[:-1] if now - each.at < _WINDOW_S] + samples[-1:]
                 samples.append(_Sample(now, max(now + _INTERVAL_MIN_S, reuse_until(now)), measure))
 

@@ -77,6 +77,8 @@ class CallEnder:
 
         app = self._connections.app
         durable = DurableMessages(app, messages)
+        # A spent timer stands for nothing. A second call of a durable task has its own later steps and callers, which
+        # must be ended, but the task itself belongs to the first call.
         live = [message for message in messages if not durable.is_spent(message)]
         originals = [message for message in live if not durable.is_duplicate(message)]
 
@@ -138,6 +140,7 @@ class CallEnder:
             whole = conf.derived(make_blobs).restore_message(message) if message.content_type == BLOB else message
             return successors_of(decode_request(whole, formats))
         except ContentDisallowed:
+            # If workers accept a format that this process does not, they might be able to read the message.
             if not formats.issuperset(conf["accept_content"]):
                 return None
         except (DecodeError, SecurityError):

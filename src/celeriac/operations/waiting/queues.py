@@ -479,6 +479,7 @@ class QueueOperations:
         calls = Counter[str]()
         names = set[str]()
 
+        # Each message stands for ``size / len(views)`` tasks, which is 1 unless it is from a sample.
         for views, size in parts:
             examined += len(views)
             live = without_spent_timers(self._connections.app, views) if is_sample else views
@@ -525,6 +526,10 @@ class QueueOperations:
         return {state: sizes[state]} if state else sizes
 
     def _steps(self, queue: str, state: WaitingState | None, cursor: str | None, first_size: int) -> Iterator[ScanStep]:
+        """Scan a queue from `cursor` on, without spent timers and repeated tasks.
+
+        The steps have `first_size` until one finds anything, so that a short page usually costs one small read.
+        """
         backlog = self._connections.backlog()
         size = first_size
         returned: set[str] = set()  # a task that a limit delays again can come up twice
@@ -715,6 +720,9 @@ class QueueOperations:
         return self._connections.admin().count_shared_delayed()
 
     def _purge_and_end(self, queue: str) -> int:
+        """Purge a queue message by message if something may depend on its tasks, and otherwise with the broker's own
+        purge.
+        """
         action = Purge(self._connections, self._tasks, queue)
         if may_have_waiting_tasks(self._connections.app):
             return action.run().count

@@ -53,12 +53,14 @@ class LaneSelection:
         self.label = label
         self._names = set(names)
         self._knows_all_names = True
+        """False if the names of some selected lanes also depend on the values of other parameters."""
         self.key = key
         fair_lanes = [name for name in self._names if name.startswith(FAIR)]
         for task in connections.app._celeriac.load_tasks().values():
             self._add_lanes_of_limits(task._celeriac.policy, key, fair_lanes)
         self._kinds = {_kind_of(name) for name in self._names}
         self._endings = tuple(lane_within("", name) for name in fair_lanes)
+        """How the name of a limit's lane ends if it holds the tasks of one of the selected fair lanes."""
 
     def _add_lanes_of_limits(self, policy: TaskPolicy, key: Mapping[str, str], fair_lanes: Iterable[str]) -> None:
         """Add the lanes in which a task's calls wait for its limits or its pause. Workers move those of a fair lane there."""
@@ -70,6 +72,8 @@ class LaneSelection:
 
         parameters = {one.name for group in policy.limits.key_groups for one in group}
         known = {**dict.fromkeys(parameters, ""), **key}
+        # `own` is the lane of the task's limits. Its name is right only if the key has a value for each of their
+        # parameters, and it is used only then. It is selected as a whole if the key has no other parameter.
         own = limit_lane(policy.name, joint_digest(limit_keys(policy.limits, (), known)))
         if parameters and parameters == key.keys():
             self._names.add(own)

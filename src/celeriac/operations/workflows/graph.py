@@ -230,6 +230,11 @@ class _Collector:
         """The task ids, root ids and group ids whose tasks belong to the workflow."""
 
     def collect(self, task_id: str, seeds: Iterable[str]) -> dict[str, _Task]:
+        """Return the tasks of the workflow of a task or a group, by id.
+
+        The search begins with the given ids, and follows the roots, parents and groups of what it finds. A task that
+        has no run and no letter may not have been sent yet, so the message of an earlier step is looked for.
+        """
         messages = list(self._messages())
         self._task(task_id)
         self._keys.update((task_id, *seeds))
@@ -380,8 +385,9 @@ def _resolve_edges(tasks: dict[str, _Task]) -> None:
         for key in (*task.after, task.parent_id):
             followers[key].append(task.id)
 
+    # A task in the body of a chord has the group id of the header too, but is no member. So everything that follows a
+    # group, directly or not, is removed from its members.
     for group_id in members.keys() - {None}:
-        # A task in the body of a chord has the group id of the header too, but is no member.
         later = set[str]()
         unvisited = list(followers[group_id])
         while unvisited:
@@ -443,6 +449,7 @@ def _fold_siblings(tasks: dict[str, _Task], kept_id: str) -> list[_Task]:
             )
         )
 
+        # The last sibling that is drawn stands for itself and for all that are left out.
         if len(siblings) > _SIBLINGS_MAX:
             rest = siblings[_SIBLINGS_MAX - 1 :]
             rest[0].folded = dict(Counter(task.state for task in rest))

@@ -172,7 +172,11 @@ class WorkflowOperations:
         return replace(self.graph(record.last_id), name=graph.name, is_group=True)  # none of its members was sent
 
     def explain(self, task_id: str, reason: Reason) -> Explanation:
-        """Add what its workflow knows to the reason why a task or a group has no result. Use `tasks.why` instead."""
+        """Add what its workflow knows to the reason why a task or a group has no result. Use `tasks.why` instead.
+
+        The first of these that applies is used: the task's own message or run, a failed step that it depends on, the
+        states of a group's members, and what the workflow shows about a task that was not found.
+        """
         has_own_message = reason.message is not None and reason.message.id == task_id
         if has_own_message or reason.kind in {"running", "suspended"}:
             return Explanation(reason)
@@ -332,6 +336,8 @@ class WorkflowOperations:
     def _concluded_revocation(self, record: WorkflowRecord, result: Record) -> StepEvent | None:
         """Return the event for a stored revocation or expiry, if it ends the workflow."""
         if record.end_id in record.group_ids:
+            # The workflow ends in a group, which has no result of its own. The task with the id just before the group's
+            # is watched in its place (`_awaited_ids`), and the other tasks are read only once that has ended.
             is_last = position_of(result.id) + 1 == position_of(record.end_id)
             is_over = is_last and self._is_group_done(record)
             return _concluded_end(record, record.end_id, REVOKED, error="") if is_over else None

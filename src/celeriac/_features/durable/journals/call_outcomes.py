@@ -167,6 +167,7 @@ def _put(
 ) -> None:
     """Add an outcome and its settlement to what the member's key has."""
     store = _store_of(app)
+    # The key is first assumed to be absent, which saves a read. It is read only if that comparison fails.
     old_data = None
     old_member = _Member()
     while (member := _with_outcome(old_member, outcome, settlement)) != old_member:
@@ -224,6 +225,8 @@ def read_outcomes(app: AppLike, sent_call: SentCall) -> list[MemberOutcome | Non
     outcomes: list[MemberOutcome | None] = []
     for batch in batched(_keys(sent_call), _KEYS_PER_READ):
         outcomes += (member.outcome for member in map(partial(_decode, app), batch, store.get_many(batch)))
+
+    # A member that was sent again keeps the error of its earlier attempt until the new attempt ends.
     for member, attempt in sent_call.attempts.items():
         outcome = outcomes[member]
         if outcome is not None and outcome.is_error and outcome.attempt < attempt:
@@ -260,7 +263,8 @@ def resume_member(app: AppLike, caller: Caller) -> bytes | None:
     key = _key(caller.call_id, caller.member)
     (data,) = store.get_many([key])
     member = _readable_member(app, key, data)
-    if member.outcome is None:  # the call is recorded, but the retry must not pass for a message that has ended
+    if member.outcome is None:
+        # The key of a recorded call has only settlements. They would keep the retried message from running again.
         is_obsolete = bool(member.settlements)
     else:
         is_obsolete = member.outcome.is_error and member.outcome.attempt == caller.attempt
@@ -281,9 +285,8 @@ def recover_call(stored: StoredJournal, key: str) -> None:
     """
     app = stored.app
     progress = stored.journal.open_steps[key]
-    if (
-        progress.stopping_since is not None
-    ):  # the last step of a member shows as REVOKED while an earlier one still runs
+    # While members are stopping, results prove nothing: a last step shows as REVOKED while an earlier one still runs.
+    if progress.stopping_since is not None:
         return
 
     sent_call = progress.sent

@@ -40,7 +40,10 @@ from celeriac._features.durable.rules import Event, Journal
 from celeriac._settings.serializers import accepted_content, sealing_of
 
 _PLACE = ("event",)
-"""That of an event in a message, which need not be encrypted itself. The sealed data names the recipient."""
+"""The place for which an event is sealed. It is the same for all events, because the sealed data names the recipient.
+
+The event is sealed by itself, so the message that carries it need not be encrypted.
+"""
 _SERIAL_END = 10**12
 """The id of an event's message ends in a random number below this."""
 
@@ -156,7 +159,8 @@ def undelivered_events(stored: StoredJournal) -> list[Event]:
     assert transactions is not None
     first_id = _message_id(stored.task_id, 0)
     last_id = _message_id(stored.task_id, _SERIAL_END - 1)
-    # No more than the journal remembers the ids of, or an event that a wait has taken could be taken again.
+    # A journal remembers the ids of about `EVENTS_MAX` events. If more were read here, one that a wait has already
+    # taken could be forgotten, and be taken again.
     messages = transactions.find_unsettled(first_id, last_id, rules.EVENTS_MAX)
 
     sent = [*filter(None, (_event_in(app, message) for message in messages))]

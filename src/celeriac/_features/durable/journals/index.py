@@ -7,6 +7,11 @@ that never waits causes no write here, and is not listed.
 
 A task that runs in the name of other calls, such as a step of a workflow, has a further entry under each of them. A
 revocation of such a call finds the task there and wakes it, because its timer may not be due for hours.
+
+The two kinds of key are these, and the value of both is the task's id and name:
+
+- A *task key* is ``j``, 8 bytes of the start time, and a digest of 12 bytes of the id and the name (`index_key`).
+- An *owned key* is ``k``, a digest of 12 bytes of the owning call's id (`_owner_prefix`), and then the whole task key.
 """
 
 from __future__ import annotations
@@ -27,8 +32,9 @@ from celeriac._features.durable.journals.store import StoredJournal, journals_of
 from celeriac._features.durable.rules import Revocation
 
 INDEX_PREFIX = b"j"
-"""The task history uses other first bytes."""
+"""Begins a task key. The task history, which shares the sorted keys, uses other first bytes."""
 _INDEX_END = b"k"
+"""The byte after `INDEX_PREFIX`, which sorts above every task key. Its equality with `OWNED_PREFIX` has no meaning."""
 OWNED_PREFIX = b"k"
 """Begins the key of a task under a call in whose name it runs."""
 _KEYS_PER_SCAN = 500
@@ -52,6 +58,7 @@ def add_to_index(stored: StoredJournal) -> None:
 
 def remove_from_index(stored: StoredJournal) -> None:
     """Remove a task that has ended. Never raises a store's error."""
+    # Only a suspension adds a task to the index, and `has_timers` stays set from the first suspension on.
     if stored.journal.has_timers:
         with suppress(BackendError):  # listings skip stale entries
             index = _index(stored)
@@ -156,6 +163,8 @@ def _scan_prefixes(index: SortedStore, prefixes: Sequence[bytes]) -> Iterator[li
     start = prefixes[0]
 
     while True:
+        # In an owned key, the prefix is followed by a task key, which sorts below `_INDEX_END`. This bound therefore
+        # lies just above the keys of the last prefix.
         keys = index.scan_sorted((start, prefixes[-1] + _INDEX_END), _KEYS_PER_SCAN)
         if found := [key for key in keys if key[:size] in wanted]:
             yield found
@@ -168,6 +177,7 @@ def _scan_prefixes(index: SortedStore, prefixes: Sequence[bytes]) -> Iterator[li
 
 
 def _keys_of(stored: StoredJournal) -> list[bytes]:
+    """Return the task key, and an owned key for each call in whose name the task runs."""
     key = index_key(stored)
     return [key, *(_owner_prefix(owner) + key for owner in stored.journal.revoked_with)]
 

@@ -24,6 +24,7 @@ V = TypeVar("V", bound=PeekedMessage)
 
 _SENT_BYTES = SENT_PROPERTY.encode("ascii")
 _CARRYING = frozenset({Admission.RUN, Admission.WAIT, Admission.RESEND})
+"""The admissions of a message with which its task would go on, now or later."""
 
 
 def is_continuation(message: Message) -> bool:

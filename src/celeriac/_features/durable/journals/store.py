@@ -147,6 +147,7 @@ class StoredJournal:
         self._place: Place = ("journal of the durable task", self._key)
         self._sealing = sealing_of(app.conf)
         self._data: bytes | None = None
+        """The stored form of `journal`, with which the next write compares, or None if there was none."""
         self._is_read = False
         self._known_pages: set[str] = set()
 
@@ -240,6 +241,7 @@ class StoredJournal:
         for _ in range(_CONFLICTS_MAX):
             journal = transition(self.journal)
             if journal is None:
+                # Writing nothing is a decision too, and holds only if it was made on the journal that is stored now.
                 if self._is_read and self._store.confirm(self._key, self._data):
                     return
             elif self._write(journal):
@@ -302,6 +304,7 @@ class StoredJournal:
         data = _encode(journal.steps)
         unsigned = replace(own_sealing, signs=False)
         ttl_s = rules.page_lifetime_s(journal, self._settings.result_expires_s)
+        # In an app that signs, the name is the digest of the content, so that the journal's signature covers the page.
         if own_sealing.signs:
             page = _digest(data)
             self._store.set(self._page_key(page), seal(unsigned, (*self._place, page), data), ttl_s)
@@ -434,9 +437,12 @@ def find_stored(app: AppLike, task_id: str, task: str | None = None) -> StoredJo
     first_journal = StoredJournal(app, task_id)
     first_journal.read()
     journal = first_journal.journal
+
     if task is None:
         candidates = [first_journal, *_further_journals(first_journal)]
         return next((candidate for candidate in reversed(candidates) if not candidate.journal.end), candidates[-1])
+
+    # After a replacement, the first journal keeps the name of the replaced task, so the names may differ.
     is_replaced = journal.nesting > 0 and task not in journal.others
     if journal.task in ("", task) or is_replaced:
         return first_journal
