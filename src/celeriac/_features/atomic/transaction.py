@@ -81,7 +81,10 @@ def perform_atomic(task: TaskLike, body: Callable[[], Any]) -> Any:
 
     phase = "begin"
     try:
-        if completion is None and (completion := transaction.begin(control.call)) is None:
+        if completion is None:
+            completion = transaction.begin(control.call)
+
+        if completion is None:
             phase = "body"
             sends = AtomicBatch(app._celeriac.producer, transaction.connection)
             with sends.collecting():
@@ -99,8 +102,10 @@ def perform_atomic(task: TaskLike, body: Callable[[], Any]) -> Any:
         transaction.rollback()
         if phase == "begin" and isinstance(error, _STORE_ERRORS):
             raise _requeued(run, control, error, _UNAVAILABLE_DELAY_S) from error
-        if phase == "body" or (completion := _committed_despite(app, run, control, error)) is None:
-            _requeue_if_passing(run, control, transaction, error)
+
+        completion = None if phase == "body" else _committed_despite(app, run, control, error)
+        if completion is None:
+            _requeue_if_transient(run, control, transaction, error)
             raise
 
     # The call has committed, in an earlier attempt or despite an error in this one.
@@ -111,9 +116,8 @@ def _repeatable_caller(run: Run) -> Run | None:
     """Return the enclosing run whose body a worker may start again, or None."""
     caller = run.parent
     while caller is not None:
-        if (
-            cast("TaskLike", caller.task)._celeriac.batching is not None
-        ):  # a worker calls the function of a batch directly
+        # A worker calls the function of a batch directly, so that run does not look like a worker's.
+        if cast("TaskLike", caller.task)._celeriac.batching is not None:
             return caller
         if not caller.context.is_eager and not caller.context.called_directly:
             return caller if caller.in_body else None
@@ -234,7 +238,7 @@ def _committed_despite(app: AppLike, run: Run, control: AtomicControl, error: Ba
     return completion
 
 
-def _requeue_if_passing(run: Run, control: AtomicControl, transaction: TaskTransaction, error: BaseException) -> None:
+def _requeue_if_transient(run: Run, control: AtomicControl, transaction: TaskTransaction, error: BaseException) -> None:
     """Requeue the message if the error is transient: a conflict, a lost connection or a lost claim."""
     if not isinstance(error, Exception) or isinstance(error, TaskPredicate) or run.interrupted_by is not None:
         return
@@ -290,21 +294,32 @@ def _perform_unrecorded(app: AppLike, run: Run, body: Callable[[], Any]) -> Any:
     transaction. In a sandbox they cannot be, because the transaction is on the real database and the queues are in
     memory. They are then held back, and published after the commit.
     """
-    is_simulated = _is_simulated(app)
-    with closing(_unblocked_broker(app)) if is_simulated else nullcontext(app._celeriac.producer.broker()) as broker:
-        transaction = _required(broker).task_transaction(_enclosing(run))
-        with BatchBlock(app._celeriac.producer) if is_simulated else nullcontext():
-            try:
-                transaction.begin(None)
-                sends = AtomicBatch(app._celeriac.producer, transaction.connection)
-                with nullcontext() if is_simulated else sends.collecting(), _inside(run, transaction):
-                    value = body()
+    if not _is_simulated(app):
+        transaction = _store_of(app).task_transaction(_enclosing(run))
+        return _commit_body(app, run, transaction, body, stores_sends=True)
 
-                transaction.commit()
-                sends.awaits_commit = False
-            except BaseException:
-                transaction.rollback()
-                raise
+    with closing(_unblocked_broker(app)) as broker:
+        transaction = _required(broker).task_transaction(_enclosing(run))
+        with BatchBlock(app._celeriac.producer):
+            return _commit_body(app, run, transaction, body, stores_sends=False)
+
+
+def _commit_body(
+    app: AppLike, run: Run, transaction: TaskTransaction, body: Callable[[], Any], *, stores_sends: bool
+) -> Any:
+    """Call the body in a transaction and commit. With `stores_sends`, the messages that it sends are part of that."""
+    try:
+        transaction.begin(None)
+        sends = AtomicBatch(app._celeriac.producer, transaction.connection)
+        collecting = sends.collecting() if stores_sends else nullcontext()
+        with collecting, _inside(run, transaction):
+            value = body()
+
+        transaction.commit()
+        sends.awaits_commit = False
+    except BaseException:
+        transaction.rollback()
+        raise
     return value
 
 
@@ -312,8 +327,11 @@ def _perform_simulated(app: AppLike, run: Run, control: AtomicControl, body: Cal
     """Run the body in a sandbox, whose memory holds the completion records."""
     if (completion := find_completion(app, control.call)) is not None:
         return restore_result(run, control.replay(completion))
-    value, completion = _perform_unrecorded(
-        app, run, lambda: (result := body(), control.encode(result, run.dump_result))
-    )
+
+    def body_with_record() -> tuple[Any, Record]:
+        result = body()
+        return result, control.encode(result, run.dump_result)
+
+    value, completion = _perform_unrecorded(app, run, body_with_record)
     app._celeriac.state_store.open("atomic tasks").set(_key_of(control.call), msgspec.msgpack.encode(completion), None)
     return value

@@ -31,7 +31,7 @@ _WAITERS_MAX = 256
 _ABSENT_S = 2.0
 _ABSENT_MAX_S = 60.0
 """Bounds on how late a step may be without losing its position. Its timer passes through the broker and the queue."""
-_PATIENCE = 1 / 8
+_GROWTH_SHARE = 1 / 8
 """That time, and the scatter, grow by this share of the time for which it has waited."""
 _RECHECK_SHARE = 1 / 3
 """A step asks again after this share of its expected wait, which a refund or a higher rate may shorten."""
@@ -71,11 +71,11 @@ def decide_step(
         # The queue has no room for this step. A fraction from 0 to 1 that depends on its task spreads the times at
         # which such steps ask again.
         scatter = crc32(asker.node.encode()) / 2**32
-        return StepTurn(changed, asker.now + wait_s * _RECHECK_SHARE + (wait_s + waited_s * _PATIENCE) * scatter)
+        return StepTurn(changed, asker.now + wait_s * _RECHECK_SHARE + (wait_s + waited_s * _GROWTH_SHARE) * scatter)
 
     recheck_s = _RECHECK_MIN_S if limit.cost is None else _RECHECK_WITH_COST_MIN_S
     retry_at = asker.now + min(wait_s, max(recheck_s, wait_s * _RECHECK_SHARE))
-    until = retry_at + min(_ABSENT_MAX_S, _ABSENT_S + waited_s * _PATIENCE)
+    until = retry_at + min(_ABSENT_MAX_S, _ABSENT_S + waited_s * _GROWTH_SHARE)
     waiter = Waiter(asker.node, until, asker.cost(limit), is_step=True, line=asker.line)
     changed[index] = rules.queued(record, waiter, asker.now)
     return StepTurn(changed, retry_at)

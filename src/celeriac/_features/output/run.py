@@ -41,6 +41,8 @@ _ATTEMPT_WAIT_S = 2.0
 """How long the outcome of a run waits for the withdrawal of the earlier attempt, if the store is silent."""
 _CALL_TOKEN = b"call"
 """The scope of a whole call has only this attempt, because its members are repeated one by one."""
+_NO_TOKEN = b""
+"""Names no attempt. A reader then compares a body's value with the earlier one, and always applies a withdrawal."""
 
 _creation_lock = threading.Lock()
 
@@ -136,17 +138,24 @@ class RunOutput:
         """
         run = self._run
         origin = self._own_origin(task_id)
-        if origin is not None and task_id != run.context.id and self.caller is not None:
+        if origin is None or task_id == run.context.id:
+            return origin
+
+        # The member of a durable call is dropped with that call.
+        if self.caller is not None:
             call_attempt = ScopeAttempt(digest(self.caller.task_id, self.caller.key), _CALL_TOKEN)
             return ValueOrigin(origin.source, (*origin.attempts, call_attempt))
 
-        parent = run.parent if run.context.is_eager and self.caller is None else None
-        while parent is not None and parent.context.called_directly:
-            parent = parent.parent
-        if origin is None or parent is None or parent.is_copy or task_id == run.context.id:
+        if not run.context.is_eager:
             return origin
 
         # A task that is run with apply() is repeated, under a new id, with the code around it.
+        parent = run.parent
+        while parent is not None and parent.context.called_directly:
+            parent = parent.parent
+        if parent is None or parent.is_copy:
+            return origin
+
         outer_output = output_of(parent)
         with suppress(CeleriacError):
             outer_output.flush()  # its values come first
@@ -168,7 +177,8 @@ class RunOutput:
 
         # In a step, each attempt has a token of its own, and a loop keeps the values of its finished items.
         if place.attempt:
-            attempt = ScopeAttempt(self._scope("step", place.key), digest(self._token, place.attempt), place.item)
+            token = digest(self._token, place.attempt)
+            attempt = ScopeAttempt(self._scope("step", place.key), token, position=place.item)
             return ValueOrigin(self._source(task_id, place.key), (attempt,))
 
         # In the body, a value is known by the last call before it and by its position after that call. It is left out
@@ -177,7 +187,7 @@ class RunOutput:
         is_unwinding = place.is_abandoned and sys.exc_info()[1] is not None  # ``finally`` runs at each suspension
         if place.is_stored or is_unwinding:
             return None
-        return ValueOrigin(label, (ScopeAttempt(self._scope("after", place.key), b"", position),))
+        return ValueOrigin(label, (ScopeAttempt(self._scope("after", place.key), _NO_TOKEN, position=position),))
 
     def _source(self, task_id: str, key: str = "") -> str:
         """Return `StreamEvent.source` for the stream of a task. `key` names a step, and is empty for the body.
@@ -230,14 +240,14 @@ class RunOutput:
     def scopes_of_call(self, key: str, item: int = 0) -> list[ScopeAttempt]:
         """Return the withdrawal of a durable call from an item on, with its members and the body's values after it."""
         return [
-            ScopeAttempt(self._scope("step", key), b"", item),
-            ScopeAttempt(digest(self._run.context.id, key), b""),
-            ScopeAttempt(self._scope("after", key), b""),
+            ScopeAttempt(self._scope("step", key), _NO_TOKEN, position=item),
+            ScopeAttempt(digest(self._run.context.id, key), _NO_TOKEN),
+            ScopeAttempt(self._scope("after", key), _NO_TOKEN),
         ]
 
     def rest_of_body(self, key: str) -> ScopeAttempt:
         """Return the withdrawal of the body's values after a call, except for as many as this run has emitted."""
-        return ScopeAttempt(self._scope("after", key), b"", self._body_counts[key])
+        return ScopeAttempt(self._scope("after", key), _NO_TOKEN, position=self._body_counts[key])
 
     def withdraw(self, task_ids: Collection[str], attempts: Sequence[ScopeAttempt], source: str) -> None:
         """Queue the withdrawal of a durable run for the streams of these tasks, and for those that it has written to."""

@@ -244,8 +244,8 @@ class _Rules:
         journals = DurableMessages(self._connections.app, [view.message])
         # A revoked durable task that has begun needs this message to run its clean-up, which only a worker of Celeriac
         # can do. The message is therefore kept, unless the hand-back is forced.
-        may_clean_up = bool(journals.carried()) and not self._force
-        return journals.is_spent(view.message) or (is_revoked and not may_clean_up)
+        is_needed_for_cleanup = bool(journals.carried()) and not self._force
+        return journals.is_spent(view.message) or (is_revoked and not is_needed_for_cleanup)
 
     def _is_superseded(self, view: ScannedMessage) -> bool:
         """Return whether a worker would revoke a debounced call in favor of a later one."""

@@ -79,14 +79,14 @@ class Matcher:
             if text is not None and not text.strip():  # an empty variable in a script must not select everything
                 raise InvalidArgument(name, "it is empty; leave it out to select all tasks")
         self.state: WaitingState | None = selection.state
-        self._has_timers = not isinstance(selection, DelayedFilter)
+        self._includes_timers = not isinstance(selection, DelayedFilter)
         """Whether the selection includes the continuations of durable tasks."""
         self._calls = CallMatcher(connections, selection.search, selection.task)
         self.words = self._calls.words
 
     def compare(self, message: Message) -> Match:
         """Return whether a message has the task and the words."""
-        if not self._has_timers and is_continuation(message):
+        if not self._includes_timers and is_continuation(message):
             return Match.NO
         return self._calls.compare(message)
 
