@@ -32,6 +32,7 @@ _IMPORTED_AFTER = {
 }
 """By module: the module of this package that changes it, and that is therefore imported right after it."""
 _CLASSES = {owner for rule in RULES for owner in rule.owners.split() if owner.startswith("celer") and ":" in owner}
+"""The classes that the rules name, as ``module:Class``. Each gets a ``__getattr__`` once its module is imported."""
 _WATCHED = {*exception_bases.NAMESAKES, *_IMPORTED_AFTER, *(path.partition(":")[0] for path in _CLASSES)}
 _imported_classes: dict[str, type] = {"builtins:object": object}
 """The classes of the rules that have been imported, by path."""
@@ -52,6 +53,7 @@ def _is_watched(name: str) -> bool:
 
 
 def _prepare(module: ModuleType) -> None:
+    """Apply this package's changes to a module that has just been executed, and to the classes of the rules in it."""
     if module.__name__ in _IMPORTED_AFTER:
         importlib.import_module(_IMPORTED_AFTER[module.__name__])
     exception_bases.add_bases(module)
@@ -90,14 +92,19 @@ def _module_getattr(module: ModuleType, own: Any, name: str) -> Any:
 
     rule = rule_for(module, name)
     caller = sys._getframe(1)  # noqa: SLF001
-    # `from module import name` would replace an AttributeError with an ImportError that lacks the advice. That statement
-    # also looks for a submodule that is still being imported.
+    # The statement `from module import name` replaces an AttributeError with an ImportError of its own, which would
+    # lack the advice. So if the caller is executing that statement, the ImportError is raised here. The exception is a
+    # submodule that is still being imported: the statement finds it in `sys.modules`, but only after an AttributeError.
     if rule and caller.f_code.co_code[caller.f_lasti] == _IMPORT_FROM and dotted_name not in sys.modules:
         raise ImportError(_message(f"cannot import name {name!r} from {module.__name__!r}", rule), name=module.__name__)
     raise AttributeError(_message(f"module {module.__name__!r} has no attribute {name!r}", rule), name=name, obj=module)
 
 
 def _explain_attributes(cls: Any) -> None:
+    """Give a class a ``__getattr__`` that adds the advice of a rule to the error for a missing attribute.
+
+    It first tries the ``__getattr__`` that the class had, or else that of its bases.
+    """
     own = vars(cls).get("__getattr__")
 
     def __getattr__(self: Any, name: str) -> Any:  # noqa: N807
@@ -109,6 +116,8 @@ def _explain_attributes(cls: Any) -> None:
             return following(name) if following else object.__getattribute__(self, name)
         except AttributeError as exc:
             rule = _rule_of_class(cls, name)
+            # The advice is added only if the error is about this name, has no advice yet, and does not come from a
+            # property that the class does have.
             if rule and exc.name in (None, name) and _PREFIX not in str(exc) and not hasattr(type(self), name):
                 exc.args = (_message(str(exc), rule),)
             raise

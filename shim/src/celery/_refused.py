@@ -386,11 +386,13 @@ def first_missing(dotted_name: str) -> tuple[Any, str] | None:
         except ImportError:  # the module is provided, but needs a package that is not installed
             return None
         if found is ABSENT:
+            # A class lacks the attributes that only its instances have, but those are provided too.
             assigned = isinstance(owner, type) and any(name in attributes(base) for base in owner.__mro__)
             return None if assigned else (owner, name)
 
     if not parameter or _accepts(found, parameter):
         return None
+    # Rules write a parameter of a constructor as "(name)" of the class, and any other as "function(name)" of its owner.
     return (found, f"({parameter})") if isinstance(found, type) else (owner, f"{names[-1]}({parameter})")
 
 

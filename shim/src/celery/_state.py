@@ -33,10 +33,11 @@ __all__ = [
 ]
 
 workers: dict[Any, Any] = {}
-"""The latest worker that this process has created, as its app's only entry."""
+"""The latest worker that this process has created, with its app as the key. There is at most one entry."""
 parent_node: list[str] = []
 """The name of the worker, as the only entry, if this process is one of its children."""
 _main_pid = [0]
+"""The id of the process that created that worker, as the only entry. A process with another id is a child."""
 
 
 def app_or_default(app: Any = None) -> Any:

@@ -33,6 +33,7 @@ def convert_setting(name: str, value: Any) -> Any:
         return value
     if not setting.old and setting.status == "used":  # Celeriac's own, which may come from the same ini file
         return parse_text(name, value) if isinstance(value, str) and value.strip() else value
+    # A setting that Celery has too. A "?" at the end of its kind means that it may be None.
     kind = setting.kind if isinstance(setting.kind, str) else "text"
     if _is_empty(value):
         return _empty_setting(setting, kind, value)
@@ -42,6 +43,7 @@ def convert_setting(name: str, value: Any) -> Any:
 
 
 def _empty_setting(setting: Setting, kind: str, value: Any) -> Any:
+    """Return what None, False or an empty text means for a setting of this kind."""
     if kind == "flag" or (value is False and kind == "flag?"):
         return False
     if kind == "map":

@@ -1,4 +1,10 @@
-"""Proxies for objects that are resolved on use."""
+"""Proxies for objects that are resolved on use.
+
+A proxy forwards an attribute to its target through ``__getattr__``, which Python calls only if the usual lookup fails.
+Every class has its own ``__doc__`` and ``__module__``, so the lookup of those two would find the values of the proxy's
+class, and not those of the target. Each proxy class therefore assigns them a `Forwarded`, in place of a docstring.
+That descriptor gives its text when it is read on the class, and the target's attribute when it is read on a proxy.
+"""
 
 from __future__ import annotations
 
@@ -34,6 +40,8 @@ def _forward(operation: Callable[..., Any]) -> Callable[..., Any]:
     return lambda proxy, *args: operation(proxy._get_current_object(), *args)  # noqa: SLF001
 
 
+# Python looks up operators and other special methods on the class, without ``__getattr__``. So `Proxy` gets a method
+# for each of them, which applies the operation to the target.
 _OPERATORS = "lt le gt ge add sub mul truediv floordiv mod pow and or xor neg abs index contains setitem delitem"
 for _name, _operation in {
     **{name: getattr(operator, f"__{name}__") for name in _OPERATORS.split()},

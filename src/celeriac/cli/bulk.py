@@ -113,7 +113,7 @@ def run_bulk(action: BulkAction, words: BulkWords, bulk: BulkOptions, *, must_co
             click.echo(f"Selected {counted(preview.count, words.noun)}.", err=True)
         report = _run(action, preview, words)
 
-    # A task may have changed between the preview and its step.
+    # A task may have changed between the preview and the run, so the run can add warnings. Only those are new.
     late_warnings = Counter(report.warnings) - Counter(preview.warnings)
     _warn(late_warnings)
     warnings = dict(Counter(preview.warnings) + late_warnings)

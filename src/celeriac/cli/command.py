@@ -67,6 +67,7 @@ class GlobalOptionHint(click.Command):
         return _names_app(ctx) and load_options(ctx, lambda: import_app(ctx.obj))
 
     def _parse(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parse the arguments without the app. If an option or a pool is unknown, import the app and try again."""
         try:
             return super().parse_args(ctx, list(args))
         except click.NoSuchOption:

@@ -36,6 +36,7 @@ _Options = TypeVar("_Options", bound="DaemonOptions")
 
 _FROM_SETTINGS = ("logfile", "pidfile", "uid", "gid", "umask")
 _EXECUTED = "CELERIAC_EXECUTABLE"
+"""The environment variable that tells the interpreter of ``--executable`` not to switch once more."""
 _UMASK_MAX = 0o777
 
 
@@ -71,7 +72,7 @@ class _Detaching:
     """The state between the fork and `release_terminal`."""
 
     started_fd = -1
-    """The pipe on which the foreground process waits."""
+    """The pipe on which the foreground process waits, or -1 if this process is not detaching."""
     stderr_fd = -1
     """The file that becomes standard error."""
 
@@ -151,6 +152,7 @@ def release_terminal() -> None:
     sys.stdout.flush()
     sys.stderr.flush()
     null = os.open(os.devnull, os.O_RDWR)
+    # The targets 0, 1 and 2 are standard input, output and error.
     for target, source in enumerate((null, null, _Detaching.stderr_fd)):
         os.dup2(source, target)
 

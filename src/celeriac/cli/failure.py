@@ -99,6 +99,7 @@ _HINTS: tuple[tuple[type[CeleriacError], int, str], ...] = (
     (InvalidArgument, EXIT_USAGE, "Nothing was changed. Correct that argument."),
     (UnknownOption, EXIT_USAGE, "Correct the name of the option."),
 )
+"""The exit code and the hint for each class of error. The first match counts, so a subclass comes before its base."""
 
 
 def to_command_error(error: CeleriacError) -> CommandError:

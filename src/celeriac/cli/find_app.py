@@ -187,6 +187,7 @@ def _require_app(found: Any) -> Celeriac:
 
 
 def _in_module(module: ModuleType) -> Celeriac:
+    """Return the app in a module: under a usual name, in the submodule ``celery``, or else under any name."""
     for name in _NAMES:
         found = getattr(module, name, None)
         if isinstance(found, Celeriac):
@@ -203,6 +204,7 @@ def _in_module(module: ModuleType) -> Celeriac:
             assert isinstance(value, Celeriac)
             return value
 
+    # There is no Celeriac app. If there is one of the real Celery, `_require_app` raises an error that says so.
     for value in (*(getattr(module, name, None) for name in _NAMES), *vars(module).values()):
         if _is_celery_app(value):
             return _require_app(value)

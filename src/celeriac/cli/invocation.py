@@ -97,7 +97,8 @@ def _read_settings(app: Celeriac, config: str = "") -> None:
         raise CommandError(
             f"The app's configuration could not be imported: {type(exc).__name__}: {exc}",
             "Correct the module, or the value passed to config_from_object or --config.",
-            # Another error may pass, as when the module reads its secrets from a server. A restart then helps.
+            # Any other error may be transient, as when the module reads its secrets from a server. It does not get the
+            # exit code of a wrong configuration, because a restart may help.
             EXIT_CONFIG if isinstance(exc, (ImportError, SyntaxError)) else EXIT_SOFTWARE,
             user_traceback(exc),
         ) from exc

@@ -32,6 +32,7 @@ _locked_files = ExitStack()
 
 
 def _pid_in(text: str) -> int:
+    """Return the process id in the text of a pid file, or 0 if the text is not one."""
     text = text.strip()
     return int(text) if text.isdecimal() and len(text) <= _PID_DIGITS_MAX else 0
 
@@ -45,6 +46,7 @@ def _try_lock(fd: int, mode: int) -> bool:
 
 
 def _is_younger_than_file(pid: int, fd: int) -> bool:
+    """Return whether a process started after the file was written, and so has only reused the id of the writer."""
     process_started_at = started_at(pid)
     return process_started_at is not None and process_started_at > os.fstat(fd).st_mtime + _TIME_RESOLUTION_S
 

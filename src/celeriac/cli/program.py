@@ -218,6 +218,7 @@ def program(ctx: click.Context, /, options: _GlobalOptions) -> None:
 
     # NO_COLOR counts when it is set to anything at all (no-color.org).
     color = False if os.environ.get("NO_COLOR") else None
+    # So far, `ctx.obj` is the app that a program has passed to `run`, or None. Commands find an `Invocation` there.
     handed_in = ctx.obj
     if handed_in is not None and options.workdir:
         handed_in.conf.pin_directory()

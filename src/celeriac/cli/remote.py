@@ -69,7 +69,9 @@ class NodeReplies(Struct, frozen=True):
 
     answers: Mapping[str, Any]
     replies: int
+    """The number of replies. It exceeds the number of `answers` if several nodes have the same name."""
     listeners: int | None
+    """The number of nodes that received the command, or None if the broker cannot count them."""
 
     @property
     def exit_code(self) -> int:

@@ -75,6 +75,7 @@ def _run() -> int:
     os.close(known_servers_fd)
 
     launch: Launch = pickle.loads(message.launch)
+    # `files` is None if this process is the node, and is set if it is a child.
     files = None if launch.child is None else _ChildFiles(*descriptors)
     if files is not None and files.lifeline is not None:
         kill_group_with_writer(files.lifeline)  # before the import, which may be slow and may start programs
@@ -85,7 +86,8 @@ def _run() -> int:
             app = _import_app(launch)
         if files is None:
             worker = _make_worker(app, launch, *descriptors)
-            # For good: a thread that ended under the patch would have another identifier than it began with.
+            # The patch of gevent or eventlet is never restored in this process. A thread that ended under the patch
+            # would have another identifier than it began with.
             suspend_patch(launch.config.green_pool)
             return node_main(worker, app._celeriac.load_tasks(), channel.detach(), launch.parent_pid)
     except (CommandError, CeleriacError) as exc:
@@ -150,7 +152,10 @@ def _import_app(launch: Launch) -> Celeriac:
 
 
 def _adopt_settings(app: Celeriac, settings: Mapping[str, bytes | None]) -> set[str]:
-    """Apply what the main process has changed since its import. Return the names whose values cannot be read."""
+    """Apply what the main process has changed since its import. Return the names whose values cannot be read.
+
+    `settings` has the pickle of each setting of the main process, or None for a value that could not be pickled.
+    """
     own = app.conf.without_defaults()
     own_pickles = pickle_each(own)
 
@@ -186,6 +191,7 @@ def _make_worker(app: Celeriac, launch: Launch, modules_fd: int = -1) -> AppWork
             with suppress(AttributeError):  # a class that only the main program's own run defines
                 options[name] = pickle.loads(encoded)
     config = launch.config
+    # `celeriac.worker.spawning` sends the worker's class among the options, under the empty name.
     worker: AppWorker = options.pop("", AppWorker)._restore(app, config.hostname, options)  # noqa: SLF001 - as above
     worker.main_pid = launch.parent_pid
     worker.reloader = Reloader(config.workdir, config.loaded_at, modules_fd)

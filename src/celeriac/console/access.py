@@ -138,7 +138,8 @@ class GrantMiddleware:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one connection."""
-        # Django's view brings its own grant, because its function needs the request's thread for queries.
+        # Django's view has already put a grant into the scope. It calls `authorize` itself, because that function may
+        # query the database, and must do so on the thread of Django's request.
         if scope["type"] == "http" and "celeriac.grant" not in scope:
             scope["celeriac.grant"] = await self._grant(scope)
         await self.app(scope, receive, send)
@@ -146,6 +147,7 @@ class GrantMiddleware:
     async def _grant(self, scope: Scope) -> Grant:
         visitor: Visitor = scope["celeriac.visitor"]
         grant = Grant(user_name(scope), visitor.address, is_verified=visitor.user is not None)
+        # A probe or Prometheus was admitted for this one path. It is no user, so it has no role to ask for.
         if visitor.is_monitor:
             return grant
 

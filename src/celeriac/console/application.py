@@ -149,10 +149,11 @@ def console_app(app: Celeriac, *, access: Access | None = None, authorize: Autho
 
 
 class _Announcing:
-    """The console's part in announcing warnings. Thread-safe.
+    """Runs `monitor_warnings`, which sends warnings to their destinations, for as long as the console lives.
 
-    A mounted application gets no lifespan events. It begins with its first request, and ends when it is collected or
-    the process exits.
+    A console that is served directly starts and stops it in its lifespan. One that is mounted in another application
+    gets no lifespan events. Announcing then begins with the first request, and ends when this object is collected or
+    the process exits. Thread-safe.
     """
 
     def __init__(self, app: Celeriac) -> None:
@@ -215,6 +216,11 @@ def _describe_app(cluster: Cluster) -> dict[str, Any]:
 
 
 def _responder(cluster: Cluster, endpoint: ApiEndpoint) -> Callable[[Request], Awaitable[Response]]:
+    """Return the route function that reads an endpoint's parameters, calls its handler and logs an action.
+
+    An action on many tasks may be carried out over several requests. Each of them has the parameter ``step``, a
+    `BulkStep`. Until the last step, `note_step` lists the action as unfinished.
+    """
     kind = endpoint.params
     is_action = endpoint.method == "POST"
 
@@ -224,9 +230,11 @@ def _responder(cluster: Cluster, endpoint: ApiEndpoint) -> Callable[[Request], A
         else:
             params = read_query(request, kind)
 
+        # A query or a dry run changes nothing, so it is not logged and leaves the caches as they are.
         if not is_action or getattr(getattr(params, "step", None), "dry_run", False):
             return (await run(params))[0]
 
+        # This status is logged if `run` raises an unexpected exception.
         status = 500
         answer = None
         try:
@@ -245,6 +253,7 @@ def _responder(cluster: Cluster, endpoint: ApiEndpoint) -> Callable[[Request], A
         return response
 
     async def run(params: msgspec.Struct) -> tuple[Response, object]:
+        """Call the handler on a thread. Return the response, and the handler's value or None after an error."""
         try:
             answer = await run_in_threadpool(endpoint.handler, cluster, **asdict(params))
         except InvalidArgument as exc:

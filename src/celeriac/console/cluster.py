@@ -37,6 +37,7 @@ class _Cached(Generic[T]):
         self._compute = compute
         self._lock = threading.Lock()
         self._known: tuple[float, T] | None = None
+        """The monotonic time until which the value is valid, and the value."""
 
     def get(self) -> T:
         """Return the value, computing it if it is too old."""
@@ -76,7 +77,9 @@ class Cluster:
 
         self._sampling = threading.Lock()
         self._sample_at = 0.0
+        """The monotonic time before which no further sample is taken."""
         self._discover_at = 0.0
+        """The monotonic time at which an idle cluster is next searched for new queues."""
         self._empty_queues: list[str] = []
         """All queues, if none had a ready or blocked task at the last sample."""
 
@@ -97,7 +100,11 @@ class Cluster:
             cached.forget()
 
     def sample_depths(self, *, is_watched: bool = True) -> float:
-        """Record the depth of the queues for the chart, if due and possible. Return the seconds until the next call."""
+        """Record the depth of the queues for the chart, if due and possible. Return the seconds until the next call.
+
+        A sample usually lists all queues. While every queue is empty and no page is open, it counts only the queues of
+        the previous sample, and looks for new ones every `_DISCOVER_S`. `is_watched` is true for a page's request.
+        """
         with self._sampling, suppress(CeleriacError, NotImplementedError):  # the pages report these errors
             now = time.monotonic()
             if now < self._sample_at:

@@ -91,7 +91,8 @@ class _MountedConsole:
             "method": request.method,
             "path": path,
             "query_string": request.META.get("QUERY_STRING", "").encode(errors="replace"),
-            # Django has checked the host and the origin by its own settings.
+            # Django has checked the host and the origin by its own settings. The console's own checks are therefore
+            # given a host that they always accept, and no origin.
             "headers": [(b"host", b"localhost"), (b"accept", request.headers.get("Accept", "*/*").encode())],
             "celeriac.grant": grant,
         }

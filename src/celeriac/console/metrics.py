@@ -25,6 +25,7 @@ from celeriac.operations.monitoring.health import WarningKind
 log = logging.getLogger("celeriac.console")
 
 _Parts = dict[str, Callable[[], Iterable[Metric]]]
+"""A group of parts that one thread reads in order: the function that reads each part, by the part's name."""
 
 _SCRAPE_S = 8.0  # Prometheus gives up after 10 seconds
 _ERROR_LOG_S = 60.0
@@ -44,10 +45,13 @@ class ClusterMetrics:
         self._throttle = LogThrottle(1, _ERROR_LOG_S)
         self._groups: list[_Parts] = [
             {"queues": self._of_queues, "workers": self._of_workers, "schedules": self._of_schedules},
-            {"warnings": self._of_warnings},  # apart, because they also report a store that fails the others
+            # Warnings have their own group, because they must still be read when a store's outage fails the first.
+            {"warnings": self._of_warnings},
         ]
         self._readings: dict[int, Future[None]] = {}
+        """The latest reading of each group, by the group's index. A group is read by one thread at a time."""
         self._latest: dict[str, list[Metric] | None] = {name: None for parts in self._groups for name in parts}
+        """The metrics of each part by its name, or None if the part has not been read or its reading has failed."""
 
     def render(self) -> bytes:
         """Return the metrics in Prometheus' text format. A part that cannot be read is left out, and never shown as 0.
@@ -57,6 +61,7 @@ class ClusterMetrics:
         with self._lock:
             for index, parts in enumerate(self._groups):
                 if index not in self._readings or self._readings[index].done():
+                    # With a timeout of 0, this only starts the thread. All groups share the wait below.
                     self._readings[index] = run_within(0, partial(self._read, parts), "celeriac-metrics")
             readings = list(self._readings.values())
         wait(readings, _SCRAPE_S)
@@ -88,6 +93,7 @@ class ClusterMetrics:
         yield gauge("celeriac_task_paused", "1 for a paused task.", ("task",), dict.fromkeys(queues.paused_tasks(), 1))
 
     def _shown_queues(self) -> list[QueueCounts]:
+        """Return the queues that get series of their own. If there are too many, those with tasks come first."""
         queues = self._cluster.periodic_depths.get()
         return sorted(queues, key=lambda each: not (each.waiting or each.running))[:_QUEUES_MAX]
 

@@ -121,7 +121,11 @@ class AbortableTask(Task[P, R], Generic[P, R]):
 
 
 def _request_for(app: Celeriac, task_id: str) -> AsyncResult[None]:
-    """Return the record that holds the request to stop a task. The task's own is replaced when it reports progress."""
+    """Return the record that holds the request to stop a task.
+
+    `abort` also writes the state ABORTED to the task's own record, but the task overwrites that record when it reports
+    progress. The request is therefore kept in a second record, under the id ``<task id>-abort``.
+    """
     return AsyncResult(f"{task_id}-abort", app=app)
 
 

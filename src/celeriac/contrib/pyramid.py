@@ -161,6 +161,10 @@ def configure_celery(config: Any, ini: str, variables: Mapping[str, str] | None 
 
 
 def _apply_ini_option(ctx: click.Context, _option: click.Parameter, ini: str | None) -> str | None:
+    """Configure the app from the file that ``--ini`` names. This is the option's click callback.
+
+    The option ``--ini-var`` is eager, so click has already put its value into ``ctx.params``.
+    """
     if ini is None:
         return None
 

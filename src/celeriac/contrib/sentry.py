@@ -18,6 +18,7 @@ __all__ = ["instrument"]
 _runs: ContextVar[tuple[_RunScope, ...]] = ContextVar("celeriac_sentry_runs", default=())
 """The runs in progress. There are several if a task runs another eagerly."""
 _conditions: list[Callable[[], object]] = []
+"""The `only_if` of each call of `report_failures`. Failures are reported while any of them returns a true value."""
 
 
 def instrument() -> None:
@@ -53,6 +54,7 @@ class _RunScope(ExitStack):
         request = task.request
         self.task_id = request.id
         self.reported: BaseException | None = None
+        """The last exception that Sentry has captured during this run. `_report` does not send that one again."""
         scope = self.enter_context(sentry_sdk.isolation_scope())
         if not request.is_eager and sentry_sdk.get_current_span() is None:
             scope.clear_breadcrumbs()
@@ -63,10 +65,12 @@ class _RunScope(ExitStack):
         self._is_encrypted = hides_all(request)
 
     def _process(self, event: Any, hint: Any) -> Any:
+        """Edit an event of this run before Sentry sends it, or return None to drop it."""
         if getattr(hint.get("log_record"), "action", "") == "task.raised":
             return None  # the log line would be a second event for the same failure
         self.reported = hint["exc_info"][1] if hint.get("exc_info") else self.reported
         event.setdefault("transaction", self._name)
+        # The text of an exception and the local variables may contain the decrypted arguments.
         if self._is_encrypted:
             for kind in ("exception", "threads"):
                 for each in event.get(kind, {}).get("values", ()):

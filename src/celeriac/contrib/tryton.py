@@ -62,7 +62,14 @@ class TrytonIntegration(Integration):
         self._pool_lock = threading.Lock()
 
     def run(self, request: Context, body: Callable[[], Any]) -> Any:
-        """Call `body` in a new transaction. An eager run or a plain call uses the caller's, if there is one."""
+        """Call `body` in a new transaction. An eager run or a plain call uses the caller's, if there is one.
+
+        The transaction is rolled back, and `body` is called again, after two kinds of error:
+
+        - `TransactionError`: the body needs a lock. `fix` adds it to `locks`, with which the next attempt starts.
+        - `DatabaseOperationalError`: a conflict with another transaction. It is retried after a growing pause, as often
+          as Tryton's setting ``retry`` allows.
+        """
         from trytond import backend
         from trytond.worker import run_task
 
@@ -147,10 +154,14 @@ class TrytonIntegration(Integration):
 
 
 class _DeferredSends:
-    """A data manager of a Tryton transaction that sends tasks after the commit. `join` keeps one per transaction."""
+    """A data manager of a Tryton transaction that sends tasks after the commit. `join` keeps one per transaction.
+
+    All instances are equal. `join` therefore returns the one that has already joined the transaction, if there is one.
+    """
 
     def __init__(self) -> None:
         self.sends: list[tuple[str, Callable[[], object]]] = []
+        """For each task, the value of `HEADER` at the time of the call, and the function that sends the task."""
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, _DeferredSends)

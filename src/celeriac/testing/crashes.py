@@ -46,6 +46,8 @@ kill_coroutine: ContextVar[Callable[[], None] | None] = ContextVar("celeriac_kil
 
 def begin_kill(reason: str = "killed in the sandbox") -> SandboxKill:
     """Begin to end the current run, also from a subtask or a thread, and return the exception to raise there."""
+    # A run with an event loop of its own can be ended by an exception that stops the loop. The loop of a test has to
+    # keep running, so there the run's main coroutine is interrupted instead.
     kill = kill_coroutine.get()
     if kill is None:
         return _ExitingKill(reason)
@@ -59,11 +61,13 @@ class _CrashRule(Struct, eq=False):
     point: Point
     task: str | None
     times: int
+    """The number of crashes that are still to occur."""
     after: int = 0
     """The number of runs that pass the point before the first crash."""
     step: str | None = None
     reached: bool = False
     undo: Callable[[], None] | None = None
+    """For ``in_body``, restores the function that was patched."""
 
 
 class CrashInjector:
@@ -72,6 +76,7 @@ class CrashInjector:
     def __init__(self) -> None:
         self._rules: list[_CrashRule] = []
         self._inside: list[Message | None] = []
+        """The messages of the running bodies, the innermost last. Bodies nest when a task waits for another."""
         self._killed = False
 
     def add_rule(

@@ -126,6 +126,7 @@ class SandboxTransactions:
         def on_exit(atomic: Any, kind: Any, error: Any, trace: Any) -> None:
             leave = partial(exit_block, atomic, kind, error, trace)
             block = self.current() if self._counts(atomic) else None
+            # If the depths differ, the block that is ending is not the one on top of our stack.
             if block is not None and block.depth == len(connections[self._alias].atomic_blocks):
                 self._end(leave, has_raised=kind is not None)
             else:
@@ -175,6 +176,11 @@ class SandboxTransactions:
             self._commit(block)
 
     def _commit(self, block: _Block) -> None:
+        """Pass what a block holds to the enclosing block or, if there is none, send the messages and apply the changes.
+
+        For a block at depth 1, this is called twice: by Django's ``on_commit``, and then by `_end`. The first call
+        empties the block, so nothing is sent twice.
+        """
         held = block.held
         block.held = []
         outer = self.current()

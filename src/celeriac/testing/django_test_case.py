@@ -42,7 +42,15 @@ class SharedConnections:
 
     @contextmanager
     def as_in_autocommit(self, is_in_task: Callable[[], bool]) -> Iterator[None]:
-        """Let a statement that fails in a task undo only itself, as in a worker, and not break the test's transaction."""
+        """Let a statement that fails in a task undo only itself, as in a worker, and not break the test's transaction.
+
+        In a worker, a task runs in autocommit mode. Here it runs inside the transaction of the test. Three hooks make
+        up for that, as long as the task has not opened an ``atomic()`` block of its own:
+
+        - `on_enter` gives the task's outermost block a savepoint, even if it asks for none.
+        - `mark_in_own_block` keeps an error of the ORM from marking the test's transaction for rollback.
+        - `execute_alone` puts a savepoint around each statement on PostgreSQL, where an error aborts the transaction.
+        """
         enter_block = transaction.Atomic.__enter__
         mark_for_rollback = transaction.mark_for_rollback_on_error
 

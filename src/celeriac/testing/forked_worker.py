@@ -49,7 +49,8 @@ class ForkedWorker:
     """Set by `start`."""
 
     def __init__(self, worker: AppWorker) -> None:
-        # A main process that runs tasks is replaced after a crash by its command line, which would run the tests again.
+        # Some pools run their tasks in the worker's main process. After a crash, that process is replaced by running
+        # its command line again, which here would run the tests again. So no pool may use the main process.
         policy = worker.config.policy
         pools = tuple(replace(pool, in_main=False) for pool in policy.pools)
         worker.config = replace(worker.config, policy=replace(policy, pools=pools))

@@ -26,6 +26,7 @@ _CHECK_S = 0.05
 """How often the thread that waits for a coroutine checks that its loop still runs."""
 
 _blocked_loops: list[asyncio.AbstractEventLoop | None] = []
+"""The event loop of each thread that is inside `blocking_the_loop`, or None for a thread without a loop."""
 
 waiting_thread: ContextVar[Callable[[Callable[[], object]], None] | None] = ContextVar("celeriac_waiter", default=None)
 """In a coroutine on a test's loop: passes a call to the thread that waits for that coroutine."""
@@ -81,9 +82,16 @@ class AwaitingLoop:
             raise
 
     def run(self, coroutine: Coroutine[Any, Any, Any], run_elsewhere: Callable[[Any], Any]) -> Any:
-        """See `BorrowedLoop`."""
+        """Run a coroutine on the test's loop, and return its result. This is called on the thread that runs the node.
+
+        While it waits, this thread executes the calls that the coroutine passes to it through `waiting_thread`. It also
+        checks that the loop still runs. If the loop is blocked or stopped before the coroutine has started, the future
+        `outcome` is cancelled, and the coroutine is given to `run_elsewhere`. If that happens later, RuntimeError is
+        raised.
+        """
         outcome: Future[Any] = Future()
         calls: SimpleQueue[Callable[[], object]] = SimpleQueue()
+        # An empty call wakes the wait below as soon as there is an outcome.
         outcome.add_done_callback(lambda _: calls.put(lambda: None))
 
         async def report() -> None:

@@ -106,8 +106,9 @@ class _Child(Struct, eq=False):
     pending_interrupt: BaseException | None = None
     """The exception that the engine wants raised in the running job."""
     batch: Batching | None = None
-    """Set in the pool of a batch task. Its jobs wait in `members`, each with the time at which it is due."""
+    """The size and the wait of a batch, if this child belongs to the pool of a batch task."""
     members: list[tuple[float, fx.Job]] = field(default_factory=list[tuple[float, fx.Job]])
+    """The jobs that wait for their batch, each paired with the monotonic time at which its wait ends."""
     limits: list[_TimeLimit] = field(default_factory=list[_TimeLimit])
     """The time limits that the running batch has not reached yet."""
 
@@ -194,7 +195,9 @@ class SandboxNode:
         self._children: dict[int, _Child] = {}
         self._events: list[ev.Event] = []
         self._held: dict[Receipt, Message] = {}
+        """The messages that are claimed and not yet settled. A crash point at a commit needs their task names."""
         self._demand = 0
+        """The number of messages that the engine has asked for, or 0 once some have been delivered."""
         self._revoked = RevokedTasks(keeps_ids=False)
 
         self.only_timers_since = inf
@@ -207,7 +210,16 @@ class SandboxNode:
     # ------------------------------------------------------------ public interface
 
     def turn(self) -> bool:
-        """Perform the next step that is possible now. Return False if there is none."""
+        """Perform the next step that is possible now. Return False if there is none.
+
+        The step is the first of these that applies:
+
+        1. If the engine has seen all events, an idle child runs its next job.
+        2. The engine handles the waiting events, with any change of the paused tasks and any timer that is due.
+        3. The engine handles a change of the permits that it watches.
+        4. Messages are claimed, and the engine handles their delivery.
+        5. A batch runs that is full or due.
+        """
         if not self._events:
             for child in self._children.values():
                 if child.jobs and not child.running:
@@ -235,7 +247,8 @@ class SandboxNode:
         return any(map(self._run_batch, tuple(self._children.values())))
 
     def _wants_messages(self) -> bool:
-        # With several pools, a node asks for more than it can run, which would show in the order of the runs.
+        # `mixed` means that the worker has several pools. The engine then asks for more messages than it can run, which
+        # would change the order of the runs. So nothing is claimed while the default pool has a backlog.
         is_full = self._state.mixed and self._state.default_pool.backlog
         return self._demand > 0 and not is_full
 
@@ -307,6 +320,11 @@ class SandboxNode:
         return ev.Now(self._clock.monotonic(), self._clock.wall())
 
     def _started_events(self) -> list[ev.Event]:
+        """Return a `JobStarted` for each running job whose start the engine has not been told yet.
+
+        A job usually ends within one turn, and the engine then learns only of its end. Its start is reported when the
+        engine has to act while the job runs: at a timer, at a revocation, or when the job waits for another task.
+        """
         seen: list[ev.Event] = []
         for child in self._children.values():
             if child.running and not child.start_reported:
@@ -349,6 +367,7 @@ class SandboxNode:
                 child.limits = []
 
         def perform(frames: Sequence[JobFrame]) -> Sequence[JobResult]:
+            # Each job of the batch needs a slot. A new `JobSlot` adds itself to this list.
             slots = child.slot.env.slots  # the first is that of the child itself
             for _ in range(len(frames) + 1 - len(slots)):
                 JobSlot(self._tasks, child.slot.env)
@@ -362,6 +381,7 @@ class SandboxNode:
         frames = [_frame_of(job) for job in jobs]
         child.running = jobs[0].seq
         child.pending_interrupt = None  # the previous job may have ended before it was raised
+        # `_receive` has already reported the start of each member of a batch.
         child.start_reported = bool(child.batch)
         child.began_at = self._clock.monotonic()
 
@@ -388,7 +408,9 @@ class SandboxNode:
         if any(self._crashes.should_crash("before_body", message) for message in messages):
             return None
 
-        @cache  # the member of a call asks before it stores its outcome, and a run counts only once
+        # A member of `durable.call` asks this before it stores its outcome, and it is asked again below. Each question
+        # would count against the crash rule, so the first answer is kept.
+        @cache
         def dies_after_body() -> bool:
             return any(self._crashes.should_crash("after_body", message) for message in messages)
 
@@ -414,6 +436,11 @@ class SandboxNode:
         return results
 
     def _record_runs(self, frames: Sequence[JobFrame], states: Sequence[str]) -> None:
+        """Report the runs of task bodies to the sandbox, and update `only_timers_since`.
+
+        A skipped delivery is no run. Neither is a job with a `final_state`, which handles a task's end without its
+        body.
+        """
         for frame, state in zip(frames, states, strict=True):
             if state == SKIPPED:
                 self.only_timers_since = min(self.only_timers_since, self._clock.monotonic())
@@ -535,6 +562,7 @@ class SandboxNode:
             self._events.append(ev.JobFinished(child.id, seq, FAILURE, Ack(), runtime_s=0.0))
 
     def _settle(self, effect: fx.Settle) -> None:
+        """Commit the settlements of an effect, unless the node crashes first. Report confirmed and stale receipts."""
         settlements: list[Settlement] = []
         confirm: list[Receipt] = []
         for item in effect.items:
@@ -576,6 +604,7 @@ def perform_batch(
     Raises:
         SandboxKill: The process has died.
     """
+    # For each job that has reached the task's body: its run, its item, and the future that gets the item's outcome.
     joined: list[tuple[Run, Any, asyncio.Future[Any]]] = []
 
     async def collect(run: Run, item: Any) -> Any:
@@ -596,8 +625,10 @@ def perform_batch(
         return tasks
 
     with lent_connections(), closing(asyncio.new_event_loop()) as loop:
+        # Run every job until it has either joined the batch or ended without it.
         tasks = loop.run_until_complete(begin())
 
+        # Call the body once for all items, while the loop is stopped.
         if joined:
             runs, items, futures = zip(*joined, strict=True)
             try:
@@ -608,6 +639,7 @@ def perform_batch(
             for done, outcome in zip(futures, outcomes_of(runs[0].task.name, len(runs), returned), strict=True):
                 done.set_result(outcome)
 
+        # Let each job finish with the outcome of its item.
         loop.run_until_complete(asyncio.wait(tasks))
 
     results: list[JobResult] = []

@@ -125,6 +125,7 @@ class Sandbox:
         self._has_schedules = schedules
         self._scheduler: StoreScheduler | None = None
         self._declared: Mapping[str, Any] = {}
+        """The app's periodic tasks, as they were last given to the scheduler."""
 
         self.clock = SandboxClock()
         self.sent: list[SentMessage] = []
@@ -154,7 +155,9 @@ class Sandbox:
         self._crashes = CrashInjector()
 
         self._lock = threading.RLock()
+        """Held by the thread that runs the node. `_lock_of_caller` says which threads take another lock instead."""
         self._task_locks: defaultdict[int, threading.RLock] = defaultdict(threading.RLock)
+        """The lock that the threads of a running task share, by the `id` of the task's run."""
         self._helper = threading.local()
         """Has the attribute `lock` on the threads of `_call_exclusively`."""
 
@@ -426,11 +429,14 @@ class Sandbox:
         return [one for one in self._calls() if one.task == name]
 
     def _calls(self) -> list[SentMessage]:
+        """Return one sent message for each call, without the messages that continue a durable task."""
         calls: dict[object, SentMessage] = {}
         for position, sent in enumerate(self.sent):
             message = sent.message
             if not is_continuation(message):
-                # A worker delays a unique or debounced call by publishing a copy, which is no further call.
+                # A worker delays a unique or debounced call by publishing a copy, which is no further call. Such calls
+                # are keyed by their stamp and headers, so only the first message is kept. Any other message has its
+                # position as a key of its own.
                 stamp = read_stamp(json.loads(message.properties or b"{}"))
                 calls.setdefault(position if stamp is None else (stamp.token, message.headers), sent)
         return [*calls.values()]
@@ -517,6 +523,15 @@ class Sandbox:
         return found
 
     def _run_until(self, poll: Callable[[], Sequence[T]], wait_s: float, mode: WaitMode) -> Sequence[T]:
+        """Alternate between polling and running a step. When no step is possible, move the clock or end the wait.
+
+        The clock moves to the next timed event, except that a wait with a timeout does not pass its end. If there is no
+        such event, `mode` decides:
+
+        - `TIMEOUT`: the clock moves to the end of the wait, and nothing is returned.
+        - `NO_TIMEOUT`: RuntimeError is raised, because the wait would never end.
+        - `SHARED`: nothing is returned and the clock stays, because another coroutine may still send a task.
+        """
         ends_at = self.clock.monotonic() + wait_s
         failed_before = len(self._failures)
 
@@ -531,6 +546,8 @@ class Sandbox:
             if mode is WaitMode.SHARED and self._worker_node().is_busy:
                 return ()  # a coroutine has not released its slot yet, so no time passes
 
+            # A durable task that waits for an event may have timers forever. After `_ENDLESS_S` with nothing but such
+            # timers, a wait without a timeout acts as if there were no further event.
             idle_s = self.clock.monotonic() - self._worker_node().only_timers_since
             at = None if mode is WaitMode.NO_TIMEOUT and idle_s > _ENDLESS_S else self._next_at()
             if at is not None and (at <= ends_at or mode is not WaitMode.TIMEOUT):
@@ -569,7 +586,14 @@ class Sandbox:
                 return pool.submit(copy_context().run, self._call_for_test, call).result()
 
     def _lock_of_caller(self) -> threading.RLock:
-        """Return the lock for this thread. Those of a task share one, because the task runs under the sandbox's."""
+        """Return the lock that this thread must hold to run the node.
+
+        A task runs while `_lock` is held. A thread that works for the holder would wait for that lock forever, so:
+
+        - A helper thread of `_call_exclusively` has a lock of its own.
+        - The threads of a running task share one lock for that run.
+        - Any other thread takes `_lock`.
+        """
         run = get_worker_run()
         is_in_task = run is not None and self._depth
         lock = self._task_locks[id(run)] if is_in_task else self._lock
@@ -607,7 +631,14 @@ class Sandbox:
             self._failures.append(_Failure(request.id, is_step, exception, exception.__traceback__))
 
     def _forget_received(self, records: Sequence[Any], first: int) -> None:
-        """Forget the failures that a wait returns. A later step repeats one of those from the index `first` on."""
+        """Forget the failures that a wait returns to the test, so that `propagate` does not raise them again.
+
+        A failed record usually has the id of the task that raised. In a workflow, it may instead belong to a later
+        step, which has inherited the error of an earlier one. The record does not say of which. In that case, every
+        failure that has later steps and occurred during this wait is forgotten too.
+
+        `first` is the length that `_failures` had when the wait began.
+        """
         ids = {record.id for record in records if getattr(record, "state", None) == FAILURE}
         if ids:
             has_inherited = bool(ids - {one.task_id for one in self._failures})
@@ -643,6 +674,7 @@ class Sandbox:
             context_with(None).run(preloads.unload)
 
     def _turn(self) -> bool:
+        """Let the node perform one step, and return whether there was one. A node that has crashed is discarded."""
         if (borrowed := borrowed_loop.get()) is not None and borrowed.is_cancelled:
             raise asyncio.CancelledError
 
@@ -656,6 +688,7 @@ class Sandbox:
         if node.is_dead:
             self._discard_node(node)
             if self._depth:
+                # The caller is a task that waits for a result. It ran on the dead node, so it dies too.
                 raise begin_kill("killed in the sandbox, with the worker that ran it")
         return moved
 

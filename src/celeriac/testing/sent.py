@@ -126,6 +126,7 @@ class SentMessage:
 
 
 _OF_MESSAGE = frozenset({"queue", "priority", "exchange", "routing_key", "reply_to", "content_type"})
+"""The options of `apply_async` that are attributes of a `Message` under the same name."""
 _OF_FIELDS = {
     "task_id": "id",
     "time_limit": "time_limit_s",
@@ -133,6 +134,7 @@ _OF_FIELDS = {
     **{option.name: option.field for option in HEADER_OPTIONS},
     "compression": "compression",
 }
+"""The attribute of `RequestFields` that holds each further option, by the option's name."""
 
 
 @dataclass(frozen=True)
@@ -239,10 +241,13 @@ class MessageMatcher:
         actual = signature.bind(*sent.args, **sent.kwargs)
         actual.apply_defaults()
 
+        # Together, `args` and `kwargs` describe the whole call, so a parameter that they omit must have its default.
         if self._args is not None and self._kwargs is not None:
             wanted = signature.bind(*args, **kwargs)
             wanted.apply_defaults()
 
+        # Binding leaves out an empty ``*args`` or ``**kwargs``. If the test has given that kind of argument, the
+        # message must have no further ones of that kind.
         for name, parameter in signature.parameters.items():
             if parameter.kind is Parameter.VAR_POSITIONAL and self._args is not None:
                 wanted.arguments.setdefault(name, ())
@@ -252,6 +257,10 @@ class MessageMatcher:
         return [(value, actual.arguments[name]) for name, value in wanted.arguments.items()]
 
     def _compare(self, name: str, wanted: Any, sent: SentMessage) -> tuple[Any, bool]:
+        """Return the message's value for one option, and whether it matches `wanted`.
+
+        Times are compared as seconds from the moment of sending. Of the headers, only those in `wanted` are compared.
+        """
         if name == "eta":
             name = "countdown"
         actual = sent.option(name)

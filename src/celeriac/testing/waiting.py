@@ -51,7 +51,12 @@ class SandboxDriver(Protocol):
 
 
 class _LoopListener(ResultListener):
-    """The listener of a coroutine task. It waits on the thread that has started the task, as no other may run the node."""
+    """The result listener of a coroutine task.
+
+    An ordinary listener waits on a thread of its own. In a sandbox a wait runs the node, and only the thread that has
+    started the task may do that. So this listener starts no thread, and schedules one poll at a time. If the task runs
+    on a test's loop, the poll is passed on to the starting thread through `waiting_thread`.
+    """
 
     _loop: AbstractEventLoop | None = None
 

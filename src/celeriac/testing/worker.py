@@ -115,6 +115,7 @@ def _needs_processes(app: Celeriac, pool: str) -> bool:
 
 
 def _make_embedded(app: Celeriac, own_class: Any, concurrency: int, options: dict[str, Any]) -> EmbeddedWorker:
+    """Return a worker that runs on threads of this process. `own_class` is the test's ``WorkController``, or None."""
     own = own_class and own_class(app=app, **options)  # it sends the signals itself
     config = own.config if own else app._celeriac.worker_config(**options)
     embedded = EmbeddedWorker(own or WorkController(app, config.hostname), config, concurrency)

@@ -31,7 +31,14 @@ class _Parameter(NamedTuple):
     """None if the parameter accepts anything."""
 
     def checked(self, value: Any, serializer: str, name: str = "") -> Any:
-        """Return the value to send. Raises RequestError."""
+        """Check a client's value against the annotation, and return the value to send.
+
+        Where possible, the typed value is sent, such as a datetime in place of its text. The client's own value is sent
+        if the check cannot be made here, if the annotation has models, or if the serializer refuses the typed value.
+
+        Raises:
+            RequestError: The value does not fit the annotation.
+        """
         if self.convert is None or (value is None and self.declared.default is None):
             return value
 
@@ -90,6 +97,8 @@ class TaskParameters:
         Raises:
             RequestError: An argument does not fit its annotation.
         """
+        # The parameter of each position. Surplus arguments belong to ``*args``, or to None if the task has no such
+        # parameter.
         positions = [*self._positional, *[self._more_args] * len(args)]
         named = {name: self._named.get(name, self._more_kwargs) for name in kwargs}
         return (

@@ -160,6 +160,8 @@ class _Gateway:
         body = await read_body(request, CallBody, self._body_bytes_max)
 
         send = partial(_send, task, self._parameters[name], body)
+        # The task's id comes from `send_once`, from the task's own sending code, or from `new_marked_id`. A marked id
+        # contains a checksum of the task's name.
         if key is not None:
             with server_errors("encryption_digest_key"):
                 keyed = KeyedCall(task, body, self._caller(request), key, self._key_ttl_s)

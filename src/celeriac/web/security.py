@@ -165,7 +165,8 @@ class Access:
             return Visitor(address, is_monitor=True)
 
         self._check_host(headers.get("host", ""))
-        # Browsers send an Origin for scripts too. These hold no data, and they show the reason of a later refusal.
+        # Browsers also send an Origin when they load the console's static scripts. Those files are exempt from the
+        # check: they hold no data, and the page needs them to show why a later request is refused.
         if method not in READING_METHODS or not path.startswith("/static/"):
             self._check_origin(headers)
 
@@ -222,8 +223,11 @@ class Access:
             raise RequestError("Authorization", "this server has no token, so it serves only its own machine", 403)
 
     def _visitor_behind_proxy(self, scope: Scope, header: str, forwarded_for: str) -> Visitor:
+        """Return the user whom `header` names, provided that the connection comes from a trusted proxy."""
         peer, port = scope.get("client") or ("", None)
         hops = [hop.strip() for hop in forwarded_for.split(",")]  # such as "203.0.113.7, 10.0.0.5"
+        # An ASGI server may replace the connection's address with one from X-Forwarded-For. The port is then 0, or the
+        # address and port are one of the hops. The real peer is unknown in that case, so it cannot be checked.
         if port == 0 or f"{peer}:{port}" in hops or f"[{peer}]:{port}" in hops:
             text = "the server has replaced the connection's address with this header; pass it --no-proxy-headers"
             raise RequestError("X-Forwarded-For", text, 403)

@@ -88,7 +88,11 @@ def server_errors(setting: str) -> Generator[None]:
 
 
 def _error_text(error: BaseException, tracebacks: bool) -> str:
-    """Return the text of an error. Further lines that come from its attributes quote input, such as a query's values."""
+    """Return the text of an error for a client.
+
+    Some exceptions build their text from their attributes, and quote input in its later lines, such as the values of a
+    query. Of such a text only the first line is returned, unless `tracebacks` is set.
+    """
     text = str(error)
     is_from_arguments = origin_of(error) is None or text == BaseException.__str__(error)
     return text if tracebacks or is_from_arguments else text.partition("\n")[0]

@@ -255,6 +255,10 @@ def _without_secrets(url: object) -> str:
 
 
 def _check_host(url: httpx.URL, allowed: Iterable[str]) -> None:
+    """Raise HostNotAllowed unless an entry of `allowed` matches the URL's host, alone or with its port.
+
+    An entry is a whole name, such as ``example.com:8443``, or a ``*`` and a suffix, such as ``*.example.com``.
+    """
     host = f"[{url.host}]" if ":" in url.host else url.host
     address = f"{host}:{url.port or _DEFAULT_PORTS[url.scheme]}"
     entries = [entry.lower() for entry in allowed]
@@ -313,6 +317,7 @@ class WebhookTask(Task[Any, Any]):
         Raises:
             SecurityError: The call tries to change what the class has fixed. See `HttpDispatch` for the other errors.
         """
+        # Collect the names of the fixed values that this call would change: query parameters, the URL and the method.
         fixed = [name for name in _parse_url(self.url).params if name in kwargs] if self.url else []
         if url and self.url and url != self.url:
             fixed.append("url")

@@ -72,7 +72,15 @@ class _Buffering(TaskInternals):
         )
 
     def perform(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Return a coroutine that waits for the message's batch or, outside the task's pool, end the message."""
+        """Return a coroutine that waits for the message's batch or, outside the task's pool, end the message.
+
+        There are four cases:
+
+        - An eager run calls the body at once.
+        - In the task's pool, which has an event loop, the message waits as a coroutine.
+        - In an embedded worker, the message waits on its thread, and `_wait_on_thread` raises its outcome.
+        - A solo worker cannot wait, so it runs a batch of this one message.
+        """
         context = self.task.request
         if context.is_eager:
             # `Batches.apply` has already built the batch, except in a workflow.

@@ -66,6 +66,7 @@ class KombuConnection(kombu.Connection):
     """False if the program expects the worker to read this connection, which it does not do."""
     _address: BrokerAddress | None = None
     _original_parts: tuple[Any, ...] = ()
+    """The value of `_parts` when `_address` was recorded. A difference shows that a program has changed one."""
 
     def set_address(self, address: BrokerAddress | None) -> None:
         """Record the address from which the connection was made. It has options that kombu does not keep."""

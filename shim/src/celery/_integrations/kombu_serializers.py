@@ -25,6 +25,7 @@ class _Overlay:
     def __init__(self, table: dict[str, Serializer]) -> None:
         self._table = table
         self._hidden: dict[str, Serializer | None] = {}
+        """For each key that `show` has set, the entry that the table had before, or None if it had none."""
 
     def show(self, entries: Mapping[str, Serializer]) -> None:
         """Replace the earlier entries with these."""
@@ -40,7 +41,10 @@ class _Overlay:
 
 
 class _WatchedTable(dict[str, Any]):
-    """A table of kombu's registry. Programs hold its bound method `register`, so replacing that would miss calls."""
+    """A table of kombu's registry that copies the registrations to Celeriac after each change.
+
+    Wrapping the registry's method `register` would miss calls, because programs already hold the bound method.
+    """
 
     def __setitem__(self, key: str, value: Any) -> None:
         super().__setitem__(key, value)

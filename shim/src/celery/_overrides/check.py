@@ -80,7 +80,10 @@ def find_overrides(app: Celeriac, worker_classes: Iterable[Any]) -> list[Overrid
         selected.update(request_classes(app.tasks).values())
     used = {base for cls in selected for base in cls.__mro__}
     found = [*_in_classes(used), *_in_place_of_subclasses(used), *_in_result_backend(app)]
-    found.sort(key=lambda one: one.is_used)  # a base class counts as used if one of its subclasses is
+
+    # A method of a base class is found once for each subclass, and counts as used if any of those is used. The sort
+    # puts the used findings last, so that they replace the others in the dictionary.
+    found.sort(key=lambda one: one.is_used)
     unique = {(one.owner, one.attribute): one for one in found}
     return sorted(unique.values(), key=lambda one: one.name)
 
@@ -131,14 +134,20 @@ def _provided_below(base: type, cls: type) -> set[str]:
 
 
 def _in_classes(used: set[type]) -> Iterator[Override]:
-    """Yield what is defined for an uncalled method, in a class of the inventory or in a subclass."""
+    """Yield what is defined for an uncalled method, in a class of the inventory or in a subclass.
+
+    The inventory lists, for each class, the methods that Celery calls and Celeriac never does. `used` has the classes
+    that the app selects, with their bases. An unused subclass of a class in `_SELECTED` is skipped. Any other unused
+    subclass is reported with ``is_used=False``, so that it causes only a warning.
+    """
     for base, names in inventory.uncalled_by_class().items():
         if issubclass(base, ResultStore):
             continue
         for cls in _descendants(base):
             is_used = cls in used or _is_own(cls)
             if is_used or not issubclass(cls, _SELECTED):
-                # Its bases include mixins. Those of the class in the inventory may be those of another library.
+                # Search the class and its bases, which include the program's mixins. Leave out the bases that `base`
+                # has from another library, because their methods are not the program's overrides.
                 classes = [one for one in cls.__mro__ if one not in base.__mro__ or _is_own(one)]
                 for owner, name, method in _foreign_in(classes, names):
                     if name not in _provided_below(base, cls):
@@ -170,6 +179,8 @@ def _in_result_backend(app: Celeriac) -> Iterator[Override]:
         return
 
     cls = type(backend)
+    # The app has a backend class of its own. Celeriac calls its methods for storing. A backend for a new store also has
+    # to implement some methods only for Celery's sake, and those are not reported either.
     names = inventory.uncalled_methods(cls) - {*results.STORING}
     is_new_store = not any(one.__name__ in {"DatabaseBackend", "RedisBackend"} and _is_own(one) for one in cls.__mro__)
     for owner, name, method in _foreign_in(cls.__mro__, names):
@@ -178,6 +189,15 @@ def _in_result_backend(app: Celeriac) -> Iterator[Override]:
 
 
 def _in_built_in_store(app: Celeriac, stand_in: type) -> Iterator[Override]:
+    """Yield what has no effect if the app selects a built-in result store by its URL.
+
+    `stand_in` is the class that Celery would use for that store. A replaced method has no effect in three cases:
+
+    - Celeriac never calls it.
+    - It encodes or stores results, but that kind of method is not applied for this store, or `stand_in` has another
+      method under its name.
+    - It was replaced on the object ``app.backend``, and not in a class.
+    """
     applied: set[str] = set()
     if results.encodes_through_class(app.conf):
         applied.update(results.ENCODING)

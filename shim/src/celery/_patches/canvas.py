@@ -65,6 +65,8 @@ def _tasks(attribute: Any, field: str, build: Callable[[Any], Any]) -> property:
         own_parts = {id(part) for part in attribute.fget(self)}
         rearrange(self, replace(self.node, **{field: build(nodes)}))
 
+        # Each signature that is new in the workflow becomes a source of it. Its position is the number of tasks before
+        # it.
         position = 0
         for part, node in zip(parts, nodes, strict=True):
             if id(part) not in own_parts:
@@ -179,6 +181,7 @@ _header_members = _tasks(chord.tasks, "header", build_header_group)
 
 def _header(workflow: Any) -> Any:
     """Return the header of a chord. As in Celery, freezing makes it a group, and in a copy it is a list again."""
+    # Look for a frozen signature among the chord and the workflows that contain it. None means that there is none.
     holder = workflow
     while holder is not None and not holder._was_frozen:  # noqa: SLF001
         holder = holder.container

@@ -31,7 +31,12 @@ _initialize_chain = chain.__init__
 @extends(NodeMapping)
 class _NodeMapping:
     def __setitem__(self: Any, key: str, value: Any) -> None:
-        """Set a key. One that is not part of a signature stays on this object, and is neither cloned nor sent."""
+        """Set a key. One that is not part of a signature stays on this object, and is neither cloned nor sent.
+
+        The keys of a signature, `KEYS`, are stored in its node. Any other key is stored in the underlying ``dict``.
+        """
+        # A signature without a task has the option `_INVALID`. Setting a task removes that option, and replacing the
+        # options must not.
         if key == "task" and _lacks_task(self):
             self.set_node(replace(self.node, options={k: v for k, v in self.node.options.items() if k != _INVALID}))
         elif key == "options" and _lacks_task(self):
@@ -52,7 +57,7 @@ class _NodeMapping:
         return iter(self.keys())
 
     def __len__(self: Any) -> int:
-        return len(KEYS) + dict.__len__(self) - 1  # "task" is in both
+        return len(KEYS) + dict.__len__(self) - 1  # the underlying dict always has a placeholder under "task"
 
     def get(self: Any, key: str, default: Any = None) -> Any:
         """Return the value of `key`, or `default` if there is no such key."""
@@ -135,6 +140,12 @@ def _extra_items(mapping: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _repair(given: Any, error: TypeError) -> Node:
+    """Return a node for a value that Celeriac has refused as a signature with `error`.
+
+    - A mapping without a task keeps its other fields, and is invalid until a task is set.
+    - A mapping whose arguments are some other iterable is valid once they are a tuple.
+    - Anything else becomes a signature that raises the error when it is sent.
+    """
     fields = given if isinstance(given, Mapping) else {}
     if fields and not fields.get("task") and not fields.get("subtask_type"):
         with suppress(DecodeError):  # keep the other fields, because the task may be set later

@@ -95,7 +95,8 @@ class _RequestDefault:
         if request is None:
             return WITHOUT_MESSAGE[self._name]
 
-        # A request without a message lasts from test to test. If it kept the default, that would hide a later mock.
+        # A request without a message, which has no `_source`, lasts from test to test. `_compute_attribute` would store
+        # the default on that request, where it would hide a mock that a later test puts on the class.
         has_shared_default = "_source" not in request.__dict__ and self._name != "children"
         return WITHOUT_MESSAGE[self._name] if has_shared_default else _compute_attribute(request, self._name)
 
@@ -166,6 +167,7 @@ def _bind_class(cls: Any, app: Celeriac) -> Any:
 
 
 def _replace_without_stamps(task: Any, sig: Any) -> Any:
+    """Replace the running task with `sig`. The request's stamps are hidden meanwhile, so `sig` does not get them."""
     from celeriac.canvas.replace import place_replacement, replace_task
 
     request = task.request

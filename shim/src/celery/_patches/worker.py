@@ -221,8 +221,10 @@ class _CommandHandlers:
         if command == "conf":
             reply.setdefault("deprecated_settings", None)
         elif command in {"active", "query_task"}:
+            # The reply to "active" is a list of requests, and that to "query_task" has a state and a request by id.
             for info in reply if command == "active" else [info for _, info in reply.values()]:
-                # Without `acks_late`, programs take this for "has started". The message is kept all the same.
+                # Celery acknowledges a task without `acks_late` when it starts, so programs read this entry as "has
+                # started". Only the reply is changed: the broker still keeps the message.
                 task = self._tasks.get(info["type"])
                 info["acknowledged"] |= info["time_start"] is not None and not getattr(task, "acks_late", True)
         return reply

@@ -353,6 +353,7 @@ class AMQP:
     def send_task_message(self, producer: Any, name: str, message: task_message, **options: Any) -> Any:
         """Send a message of `create_task_message` and return its result. The options select the queue and so on."""
         headers, properties, (args, kwargs, links), _ = message
+        # Celeriac builds its own message, so this one is turned back into the options of a call.
         own = {key: headers.get(key) for key in _SAME_NAME} | (headers.get("stamps") or {}) | properties
         own["time_limit"], own["soft_time_limit"] = headers.get("timelimit") or (None, None)
         own.update(task_id=headers["id"], group_id=headers.get("group"), chain=links["chain"], chord=links["chord"])
@@ -368,6 +369,8 @@ def _queues_of(conf: Any) -> Queues:
 
 
 class _SendingThroughAmqp(Celery):
+    """The class that `send_through_amqp` adds to an app, so that each call passes the methods of ``app.amqp``."""
+
     def send_task(self, name: str, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
         task_id = str(options.pop("task_id", None) or uuid())
         result_cls = options.pop("result_cls", None) or self.AsyncResult
@@ -375,6 +378,7 @@ class _SendingThroughAmqp(Celery):
         if _overridden(type(self.amqp), "Router", "router"):
             given = {**resolve_options_by_name(self, name).send.own, **options}
             options = dict(self.amqp.router.route(given, name, args or (), kwargs or {}, self.tasks.get(name)))
+        # As in Celery, the options are divided: those in `own` build the message, and the rest go to its sending.
         names = _IN_MESSAGE.union(options.get("stamped_headers") or ())
         own = {key: options.pop(key) for key in names & options.keys()}
         own.update(callbacks=options.pop("link", None), errbacks=options.pop("link_error", None))

@@ -75,7 +75,9 @@ class _TaskProxy(PromiseProxy):
     __module__ = Forwarded(__name__)
     __slots__ = ()
 
-    # `__getattr__` is reached through an exception, which costs a sixth of a send. Without a target, these raise one too.
+    # These four are read for every send. Python calls `__getattr__` only after a failed lookup, which costs a sixth of
+    # a send, so they are properties that read the cached target `_found`. Before the task is created, such a property
+    # raises AttributeError, and `__getattr__` then creates the task.
     delay, apply_async, s, si = (property(attrgetter(f"_found.{name}")) for name in ("delay", "apply_async", "s", "si"))
 
 
@@ -132,6 +134,8 @@ class _Internals(AppInternals):
             return _make_configured_backend(app.conf)
         choose = app._get_backend  # noqa: SLF001 - Celery's hook
         backend = choose()
+        # The override has returned a disabled backend, the object for a built-in store, or a class that needs an
+        # adapter.
         if isinstance(backend, DisabledBackend):
             return None
         if type(backend) in (ResultStore, *STORE_CLASSES.values()):
@@ -239,6 +243,7 @@ class Celery(celeriac.Celeriac):
         self.task_cls = task_cls or self.task_cls
 
         self._pending: dict[tuple[Any, Any], PromiseProxy] = {}
+        """The proxies of the tasks that `finalize` has to create, by the `id` of the function and the given name."""
         self._finalize_mutex = threading.RLock()
         self._is_creating_all = False
         self.set_as_current = set_as_current
@@ -347,6 +352,7 @@ class Celery(celeriac.Celeriac):
         super().finalize(auto)
 
     def __create_declared_tasks(self) -> None:
+        """Create this app's own tasks, and then the shared tasks of other apps whose names are still free."""
         self.__create_pending_tasks()
         for function, options in tuple(_shared.values()):
             name = options.get("name") or self.gen_task_name(getattr(function, "__name__", "task"), function.__module__)

@@ -142,6 +142,7 @@ def _tracer_of(task: Any) -> Callable[..., Any]:
     """Return the task's tracer, which is built again if `build_tracer` has been replaced since."""
     builder, tracer = vars(task).get("_tracer", (None, None))
     if builder is not build_tracer:
+        # `builder` is None only for the task's first tracer, so `run` is wrapped once.
         if builder is None and task._celeriac.retried_errors and not task_has_custom(task, "__call__"):
             task.run = _retrying(task, task.run)
         if task_has_custom(task, "__call__"):  # looked up for each run, because an agent may wrap it in the class
@@ -173,6 +174,8 @@ def _run_traced(run: Run, perform: Callable[[], JobResult]) -> JobResult:
     if build_tracer is _original_build_tracer or inspect.iscoroutinefunction(task.run):
         return perform()
 
+    # The tracer calls `perform_and_keep` through `_worker_run`, but an agent's wrapper may swallow or change what that
+    # returns or raises. So the outcome is kept in this list, which stays empty until the run has ended.
     ended: list[JobResult | BaseException] = []
 
     def perform_and_keep() -> JobResult:

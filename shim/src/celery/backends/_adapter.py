@@ -126,6 +126,8 @@ class CeleryBackendAdapter(KeyValueBackend):
             if record.id.startswith(SAVED_GROUP):
                 backend.save_group(record.id.removeprefix(SAVED_GROUP), result_from_tuple(meta.result, self._app))
             elif self._replaces_success(record.id) or not _has_succeeded(backend, record.id):
+                # The backend gets the real request if the record is that of the running task and is not encrypted.
+                # Otherwise it gets a request that is rebuilt from the record.
                 run = get_current_run()
                 is_own = run is not None and run.context.id == record.id and not token_of(meta.result, meta.task_id)
                 request = run.context if run is not None and is_own else _request_of(meta)
@@ -192,6 +194,7 @@ class CeleryBackendAdapter(KeyValueBackend):
         return None if group is None else Stored(base64.b64decode(group.results[0].id))
 
     def _set(self, key: str, value: bytes, ttl_s: float | None) -> None:
+        """Store a value as a saved group with one member, whose id is the value in base64."""
         member = self._app.AsyncResult(base64.b64encode(value).decode())
         self.user_backend().save_group(_group_id(key), self._app.GroupResult(_group_id(key), [member]))
 

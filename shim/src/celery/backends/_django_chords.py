@@ -37,6 +37,7 @@ class _Progress(msgspec.Struct):
     counted: set[int] = set()
     """The positions of the tasks that they have counted."""
     completed_by: str = ""
+    """The id of the task that has deleted the counter, if one of ours has."""
     header: Any = None
     """The tree of ids, once the counter is deleted. The completing task needs it if it runs again."""
 
@@ -85,12 +86,15 @@ class DjangoChords(ChordStore):
         self._unshared.add_header_task(group_id, task_id, expires_s)
 
     def add_result(self, part: HeaderResult) -> CompletedHeader | None:
+        """Count a finished header task, and return all results if it completes the chord. Idempotent."""
         with self._locked_counter(part.group_id) as counter:
             progress = self._read_progress(part.group_id)
             if counter is not None:
                 return self._count(part, counter, progress or _Progress())
+        # There is no counter. If our workers have never counted in one either, the chord is left to `unshared`.
         if progress is None:
             return self._unshared.add_result(part)
+        # The counter has been deleted. Only the task that completed the chord gets the results, if it runs again.
         if progress.completed_by != part.task_id:
             return None
         self._ensure_stored(part)
@@ -105,6 +109,12 @@ class DjangoChords(ChordStore):
             yield rows.first()
 
     def _count(self, part: HeaderResult, counter: Any, progress: _Progress) -> CompletedHeader | None:
+        """Subtract a task from the locked counter, unless it has been counted, and complete the chord at zero.
+
+        Celery's workers count a task twice if it runs twice, so the counter can reach zero too early. At zero, the
+        stored results are therefore read, and the counter is set to the number of tasks that have neither a result nor
+        been counted by our workers.
+        """
         header = ((part.group_id, None), json.loads(counter.sub_tasks))
         task_ids = task_ids_of(header)
         self._ensure_stored(part)
@@ -114,7 +124,7 @@ class DjangoChords(ChordStore):
         progress.counted |= positions
 
         records: Sequence[Record | None] = ()
-        if counter.count <= 0:  # too early, if Celery has counted a task that ran twice
+        if counter.count <= 0:
             records = self._backend.read(task_ids)
             unfinished = {position for position, record in enumerate(records) if not _is_ready(record)}
             counter.count = len(unfinished - progress.counted)
@@ -161,7 +171,7 @@ class DjangoChords(ChordStore):
         return None if value is None else msgspec.msgpack.decode(value, type=_Progress)
 
     def _write_progress(self, group_id: str, progress: _Progress) -> None:
-        """It becomes a saved group, which ``celery.backend_cleanup`` deletes with the results."""
+        """Store the progress. It becomes a saved group, which ``celery.backend_cleanup`` deletes with the results."""
         self._backend.kv.set(_progress_key(group_id), msgspec.msgpack.encode(progress), None)
 
 

@@ -128,6 +128,7 @@ class BuiltInRedisBackend(RedisBackend):
     def __init__(self, app: Celeriac) -> None:
         super().__init__(app, str(backend_url(app.conf)))
 
+    # The inherited methods would go through redis-py. These are taken from `ResultStore`, which uses the adapter.
     store_result, get_task_meta, forget = ResultStore.store_result, ResultStore.get_task_meta, ResultStore.forget  # type: ignore[assignment]
     save_group, restore_group = ResultStore.save_group, ResultStore.restore_group
     delete_group, as_uri = ResultStore.delete_group, ResultStore.as_uri

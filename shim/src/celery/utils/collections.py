@@ -104,6 +104,7 @@ class LimitedSet:
         """Add or renew an item. `now` is a value of `time.monotonic`."""
         now = now or time.monotonic()
         self.discard(item)
+        # The items are kept in the order of their times, so one that is older than the newest is merged in.
         if self._added_at and now < next(reversed(self._added_at.values())):
             self._added_at = OrderedDict(heapq.merge(self._added_at.items(), [(item, now)], key=lambda pair: pair[1]))
         else:

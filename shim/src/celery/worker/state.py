@@ -52,7 +52,10 @@ def _has_started() -> bool:
 
 
 def _command(name: str, **arguments: Any) -> Any:
-    """Run a remote command on the node of the worker that has started, and return the reply."""
+    """Run a remote command on the node of the worker that has started, and return the reply.
+
+    A process that has the node calls it directly. A child has to send the command through the broker.
+    """
     if (worker := _worker_with_node()) is not None:
         return worker.node.command(name, **arguments)
     app = next(iter(workers), None) or get_current_app()
@@ -80,7 +83,10 @@ def _send_unsent(**_: Any) -> None:
 
 
 def _withdraw(name: str, is_meant: Callable[[dict[str, Any]], bool]) -> None:
-    """Drop revocations that wait for the worker to start."""
+    """Drop the unsent commands of this name whose arguments `is_meant` accepts.
+
+    Once the worker has started, a revocation cannot be withdrawn, so this warns.
+    """
     _unsent[:] = [(other, arguments) for other, arguments in _unsent if other != name or not is_meant(arguments)]
     if _has_started():
         warnings.warn("a worker keeps a revocation; send the task again with a new id", NoEffectWarning, stacklevel=3)

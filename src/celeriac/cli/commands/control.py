@@ -57,6 +57,7 @@ def _run(invocation: Invocation, command: Command, arguments: dict[str, Any], re
 
     app = load_app(invocation)
     terminate = command.name == "terminate" or (command.name == "revoke" and arguments.get("terminate", False))
+    # The ids that were to be terminated, and that no worker has said it is stopping.
     missed: Sequence[str] = ()
     if terminate or command.name == "revoke":
         received, missed = _revoke(app, terminate, arguments, remote)

@@ -39,6 +39,7 @@ class _Graph:
         self._arrows: list[tuple[object, object]] = []
 
     def add(self, key: object, label: str, *targets: object) -> None:
+        """Add a box, with an arrow to each of `targets`. A box that exists already keeps its first label."""
         self._labels.setdefault(key, label)
         self._arrows += [(key, target) for target in targets]
 

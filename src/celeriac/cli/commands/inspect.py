@@ -85,6 +85,7 @@ def _stack(app: Celeriac, task_id: str, remote: RemoteOptions) -> int:
     from celeriac.cli.output.task import echo_lines, stack_lines
 
     check_reachable(app, remote)
+    # The default timeout of remote commands is not passed on, so that `stack` applies its own.
     timeout_s = None if remote.timeout_s == DEFAULT_TIMEOUT_S else remote.timeout_s
     try:
         found = app._celeriac.operations.tasks.stack(task_id, timeout_s=timeout_s)

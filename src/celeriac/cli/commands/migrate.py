@@ -141,6 +141,8 @@ def _move(move: StoreMove, *, dry_run: bool, yes: bool, is_quiet: bool) -> int:
         else:
             click.echo(f"The app's {role} is {name_of(store)}. Go on using it, or move it separately.")
 
+    # `is_complete` means that workers may already use the destination. Records that differ there are then no reason to
+    # refuse, and a further run only copies what has been sent to the source since.
     if survey.conflicts and not move.is_complete:
         hint = "Choose an empty destination, or delete these there."
         raise CommandError("The destination has other records of these names.", hint, details=_listed(survey.conflicts))

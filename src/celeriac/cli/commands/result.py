@@ -101,7 +101,7 @@ def _follow(handle: AsyncResult[Any], wait_s: float | None, wants_json: bool) ->
     On a terminal, progress is one bar that is redrawn in place.
     """
     redraws = sys.stderr.isatty()
-    has_bar = False
+    has_bar = False  # whether the last line is a progress bar without a line break, which the next line overwrites
     last_state = handle.state
     last_members: Progress | None = None
     count_at = 0.0
@@ -116,6 +116,7 @@ def _follow(handle: AsyncResult[Any], wait_s: float | None, wants_json: bool) ->
 
         progress = progress_of(value)
         line = f"{time.strftime('%H:%M:%S')}  {format_state(state, value)}"
+        # In a pipe, a bar replaces the value only if the value holds nothing but the progress.
         if progress is not None and (redraws or value == progress.as_meta()):
             line = f"{time.strftime('%H:%M:%S')}  {state}  {format_progress(progress)}"
 

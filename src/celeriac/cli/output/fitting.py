@@ -69,7 +69,11 @@ def _is_task(column: Column) -> bool:
 
 
 def _fit(columns: list[Column], cells: list[list[Any]], available: int) -> list[int] | None:
-    """Return the width of each column, or None if even the narrowest are too wide."""
+    """Return the width of each column, or None if even the narrowest are too wide.
+
+    Each column starts at the least width that it can have, in `widths`, and grows towards the width of its longest
+    line, in `wanted`. `cells` has one list for each column.
+    """
     wanted = []
     widths = []
     for column, own in zip(columns, cells, strict=True):

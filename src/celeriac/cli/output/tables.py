@@ -93,6 +93,7 @@ def show_depths(display: Display, depths: Sequence[QueueCounts], stats: Sequence
 
 
 def _figures(stats: QueueStats) -> list[str]:
+    """Return the cells of the columns oldest, in/s, out/s and empty. ``?`` is unknown, and ``-`` does not apply."""
     age = "?" if stats.oldest_age_s is None else format_duration(stats.oldest_age_s)
     rates = ["?" if rate is None else f"{rate:,.{int(0 < rate < 100)}f}" for rate in (stats.in_per_s, stats.out_per_s)]
     if not stats.depth.ready:

@@ -305,6 +305,7 @@ def _log_lines(log: Sequence[LogLine]) -> Iterator[str]:
 
 
 def _facts(*facts: tuple[str, object]) -> Iterator[str]:
+    """Return a line for each label and value. A fact whose value is None, False, 0 or empty is left out."""
     return (f"{label + ':':{_LABEL_CHARS}}{value}" for label, value in facts if value)
 
 

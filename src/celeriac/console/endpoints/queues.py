@@ -123,6 +123,7 @@ def _selected(
     if bool(ids) == (match is not None):
         raise InvalidArgument("ids", "give either a list of task ids, or `match`, which may be {} for all")
 
+    # Selected by a filter, in one queue or in all.
     if match is not None:
         kind = DelayedFilter if match.state == "delayed" else WaitingFilter
         selection = kind(**asdict(match))
@@ -133,6 +134,7 @@ def _selected(
         ]
         return InEachQueue(names, lambda name: make_action(name, selection))
 
+    # Selected by ids: either a mapping from queues to ids, or a list together with `queue`.
     if isinstance(ids, dict) and queue is None:
         return InEachQueue(sorted(ids.keys() - {except_in}), lambda name: make_action(name, ids.get(name, ())))
     if isinstance(ids, dict) or queue is None:

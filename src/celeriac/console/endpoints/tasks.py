@@ -72,6 +72,7 @@ def stack(cluster: Cluster, id: Name) -> TaskStack:
 def revoke(cluster: Cluster, id: Name, terminate: bool = False) -> dict[str, bool] | None:
     """Revoke a task, and with `terminate` also stop it if it is running."""
     if terminate:
+        # `terminate` returns the ids that no worker is stopping, so an empty result means success.
         return {"terminated": not cluster.operations.tasks.terminate(id)}
     cluster.operations.tasks.revoke(id)
     return None

@@ -136,6 +136,7 @@ def _body(task: Any) -> Callable[..., Any]:
 
     own = signature_of(task.func).parameters.values()
     bound = Parameter("__task", Parameter.POSITIONAL_ONLY)
+    # Callers do not pass the context, so its parameter, which is the first, is left out.
     parameters = [one.replace(annotation=Parameter.empty) for one in own][int(task.takes_context) :]
     vars(run)["__signature__"] = Signature([bound, *parameters])
     return run
@@ -157,6 +158,7 @@ def _run(self: Task[Any, Any], /, *args: Any, **kwargs: Any) -> Any:
     fields |= {"started_at": now, "last_attempted_at": now, "worker_ids": [request.hostname]}
 
     try:
+        # `worker_ids` has one entry for each attempt. A later attempt extends the list, and keeps the first start time.
         if (
             self.app._celeriac.result_consumer.keeps_keys()
             and (old := _load(self.app, request.id))
@@ -186,6 +188,7 @@ def _run(self: Task[Any, Any], /, *args: Any, **kwargs: Any) -> Any:
 
 
 def _save(app: AppLike, task_id: str, fields: Mapping[str, Any]) -> None:
+    """Store the fields of a `TaskResult`, if the backend stores keys. A delay is added to their lifetime."""
     if app._celeriac.result_consumer.keeps_keys():
         ttl_s = app.conf.seconds("result_expires")
         delay_s = max((fields["run_after"] or 0) - timezone.now().timestamp(), 0)

@@ -61,6 +61,7 @@ class _FixedSettings(Settings):
 
 
 def _apps_by_url(_conf: Settings) -> dict[str, Celeriac]:
+    """Return an empty cache. `conf.derived` keeps it, so the callers with the same settings share one."""
     return {}
 
 

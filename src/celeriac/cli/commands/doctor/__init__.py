@@ -130,6 +130,12 @@ def _as_data(one: Finding) -> dict[str, Any]:
 
 
 def _check(invocation: Invocation, source: Source, servers: _ServerChecks) -> Iterator[Finding]:
+    """Yield all findings. They are collected in three lists:
+
+    - `examined`: about what the import has set up. It needs a Celeriac app that has loaded completely.
+    - `found`: about the source files and the settings.
+    - `later`: about a failed import, the servers and the stored work. One that repeats an error in `found` is left out.
+    """
     from celeriac.cli.commands.doctor.alembic_checks import check_alembic
     from celeriac.cli.commands.doctor.app_checks import Loaded, check_servers, check_settings
     from celeriac.cli.commands.doctor.definition_checks import check_definitions, check_sender, check_start
@@ -205,6 +211,7 @@ def _package_files() -> Iterator[Path]:
 
 def _check_names(source: Source, loaded: Loaded) -> Iterator[Finding]:
     """Check which package ``import celery`` gives and, if it is ours, ask it about each name."""
+    # The compatibility package is also a distribution named "celery". Only the suffix of its version tells it apart.
     installed = list(metadata.distributions(name="celery"))
     theirs = [package for package in installed if not package.version.endswith("+celeriac")]
     if any(_is_damaged(package, theirs) for package in installed if package not in theirs):
@@ -223,7 +230,8 @@ def _check_names(source: Source, loaded: Loaded) -> Iterator[Finding]:
             yield Finding("note", "name", text)
         return
 
-    seen: defaultdict[str, list[str]] = defaultdict(list)  # one line for each name in a file
+    # The names reported so far, by file. A name is reported once in a file, and covers its attributes and parameters.
+    seen: defaultdict[str, list[str]] = defaultdict(list)
     for name, place, is_own in source.names:
         instead = advice(name)
         if instead and not any(name == one or name.startswith((f"{one}.", f"{one}(")) for one in seen[place.file]):

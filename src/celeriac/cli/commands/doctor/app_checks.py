@@ -49,6 +49,7 @@ _VERDICTS: dict[str, tuple[Level, str]] = {
     "moot": ("warning", "{0} has no effect: {1}"),
     "harmless": ("note", "{0} is not needed: {1}"),
 }
+"""The level and the text of a finding, by the verdict on a setting. ``{0}`` is its name, ``{1}`` the explanation."""
 _SPELLED_OUT = ("task_acks_late", "broker_url")
 """The differing defaults that change what happens to every task. The others are only named."""
 
@@ -60,7 +61,9 @@ class Loaded:
         self.app: Celeriac | None = None
         """For an app of the real Celery, one of ours with the same settings."""
         self.is_celery = False
+        """Whether ``-A`` names an app of the real Celery. `tasks` then holds Celery's task objects."""
         self.settings: dict[str, Any] | None = None
+        """The settings that the app was given, or None if they could not be read."""
         self.tasks: Mapping[str, Any] = {}
         self.failure: Finding | None = None
 
@@ -287,6 +290,8 @@ def _find_queues(
 ) -> Iterator[Finding]:
     """Add the queues that tasks, calls and the schedule use to `queues`, and yield the routes that are invalid."""
     router = app._celeriac.router()
+    # Each use is a task's name, the options that address it, and its place. The name is empty for a call or a periodic
+    # task, so that no route is looked up for those.
     uses: list[tuple[str, Mapping[str, Any], Place | None]] = [
         (name, {key: getattr(task, key) for key in ADDRESS if getattr(task, key, None)}, place_of_task(task))
         for name, task in tasks.items()

@@ -86,7 +86,11 @@ def _plain(value: Any) -> Any:
 
 
 def _check_kombu_registry(has_shim: bool) -> Iterator[Finding]:
-    """Name the registrations with kombu that have no effect, or that replace a built-in decoder."""
+    """Name the registrations with kombu that have no effect, or that replace a built-in decoder.
+
+    kombu selects a decoder by content type, and keeps only the last one that was registered for a type. One of kombu's
+    own names is therefore skipped unless the program has registered it again, with a decoder that is still in use.
+    """
     registry = getattr(sys.modules.get("kombu.serialization"), "registry", None)
     if registry is None:
         return

@@ -69,6 +69,8 @@ def check_attributes(tasks: Mapping[str, Any]) -> Iterator[Finding]:
 
     A class may have an attribute of its own with such a name, so only this command reports them.
     """
+    # The key is the `id` of the object that holds the attribute, and the attribute's name. Tasks may share a base
+    # class.
     tasks_by_attribute: dict[tuple[int, str], list[Any]] = defaultdict(list)
     for task in tasks.values():
         for owner in attribute_owners(task):
@@ -95,6 +97,7 @@ def _attribute_advice(name: str, tasks: Sequence[Any]) -> str:
         return "pass it to the decorator or to register_task()"
 
     is_reported_by_workers = name == "retry_backoff" and name in vars(first.__class__)
+    # `needs` names another option, without which this one has no effect.
     if not option.needs or option.is_added or is_reported_by_workers:
         return ""
     # The steps of a durable task take their defaults from it.

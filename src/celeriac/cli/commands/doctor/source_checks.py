@@ -24,8 +24,9 @@ NOT_LITERAL: Any = object()
 _RELEVANT = re.compile(
     rb"celer|\.task\b|apply_async|send_task|\.scheduled\(|\n(broker|result|task|worker|beat)_", re.IGNORECASE
 )
+"""A file in which this finds nothing is not parsed."""
 _OBJECT_PATH = re.compile(r"celery(\.\w+)+:\w+")
-"""Only with a colon, because the names of loggers and tasks look like modules."""
+"""A string such as ``celery.beat:Scheduler``. It needs the colon, as names of loggers and tasks look like modules."""
 _IMPORT_ERRORS = re.compile(r"\b(ImportError|ModuleNotFoundError|AttributeError)\b")
 _GUARDS = re.compile(r"\b(TYPE_CHECKING|VERSION|version_info|hasattr)\b")
 _HOOKS = frozenset({"on_success", "on_failure", "after_return"})
@@ -127,15 +128,20 @@ def setting_name(written: str) -> str:
 
 
 class _Reader(ast.NodeVisitor):
+    """Walks the syntax tree of one file, and adds what it finds to a `Source`."""
+
     def __init__(self, source: Source, file: str, is_own: bool, *, mentions_inspect: bool) -> None:
         self._source = source
         self._mentions_inspect = mentions_inspect
         self._file = file
         self._is_own = is_own
         self._imported: dict[str, str] = {}
+        """The dotted name that each imported name stands for, or "" for one that a guarded ``from`` has imported."""
         self._groups: set[str] = set()
+        """The variables that were assigned a ``group(...)``."""
         self._function: ast.FunctionDef | ast.AsyncFunctionDef | None = None
         self._is_guarded = False
+        """Whether the current code is prepared for a missing name, as under ``except ImportError`` or ``hasattr``."""
 
     def _dotted(self, node: ast.expr) -> str:
         """Return what an imported name, or a chain of attributes on one, refers to. Otherwise an empty string."""
@@ -236,6 +242,9 @@ class _Reader(ast.NodeVisitor):
                 self._groups.discard(target.id)
                 if isinstance(node.value, ast.Call) and self._is_ours(node.value.func, "group"):
                     self._groups.add(target.id)
+                # A variable outside a function counts as a setting if it has a known name with an underscore, since a
+                # single word such as `timezone` may be anything. Other lowercase variables are noted only for their
+                # place.
                 is_known = target.id in OLD_NAMES or target.id in SETTINGS or target.id.startswith("CELERY_")
                 if self._function is None and (is_known or target.id.islower()):
                     self._note_setting(target.id, node.value, target, is_known and "_" in target.id)

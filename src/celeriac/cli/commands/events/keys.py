@@ -53,6 +53,7 @@ class KeyCommands:
         elif key == "q":
             self._quit()
         elif key == _ESCAPE:
+            # Escape closes the detail view if one is open, and otherwise drops the selection.
             self.selected = self.selected if self._view else None
             self._view = ""
         elif key in _MOVES:
@@ -71,6 +72,7 @@ class KeyCommands:
         self.selected = tasks[max(0, min(at, len(tasks) - 1))] if tasks else None
 
     def _answer(self, key: str, task: Task) -> None:
+        """Handle a key while a question is open: ``c`` asks whether to revoke the task, ``l`` for its rate limit."""
         question = self._question
         if question == "l" and key in {"\x7f", "\b"}:
             self._typed = self._typed[:-1]

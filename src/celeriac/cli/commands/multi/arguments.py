@@ -127,6 +127,7 @@ def _node(name: str, options: Sequence[_Option], settings: Sequence[str]) -> Mul
         for option, default in (("--pidfile", _PIDFILE), ("--logfile", _LOGFILE))
     )
 
+    # Global options go before the word "worker" in the command line, and the worker's own options after it.
     before: list[str] = []
     after: list[str] = []
     for option in options:

@@ -228,7 +228,11 @@ def worker(invocation: Invocation, /, options: WorkerOptions) -> DeferredRun:
 
 
 def _load_app(pool: object, invocation: Invocation) -> Celeriac:
-    """Load the app. If this process is going to run the tasks, first leave a launcher behind as its parent."""
+    """Load the app. If this process is going to run the tasks, first leave a launcher behind as its parent.
+
+    `pool` is the pool that the command line names, or None if no launcher is needed. The launcher is forked only while
+    the app has not been imported, and only if the default pool runs its tasks in the main process.
+    """
     may_launch = pool and not is_app_imported(invocation)
     if may_launch and (names := parse_pool_names(str(pool)))[0] in MAIN_POOLS:
         fork_launcher(next((name for name in names if name in GREEN_POOLS), None))

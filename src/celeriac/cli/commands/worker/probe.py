@@ -67,7 +67,9 @@ class Probe:
         self._app = app
         self._purge = purge
         self._pid = 0
+        """The id of the subprocess, or 0 if the check is made in this process."""
         self._reader = -1
+        """The pipe on which the subprocess replies, or -1 if none is open."""
         self._signal = 0
         """The signal that killed the subprocess, or 0. The probe's own kill does not count."""
         self._begin()
@@ -123,6 +125,8 @@ class Probe:
             data = _read(self._reader)
         finally:
             status = self.end()
+        # No data means a timeout, after which `end` has killed the subprocess itself. Otherwise, a negative exit code
+        # is the number of the signal that killed it.
         self._signal = 0 if data is None else max(0, -exit_code(status))
         try:
             return msgspec.json.decode(data or b"", type=_Reply)
