@@ -93,7 +93,7 @@ class CrashInjector:
             raise ValueError("calling='module.function' is required for crash_at('in_body') and invalid elsewhere")
         if step is not None and point not in get_args(RecordPoint):
             raise ValueError("step= is only for crash_at('before_record') and crash_at('after_record')")
-        rule = _CrashRule(point, task, times, after, step)
+        rule = _CrashRule(point, task, times=times, after=after, step=step)
         if calling is not None:
             self._watch(rule, calling)
         self._rules.append(rule)

@@ -67,7 +67,9 @@ class SharedConnections:
 
         def execute_alone(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: Any) -> Any:
             is_alone = applies(context["connection"]) and not str(sql).startswith(_SAVEPOINT_STATEMENTS)
-            with _uncounted_savepoint(context["connection"]) if is_alone else nullcontext():
+            if not is_alone:
+                return execute(sql, params, many, context)
+            with _uncounted_savepoint(context["connection"]):
                 return execute(sql, params, many, context)
 
         with ExitStack() as undo:

@@ -74,8 +74,13 @@ class Queues(dict[str, kombu.Queue]):
         self.create_missing_queue_exchange_type = create_missing_queue_exchange_type
         self.autoexchange, self.max_priority = autoexchange or kombu.Exchange, max_priority
         self._selection = QueueSelection()
-        for name, queue in queues.items() if isinstance(queues, Mapping) else ((q.name, q) for q in queues or ()):
-            self.add(name, **queue) if isinstance(queue, Mapping) else self.add(queue)
+
+        named = queues.items() if isinstance(queues, Mapping) else ((q.name, q) for q in queues or ())
+        for name, queue in named:
+            if isinstance(queue, Mapping):
+                self.add(name, **queue)
+            else:
+                self.add(queue)
 
     @property
     def aliases(self) -> dict[str, kombu.Queue]:

@@ -466,13 +466,13 @@ class Celery(celeriac.Celeriac):
         """Return an unopened connection to the broker that workers consume from. See `connection_for_write`."""
         from celery._integrations.kombu_connections import connect
 
-        return connect(self, url, False, options)
+        return connect(self, url, for_writing=False, options=options)
 
     def connection_for_write(self, url: str | None = None, **options: Any) -> Any:  # type: ignore[override]
         """Return an unopened connection. On Redis and RabbitMQ it is kombu's, which takes the `options`."""
         from celery._integrations.kombu_connections import connect
 
-        return connect(self, url, True, options)
+        return connect(self, url, for_writing=True, options=options)
 
     @partial(positional, names=_CONNECTION)
     def connection(self, hostname: str | None = None, **options: Any) -> Any:

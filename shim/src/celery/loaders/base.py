@@ -85,7 +85,9 @@ class BaseLoader:
         settings = {}
         for argument in args:
             key, _, text = argument.partition("=")
-            name = (namespace * key.startswith((".", "_")) + key).replace(".", "_").lower()
+            if key.startswith((".", "_")):
+                key = namespace + key
+            name = key.replace(".", "_").lower()
             settings[name] = json.loads(text[6:]) if text.startswith("(json)") else parse_text(name, text)
         return settings
 

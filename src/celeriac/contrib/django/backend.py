@@ -159,11 +159,8 @@ def _run(self: Task[Any, Any], /, *args: Any, **kwargs: Any) -> Any:
 
     try:
         # `worker_ids` has one entry for each attempt. A later attempt extends the list, and keeps the first start time.
-        if (
-            self.app._celeriac.result_consumer.keeps_keys()
-            and (old := _load(self.app, request.id))
-            and old["worker_ids"]
-        ):
+        old = _load(self.app, request.id) if self.app._celeriac.result_consumer.keeps_keys() else None
+        if old and old["worker_ids"]:
             fields |= {"started_at": old["started_at"], "worker_ids": [*old["worker_ids"], request.hostname]}
         _save(self.app, request.id, fields)
     except BackendError as exc:

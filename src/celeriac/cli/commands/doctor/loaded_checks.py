@@ -61,8 +61,11 @@ def _check_round_trips(app: Celeriac, tasks: Mapping[str, Any], source: Source) 
     for name, place in places.items():
         if fault := _round_trip(app, name, _BODY, accepted_content(conf)):
             yield Finding("error", "serializer", f"a task that is sent with {name!r} cannot run: {fault}", place)
+
     formats = result_formats(conf)
-    if backend_url(conf) != "disabled" and (fault := _round_trip(app, formats.written, _RECORD, formats.accepted)):
+    if backend_url(conf) == "disabled":
+        return
+    if fault := _round_trip(app, formats.written, _RECORD, formats.accepted):
         text = f"a result that is stored with {formats.written!r} cannot be read: {fault}"
         yield Finding("error", "serializer", text, source.place_of("result_serializer"))
 

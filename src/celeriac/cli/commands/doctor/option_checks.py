@@ -48,10 +48,12 @@ def check_values(app: Celeriac, tasks: Mapping[str, Any], source: Source) -> Ite
             yield Finding("warning", "setting", text, source.place_of(name))
     for task in tasks.values():
         priority = inspect.getattr_static(task, "priority", None)  # its default would load the result backend
+        if not isinstance(priority, int):
+            continue
+
         with suppress(CeleriacError):  # a wrong URL or queue, which other checks report
-            if isinstance(priority, int) and priority > (
-                highest := _highest_priority(app, task._celeriac.usual_queue())
-            ):
+            highest = _highest_priority(app, task._celeriac.usual_queue())
+            if priority > highest:
                 text = f"task {task.name}: priority={priority} is out of range for its queue; use 0 to {highest}"
                 yield Finding("warning", "habit", text, place_of_task(task))
 

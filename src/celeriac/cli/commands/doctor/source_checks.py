@@ -247,7 +247,7 @@ class _Reader(ast.NodeVisitor):
                 # place.
                 is_known = target.id in OLD_NAMES or target.id in SETTINGS or target.id.startswith("CELERY_")
                 if self._function is None and (is_known or target.id.islower()):
-                    self._note_setting(target.id, node.value, target, is_known and "_" in target.id)
+                    self._note_setting(target.id, node.value, target, is_setting=is_known and "_" in target.id)
 
     visit_AnnAssign = visit_Assign  # noqa: N815 - the name that ast.NodeVisitor looks for
 

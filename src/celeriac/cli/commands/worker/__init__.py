@@ -234,8 +234,11 @@ def _load_app(pool: object, invocation: Invocation) -> Celeriac:
     the app has not been imported, and only if the default pool runs its tasks in the main process.
     """
     may_launch = pool and not is_app_imported(invocation)
-    if may_launch and (names := parse_pool_names(str(pool)))[0] in MAIN_POOLS:
-        fork_launcher(next((name for name in names if name in GREEN_POOLS), None))
+    if may_launch:
+        names = parse_pool_names(str(pool))
+        if names[0] in MAIN_POOLS:
+            green_pool = next((name for name in names if name in GREEN_POOLS), None)
+            fork_launcher(green_pool)
     return load_app(invocation)
 
 
