@@ -136,6 +136,7 @@ def _body(task: Any) -> Callable[..., Any]:
 
     own = signature_of(task.func).parameters.values()
     bound = Parameter("__task", Parameter.POSITIONAL_ONLY)
+    # Callers do not pass the context, so its parameter, which is the first, is left out.
     parameters = [one.replace(annotation=Parameter.empty) for one in own][int(task.takes_context) :]
     vars(run)["__signature__"] = Signature([bound, *parameters])
     return run
@@ -157,11 +158,9 @@ def _run(self: Task[Any, Any], /, *args: Any, **kwargs: Any) -> Any:
     fields |= {"started_at": now, "last_attempted_at": now, "worker_ids": [request.hostname]}
 
     try:
-        if (
-            self.app._celeriac.result_consumer.keeps_keys()
-            and (old := _load(self.app, request.id))
-            and old["worker_ids"]
-        ):
+        # `worker_ids` has one entry for each attempt. A later attempt extends the list, and keeps the first start time.
+        old = _load(self.app, request.id) if self.app._celeriac.result_consumer.keeps_keys() else None
+        if old and old["worker_ids"]:
             fields |= {"started_at": old["started_at"], "worker_ids": [*old["worker_ids"], request.hostname]}
         _save(self.app, request.id, fields)
     except BackendError as exc:
@@ -186,6 +185,7 @@ def _run(self: Task[Any, Any], /, *args: Any, **kwargs: Any) -> Any:
 
 
 def _save(app: AppLike, task_id: str, fields: Mapping[str, Any]) -> None:
+    """Store the fields of a `TaskResult`, if the backend stores keys. A delay is added to their lifetime."""
     if app._celeriac.result_consumer.keeps_keys():
         ttl_s = app.conf.seconds("result_expires")
         delay_s = max((fields["run_after"] or 0) - timezone.now().timestamp(), 0)

@@ -61,8 +61,11 @@ def _check_round_trips(app: Celeriac, tasks: Mapping[str, Any], source: Source) 
     for name, place in places.items():
         if fault := _round_trip(app, name, _BODY, accepted_content(conf)):
             yield Finding("error", "serializer", f"a task that is sent with {name!r} cannot run: {fault}", place)
+
     formats = result_formats(conf)
-    if backend_url(conf) != "disabled" and (fault := _round_trip(app, formats.written, _RECORD, formats.accepted)):
+    if backend_url(conf) == "disabled":
+        return
+    if fault := _round_trip(app, formats.written, _RECORD, formats.accepted):
         text = f"a result that is stored with {formats.written!r} cannot be read: {fault}"
         yield Finding("error", "serializer", text, source.place_of("result_serializer"))
 
@@ -86,7 +89,11 @@ def _plain(value: Any) -> Any:
 
 
 def _check_kombu_registry(has_shim: bool) -> Iterator[Finding]:
-    """Name the registrations with kombu that have no effect, or that replace a built-in decoder."""
+    """Name the registrations with kombu that have no effect, or that replace a built-in decoder.
+
+    kombu selects a decoder by content type, and keeps only the last one that was registered for a type. One of kombu's
+    own names is therefore skipped unless the program has registered it again, with a decoder that is still in use.
+    """
     registry = getattr(sys.modules.get("kombu.serialization"), "registry", None)
     if registry is None:
         return
