@@ -153,8 +153,9 @@ def open_backend_class(
         return _new_backend(_load(aliases.get(named[0], named[0]), url, BackendMisconfigured), url, options, app)
 
     scheme = _scheme(url, BackendMisconfigured)
+    # Our adapters come before the backends that are written for Celery, except for "django-cache". The package
+    # django-celery-results has its own format for that name, which Celery's processes may still be reading.
     path = (
-        # django-celery-results has its own format for this name, which Celery's processes may still be reading.
         (_find((), CELERY_BACKEND_GROUP, url, BackendMisconfigured) if scheme == "django-cache" else None)
         or _find(BACKENDS, BACKEND_GROUP, url, BackendMisconfigured)
         or _find((), CELERY_BACKEND_GROUP, url, BackendMisconfigured)
@@ -307,6 +308,8 @@ def can_keep_results(url: str) -> bool:
 
 def may_keep_failures(url: str, state_url: Any) -> bool:
     """Return False for a broker of ours that lacks `Broker.failures` with this state store, without loading a driver."""
+    # These stores keep failures, as brokers and as state stores. Any other built-in broker needs one of them as its
+    # state store, except that the remote ones never keep failures. Of a broker that is not built in, nothing is known.
     stores = ("redis.", "sql.", "sqlite.")
     row = broker_row(url)
     if not row.name or row.path.startswith(("memory.", *stores)):

@@ -90,10 +90,13 @@ class _ParkedScan(NamedTuple):
     """The outcome of the last scan of the parked queue."""
 
     letters: int
+    """The number of messages that the scan left in the queue."""
     tasks: frozenset[str]
+    """The names of the tasks whose messages it revived."""
     until: float
     """The monotonic time before which an identical scan is skipped."""
     pause_until: float
+    """The monotonic time before which every scan is skipped."""
 
 
 _NEVER_SCANNED = _ParkedScan(0, frozenset(), 0.0, 0.0)
@@ -211,6 +214,7 @@ class AmqpAdmin(BrokerAdmin):
             return []
 
         server_name = None if queue is None else self._server_name(queue)
+        # A heap of the `limit` newest letters. The serial number breaks ties, so that letters are never compared.
         newest: list[tuple[float, int, DeadLetter]] = []
         numbers = itertools.count()
 
@@ -265,7 +269,10 @@ class AmqpAdmin(BrokerAdmin):
     def revive(
         self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = (), until_at: float | None = None
     ) -> int:
-        """Return failures and dead letters to their queues with their crash counts reset, and return their number."""
+        """Return failures and dead letters to their queues with their crash counts reset, and return their number.
+
+        The failures in the state store come first. Only the ids that remain are searched for in the server's queues.
+        """
         count = 0
         if self._broker.failures is not None:
             count, ids = self._broker.failures.revive(ids, until_at)
@@ -383,7 +390,7 @@ class AmqpAdmin(BrokerAdmin):
             if not letter.is_unrouted:
                 return letter.message.task in tasks
             if letter.queue not in exists:
-                exists[letter.queue] = False
+                exists[letter.queue] = False  # stands if the user may not count the queue
                 with self._denials.skipping(letter.queue):
                     exists[letter.queue] = bool(self._browser.counts([letter.queue]))
             return exists[letter.queue]

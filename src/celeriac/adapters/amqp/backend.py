@@ -65,7 +65,9 @@ class _Operation:
         self._awaited = PendingReply()
         self._fence_id = uuid.uuid4().hex
         self._last_tag = 0
+        """The delivery tag of this operation's own fence, or 0 until it arrives. Later deliveries are ignored."""
         self._fence_tags: list[int] = []
+        """The delivery tags of all fences that have arrived, including those of other operations."""
         self._values: list[_Value] = []
         self._is_deleted = False
         self.channel = connection.open_channel(self._on_event)
@@ -110,7 +112,11 @@ class _Operation:
         return parse_counts(self.channel.call(frames, spec.Queue.DeclareOk))
 
     def lock(self) -> Stored | None:
-        """Lock the queue and return its value. A fence, which is an empty message, marks the end of the queue."""
+        """Lock the queue and return its value. Raises `_Busy`.
+
+        A consumer is not told when it has received everything. This therefore publishes a *fence*, an empty message
+        that marks the end of the queue. The value is the last message that arrives before the fence.
+        """
         try:
             consume = methods.basic_consume(self.channel.number, self._queue, "lock", exclusive=True)
             self.channel.call(consume, spec.Basic.ConsumeOk)
@@ -194,7 +200,9 @@ class AmqpBackend(AtomicKeyValueBackend):
     def _on_queue(self, key: str, wanted: Mapping[str, Any] | None, act: Callable[[_Operation, int], _T]) -> _T | None:
         """Call `act` with the number of messages when the queue is not locked. Return None if there is no queue.
 
-        A missing queue is created with the arguments `wanted`, unless they are None.
+        A missing queue is created with the arguments `wanted`, unless they are None. An existing queue may have been
+        created with another lifetime, and the server then refuses `wanted`. In that case the next turn only reads the
+        counts, and if the queue has vanished by then, the turn after that declares it with `wanted` again.
         """
         arguments = wanted
         backoff = Backoff(0.002, 0.05)

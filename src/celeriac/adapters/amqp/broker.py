@@ -165,6 +165,7 @@ class AmqpBroker(Broker):
         self.delayed_ids = DelayedIds(self._store)
         self.refused = RefusedTasks(self._store, self.publish_topology)
         self._known: dict[str, None] = {}
+        """The queues that this object has published to or has stopped consuming, as an ordered set."""
         self._is_open = False
 
         self.topology = self.consume_topology
@@ -353,6 +354,7 @@ class AmqpBroker(Broker):
             found = [self._table.find(receipt) for receipt, _ in follow_ups]
         first_attempts = (held is None or not held.has_tried_follow_ups for held in found)
         is_shared = self._deduplicator.can_claim and all(first_attempts)
+        # Each element is one publish: of the follow-ups of all deliveries, or of those of a single one.
         publishes = [follow_ups] if is_shared else [[one] for one in follow_ups]
 
         for some in publishes:
@@ -361,6 +363,7 @@ class AmqpBroker(Broker):
                 for receipt, messages in some:
                     held = self._table.find(receipt)
                     if held is None:
+                        # The receipt is stale, so its follow-ups are dropped.
                         messages.clear()
                     else:
                         parents.append((held, messages))
@@ -415,7 +418,8 @@ class AmqpBroker(Broker):
                         one.consumer.feed.ready.appendleft(one)
                 raise
 
-        # Keywords, and the constructor of a named tuple, take several times as long.
+        # This runs for each task. The arguments are positional and `Receipt` is built as a plain tuple would be,
+        # because keywords, and the constructor of a named tuple, take several times as long.
         new_tuple = tuple.__new__
         stored_at = None
         is_cancelled = False

@@ -41,8 +41,11 @@ from celeriac.adapters.base.errors import StoreUnavailable
 _BATCH = 256
 """The number of messages requested in one write."""
 _COPY_BATCH = 16
-"""A channel withholds acknowledgements while a quorum queue has 32 to process, and drops them when it closes. The confirm
-of each batch of copies shows that the queue has caught up.
+"""How many messages are replaced by copies at a time.
+
+The server's channel withholds further acknowledgements while a quorum queue has 32 to process, and drops the withheld
+ones when it closes. A batch is therefore smaller than that, and the confirm of its copies shows that the queue has
+caught up with the acknowledgements before it.
 """
 _VISIT_S = 60.0
 """The time limit of one visit's reads, enough for about a million messages of a classic queue."""
@@ -65,7 +68,7 @@ class _Reader:
         self.channel = channel
         self.queue = queue
         self.unacked: dict[int, GetOk] = {}
-        """By delivery tag."""
+        """The messages that were fetched and not removed, by delivery tag."""
 
     def fetch(self, limit: int) -> list[GetOk]:
         """Fetch up to `limit` messages without acknowledging them."""
@@ -122,6 +125,7 @@ class QueueBrowser:
         with self._count_lock:
             wanted = list(dict.fromkeys(names))
             found: dict[str, AmqpQueueCounts] = {}
+            # The queues that existed last time are counted in one round trip. A refusal does not count any of them.
             known = [name for name in wanted if name in self._existing]
             try:
                 found = self._count(known)
@@ -227,11 +231,16 @@ class QueueBrowser:
 
     @contextmanager
     def _reading(self, queue: str, make_copy: _MakeCopy | None) -> Iterator[_Reader]:
-        """Yield a reader, and put back what it holds in the end: as copies, given `make_copy`. Needs `_browse_lock`."""
+        """Yield a reader, and put back the messages that it still holds in the end. The caller holds `_browse_lock`.
+
+        Without `make_copy`, the server requeues them. With it, they are replaced by copies at the end of the queue, and
+        only those that cannot be copied are requeued.
+        """
         with closing(self._connection.open_channel()) as channel:
             reader = _Reader(channel, queue)
             with nullcontext() if make_copy is None else self._copying_back(reader, make_copy):
                 yield reader
+            # With `multiple`, the tag 0 stands for every unacknowledged message of the channel.
             channel.send(methods.basic_nack(channel.number, 0, multiple=True))
             channel.sync()
 
@@ -240,8 +249,10 @@ class QueueBrowser:
         """Enclose reads, and replace the messages by copies, also after an error. Those that cannot be copied stay held."""
         if self._is_exiting:
             raise StoreUnavailable(f"queue {reader.queue} is not read, because the program is exiting")
-        # During an alarm, or without the permission to publish, nothing may be read.
+        # During an alarm, or without the permission to publish, no copy could be stored. The probe raises in both
+        # cases, before anything is read.
         self._publisher.probe()
+        # `finalize` also runs when the interpreter exits, which would otherwise end a daemon thread in mid-read.
         exit_hook = weakref.finalize(self, self._finish_before_exit, os.getpid())
         try:
             yield
@@ -299,7 +310,11 @@ class QueueBrowser:
 
     @contextmanager
     def _browse_exclusively(self, queue_name: str) -> Iterator[None]:
-        """Lock out other browsers by declaring an exclusive queue."""
+        """Lock out other browsers by declaring an exclusive queue.
+
+        The caller goes on without the lock if the server has no room for that queue, or if another browser still has
+        it after `_LOCK_S`.
+        """
         digest = sha256(queue_name.encode()).hexdigest()[:_DIGEST_CHARS]
         lock = LOCK_PREFIX + digest
         until = time.monotonic() + _LOCK_S

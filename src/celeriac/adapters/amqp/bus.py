@@ -149,7 +149,11 @@ class SubscriptionPlan:
         self._name, self._parts = _queue_name(first, topics[0] if topics else "", names, is_for_events)
 
     def queue(self, random: str, is_taken: bool) -> str:
-        """Return the queue name that Celery expects, or one containing `random` if there is none or it is taken."""
+        """Return the name of the subscriber's queue.
+
+        That is the fixed name that Celery expects, if there is one and no other connection has taken it. Otherwise the
+        name is made unique, as in ``celeryev.<unique id>``.
+        """
         return self._name if self._name and not is_taken else random.join(self._parts)
 
     def topic_of(self, exchange: str, routing_key: str) -> str | None:
@@ -291,6 +295,7 @@ class AmqpBus(Bus):
         except ChannelRefused as exc:
             if exc.code != NOT_FOUND or exchange not in self._undeclarable:
                 raise
+            # The exchange is missing because its declaration was refused. The next publish tries to declare it again.
             self._undeclarable.discard(exchange)
             raise QueueDenied(f"the user lacks the permission configure on the exchange {exchange}: {exc}") from exc
 
@@ -307,7 +312,9 @@ class AmqpBus(Bus):
                 maybe_done=False,
             )
 
-        while True:  # at most twice: a refused exchange is then marked undeclarable
+        # This loops at most twice. A refused declaration closes the channel and marks the exchange as undeclarable, so
+        # the second turn only opens another channel.
+        while True:
             channel = self._channel
             if channel is None or not channel.is_open:
                 channel = connection.open_channel(timeout_s=_SEND_TIMEOUT_S)
@@ -404,11 +411,25 @@ class _BusSubscription:
         """Resolved to wake the waiting receiver."""
         self._error: AmqpError | None = None
         self._attempt = 0
+        """The number of the latest attempt of `begin`. Events from the channels of earlier attempts are ignored."""
         self._is_closed = False
         self._receiving = threading.Lock()
 
     def begin(self, undeclarable: set[str]) -> None:
-        """Start consuming, and add exchanges that cannot be declared to `undeclarable`. Raises a store error."""
+        """Declare the exchanges and the queue, bind them, and start consuming. Raises a store error.
+
+        Three refusals have a remedy, and any other is raised:
+
+        - Another connection owns the queue with the fixed name. The next attempt uses a unique name.
+        - An exchange exists with other properties, or the user may not declare it. The exchanges of this subscription
+          are added to `undeclarable`, and the next attempt binds to them without declaring them.
+        - An attempt after such a denial finds that the exchange does not exist. The missing permission is the cause, so
+          the earlier denial is raised.
+
+        Args:
+            undeclarable: The names of the exchanges that are used without a declaration. The bus shares this set with
+                all its subscriptions.
+        """
         is_taken = False
         denied: QueueDenied | None = None
 

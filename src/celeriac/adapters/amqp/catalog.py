@@ -61,6 +61,8 @@ class QueueCatalog:
     def find(self, queues: Sequence[str], confirm_s: float | None = None) -> set[str]:
         """Return those of `queues` that have an entry. After an error, close the connection."""
         token = secrets.token_hex(8)
+        # `for_found` receives a lookup only if its key has an entry. `for_all` receives every lookup of this call,
+        # because the header BCC adds its name as a second routing key.
         for_found = f"{_FOUND}.{token}"
         for_all = f"{_CATALOG}.{token}"
         private = (for_found, for_all)
@@ -82,7 +84,7 @@ class QueueCatalog:
                 found.update(_drain(channel, private)[for_found])
             channel.calls([(methods.queue_delete(channel.number, name), spec.Queue.DeleteOk) for name in private])
 
-        # The messages of other workers arrive too.
+        # `_FOUND` is a fanout exchange, so the successful lookups of other workers have arrived too.
         return found.intersection(queues)
 
     def remove(self, queue: str) -> None:

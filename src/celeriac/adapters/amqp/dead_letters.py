@@ -152,6 +152,8 @@ def moved_copy(header: bytes, body: bytes, queue_name: str) -> Outgoing:
     _, sent = decode_properties(header)
     table = sent.table()
     table.pop(DELIVERY_COUNT, None)
+    # The server starts `expiration` anew for each copy, so a header keeps the absolute time. A dead letter from another
+    # program lacks that header, and gets it when it is first moved.
     expires_at = None
     if sent.expiration.isdecimal():
         if not isinstance(table.get(_EXPIRES_AT), float):
@@ -196,7 +198,8 @@ def parse_dead_letter(header: bytes, body: bytes, queue_name: str) -> StoredDead
     except ProtocolError:
         table = {}
 
-    # A worker's copy does not have the headers of a delay.
+    # A copy that a worker has parked does not have the headers of a delay. A parked message that has them was therefore
+    # put there by the server, when it became due and its task queue was missing.
     delayed_for = _text(table.get(delays.QUEUE_HEADER)) if queue_name == PARKED else ""
     queue = delayed_for or _text(table.get(_QUEUE)) or _death_queue(table) or queue_name.removesuffix(_SUFFIX)
     arrival = decode_message(header, body, queue)
@@ -340,7 +343,8 @@ class DeadLetterQueues:
         if queue_name == PARKED:
             self._declarer.declare_each(delays.unrouted_declarations(PARKED))
         elif queue_name not in self._listed or not self._declarer.counts([queue_name])[0].messages:
-            # Only if the entry may be missing, because a cluster with a silent node adds no binding.
+            # An entry is a binding, and a cluster cannot add one while a node is silent. The entry is therefore added
+            # only if it may be missing: this object has not added it yet, or the queue is empty and so may be new.
             catalog.add_entry(self._declarer, queue_name)
             self._listed.add(queue_name)
 

@@ -182,6 +182,7 @@ SCRATCH_PREFIX = "celeriac.scratch."
 _SCRATCH = {_TYPE: "quorum", "x-expires": 60_000, "x-quorum-initial-group-size": 1}
 """A single replica, because deleting a queue takes five seconds while one of its replicas is down."""
 _REPLY_QUEUES = 3
+"""The room that an optional queue must leave under a limit on queues, for the replies of clients."""
 _PRIVATE = {_TYPE: "classic", "x-expires": 60_000}
 _PERSIST_DELAY_S = 1.2
 """The time within which the server persists a new quorum queue unprompted. Measured as 1.0 s on 3.10 and 4.2."""
@@ -234,7 +235,10 @@ class Declarer:
         self._learned: dict[str, DeclareQueue] = {}
         """The declarations that `is_classic` has found to match their queues."""
         self._retired: dict[str, str] = {}
-        """The error of each declaration that made the server close the connection. It is never sent again."""
+        """The error of each declaration that made the server close the connection, by the `repr` of the declaration.
+
+        Such a declaration is never sent again; `declare_all` raises the recorded error instead.
+        """
 
     def declare_all(self, declarations: Sequence[Declaration]) -> None:
         """Send all declarations in one write. Raises the server's first refusal; later declarations are then skipped."""
@@ -245,7 +249,7 @@ class Declarer:
                 channel.calls([declaration.frames(channel.number) for declaration in declarations])
             except FeatureRetired as exc:
                 error = str(exc)
-                if len(declarations) == 1:
+                if len(declarations) == 1:  # of several, any may have been the cause
                     self._retired[repr(declarations[0])] = error
         if error:
             raise ChannelRefused(error, PRECONDITION_FAILED, "")
@@ -283,8 +287,9 @@ class Declarer:
             time.sleep(max(0.0, persisted_at - time.monotonic()))
 
     def flush_if_new(self, quorums: Sequence[str]) -> None:
-        """Call `flush` unless all these queues are in use. The server does not report whether a declaration created a
-        queue.
+        """Call `flush` if one of these quorum queues may have just been created.
+
+        The server does not report whether a declaration created a queue, so any without messages and consumers counts.
         """
         if not self._is_restricted and any(not (found.messages or found.consumers) for found in self.counts(quorums)):
             self.flush()
@@ -323,7 +328,10 @@ class Declarer:
     def is_classic(self, name: str) -> bool:
         """Return whether an existing queue is certainly a classic one. Raises StoreUnavailable.
 
-        The server shows a queue's arguments only in its refusals of other ones, and to a user who may declare it.
+        AMQP has no request for the arguments of a queue. They show only when the server refuses a declaration that
+        differs, and names one difference. So this declares the queue as a classic one, and corrects the declaration
+        after each refusal until it is accepted. If the user may not declare the queue, or a refusal does not help, the
+        type stays unknown and the result is False.
         """
         has_default_type = server_version(self._connection.server) >= _DEFAULT_TYPE_VERSION
         guess = DeclareQueue(name, arguments={_TYPE: "classic"} if has_default_type else {})
@@ -409,8 +417,9 @@ class Declarer:
     def _with_types(self, found: Sequence[DeclareQueue]) -> list[DeclareQueue]:
         """Add the actual type to declarations that have none.
 
-        The server may have applied the virtual host's default type, and accepts an untyped declaration as equivalent to
-        it.
+        The server may have given such a queue the virtual host's default type, and still accepts the untyped
+        declaration. So the queues are declared again as classic ones. If the server accepts that, they are classic,
+        which is what an untyped declaration means to the caller. Otherwise its refusals name the actual types.
         """
         untyped = [
             declaration for declaration in found if _TYPE not in declaration.arguments and not declaration.passive
@@ -426,7 +435,11 @@ class Declarer:
         return list(found)
 
     def _declare_or_adopt(self, wanted: DeclareQueue) -> DeclareQueue:
-        """Declare one queue and return its actual declaration, which differs if it already existed. Raises as `declare_queues`."""
+        """Declare one queue and return its actual declaration, which may differ if the queue already existed.
+
+        The server refuses a declaration that differs from the existing queue, and names one difference. Each turn of
+        the loop corrects that one, until the declaration is accepted. Raises as `declare_queues`.
+        """
         declaration = wanted
         for _ in range(_DIFFERENCES_MAX):
             try:
@@ -447,6 +460,8 @@ class Declarer:
                     raise
                 learned = correct_declaration(declaration, refused.reason)
                 if learned is None or learned == declaration:
+                    # The refusal names nothing to correct. An existing queue is used anyway, but a missing one cannot
+                    # be created.
                     if self.is_missing(declaration.name):
                         raise
                     break
@@ -492,6 +507,7 @@ def correct_declaration(declaration: DeclareQueue, reason: str) -> DeclareQueue 
         return declaration._replace(**{name: flag})
 
     arguments = dict(declaration.arguments)
+    # The text ends in "but current is none", "... is the value '10' of type 'signedint'" or "... is '10'".
     if match["none"]:
         arguments.pop(name, None)
     else:

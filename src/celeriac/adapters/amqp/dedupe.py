@@ -130,7 +130,12 @@ def is_superseded(copy: CopyId, taken: CopyId) -> bool:
 
 
 def judge_claim(recorded: CopyClaim | None, request: ClaimRequest) -> ClaimResult:
-    """Decide a claim, given the record in the store."""
+    """Decide a claim, given the record in the store.
+
+    The first claim on a message succeeds, and a superseded copy leaves the record as it is. Any other copy takes the
+    record over. It is a possible repeat if the record is in doubt, or if this very copy was claimed before and this
+    process has not requeued it since.
+    """
     copy = request.copy
     if recorded is None:
         return ClaimResult(CopyClaim(copy, request.is_suspect))
@@ -220,10 +225,13 @@ def follow_copies(parent: Message, copy: CopyId, lineage: str, messages: Sequenc
     if len(messages) == 1 and _is_retry(messages[0], parent):
         return [CopyId(first_lineage + _RETRY_SUFFIX, nonce=_nonce()).text()]
 
+    # A root such as ``3f9c0a1b5d7e2c48f0`` is a lineage, "f", and the position among the follow-ups with that task id.
     ordinals: defaultdict[str, count[int]] = defaultdict(count)
     copies = []
     for message in messages:
-        # The call itself may go on differently after each try, as a durable task does.
+        # The call itself may go on differently after each try, as a durable task does, so a message with its id gets
+        # the lineage of this try. Other calls get that of the first try, so that they run once whichever try sends
+        # them.
         origin = lineage if message.id == parent.id else first_lineage
         copies.append(CopyId(f"{origin}f{next(ordinals[message.id])}", nonce=_nonce()).text())
     return copies
@@ -277,7 +285,8 @@ class Deduplicator:
         store = self._store
         assert store is not None
         keys = [store.key("copies", claim_name(request)) for request in requests]
-        # The common case: no claim is recorded.
+        # Usually no claim is recorded, so all are judged as first claims and added in one batch. Only those whose key
+        # exists are read and judged again.
         results = [judge_claim(None, request) for request in requests]
         entries = [(key, result.claim.value()) for key, result in zip(keys, results, strict=True)]
         added = store.add_many(entries, _KEEP_S)
@@ -301,6 +310,7 @@ def _claim_again(kv: AtomicKvStore, key: str, request: ClaimRequest) -> ClaimRes
         (value,) = kv.get_many([key])
         recorded = None if value is None else _parse_claim(value)
         result = judge_claim(recorded, request)
+        # A result that names another copy says that this one is superseded, and then there is nothing to write.
         if result.claim.copy != request.copy or kv.compare_and_set(key, value, result.claim.value(), _KEEP_S):
             return result
     raise StoreUnavailable(f"other processes keep claiming the same message ({key[-80:]}); the claim will be retried")

@@ -49,6 +49,7 @@ class RefusedTasks:
         self._store = store if store is not None and store.has_sorted else None
         self._topology = topology
         self._resumes_at = 0.0
+        """The monotonic time before which `add` records nothing, because the store has failed."""
 
     def is_recorded(self, queue: str) -> bool:
         """Return whether the delayed tasks of a queue are recorded."""
@@ -152,7 +153,8 @@ class RefusalWatch:
             return
         self._check_at = now + _CHECK_EACH_S
 
-        # Twice in a row, because another worker may have just emptied the queue, and not have recorded that yet.
+        # A warning needs two checks in a row that find the queue empty with overdue tasks. At the first, another worker
+        # may have just taken those tasks, and not have recorded their arrival yet.
         counts = {queue: count for queue in queues if (count := self._count_beside_empty(queue))}
         for queue in self._suspected.intersection(counts):
             if now >= self._warn_at.get(queue, 0.0):

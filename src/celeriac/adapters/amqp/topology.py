@@ -80,6 +80,7 @@ class _DeclarationCache:
         self.delayed: dict[str, float] = {}
         """Queues bound to the delay exchange, with the monotonic time until which the binding is trusted."""
         self.consumed: set[str] = set()
+        """Consumed queues that have got the bindings which Celery's clients need for delays."""
         self.exchanges: set[str] = set()
         self.receivers: dict[tuple[str, str], KnownQueue | None] = {}
         """The results of `AmqpTopology._declare_receivers`, by its arguments."""
@@ -288,9 +289,10 @@ class AmqpTopology(Topology):
         return has_levels and time.monotonic() < cache.delayed.get(known.name, 0.0)
 
     def _try_binding_to_delays(self, known: KnownQueue, delay_s: float) -> bool:
-        """Return whether the delay queues lead to a queue, after at most one timeout.
+        """Bind a queue to the delay queues if necessary, and return whether that succeeded within one timeout.
 
-        A busy server, or a cluster with a silent node, needs much longer for new quorum queues. It goes on with them.
+        A busy server, or a cluster with a silent node, needs much longer to create quorum queues. The server goes on
+        creating them after the timeout, and sends do without them for `_SLOW_S`.
         """
         if self._is_bound_to_delays(known, delay_s):
             return True
@@ -313,13 +315,15 @@ class AmqpTopology(Topology):
         """Declare the delay queues that `delay_s` needs, and lead them to a queue. Raises DelaysRefused."""
         kind = self.entities.delay_kind
         for levels in delays.TIERS:
+            # Declare each tier that is not declared yet and that this delay reaches.
             if self._current_cache().delay_levels <= levels.start <= delays.first_level(delay_s):
                 with self._remembering_refusal(known, delays.QUEUES[levels.start]):
                     self._declare_delay_queues(delays.tier_declarations(levels, kind), kind)
                 self._writable_cache().delay_levels = levels.stop
         with self._remembering_refusal(known, delays.DELIVERY):
             self._declarer.declare_all([delays.delivery_binding(known.name)])
-            # A killed server may forget its last binding. Messages arrive without that of the due queue.
+            # A killed server may forget the last binding that it confirmed. The due queue's binding therefore comes
+            # last: without it, messages still reach the task queue, through the alternate exchange.
             self._declare_delay_queues(delays.due_declarations(known), "quorum")
         self._writable_cache().delayed[known.name] = time.monotonic() + _BOUND_S
 
@@ -344,6 +348,8 @@ class AmqpTopology(Topology):
     def _declare_delay_queues(self, declarations: Sequence[Declaration], kind: str) -> None:
         """Declare delay queues of type `kind` in one write. Existing queues of another type are used as they are."""
         queues = queue_names(declarations)
+        # The queues are created in order, so the last shows whether the group is complete, and the first whether it
+        # was begun.
         are_new = self._declarer.is_missing(queues[-1])
         if are_new and self._declarer.is_missing(queues[0]):
             self._declarer.check_room(len(queues) + _SPARE_QUEUES)
@@ -353,7 +359,8 @@ class AmqpTopology(Topology):
         except (ChannelRefused, StoreMisconfigured) as exc:
             if is_not_permitted(exc) and are_new:
                 raise
-            # The last one is a binding. It needs the permission to write, as each delayed send does.
+            # A user who may not declare the queues can still use existing ones, but needs the permission to write for
+            # each delayed send. The last declaration is a binding, which needs that too, so it serves as the check.
             if is_not_permitted(exc):
                 self._declarer.declare_all(declarations[-1:])
             self._declarer.declare_each(declarations)

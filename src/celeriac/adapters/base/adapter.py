@@ -33,7 +33,9 @@ class BaseAdapter(StoreAdapter):
         self.timeout_s = parse_seconds_option(options, ("connect_timeout_s",), DEFAULT_CONNECT_TIMEOUT_S)
         """The limit for connecting, and a suitable limit for one request."""
         self._is_open = False
+        """Whether `open` has succeeded, and `close` was not called since. A forked child inherits this."""
         self._is_connected = False
+        """Whether this process has connected. It is reset by a fork, so that the child connects at its first call."""
         self._opening = threading.RLock()
         _instances.add(self)
 

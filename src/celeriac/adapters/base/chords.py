@@ -101,7 +101,8 @@ def held_ttl_s(keep_s: float) -> float:
 def next_offsets(part: HeaderResult, entries: Iterable[bytes], last_offset: int) -> tuple[int, int]:
     """Return the offset of a new hold in the log, and the offset up to which older entries are displaced."""
     limits = part.limits or FailureLimits()
-    # With this minimum size, the limit on bytes also enforces the one on the count.
+    # A hold counts as at least `bytes_max / count_max` bytes, rounded up. At most `count_max` holds then fit into
+    # `bytes_max`, so the limit on bytes also enforces the one on the count.
     offset = last_offset + max(sum(map(len, entries)), -(-limits.bytes_max // limits.count_max))
     return offset, max(0, offset - limits.bytes_max)
 

@@ -126,6 +126,7 @@ class BaseFailureStore(FailureStore):
         limit = min(limit, PAGE_MAX)
         if limit <= 0 or low > high:
             return FailurePage()
+        # One more than the limit shows whether another page follows. Its cursor is the last position on this one.
         found = self._between(group, low, high, limit + 1, oldest_first)
         letters = tuple(letter for _, letter in found[:limit] if letter is not None)
         return FailurePage(letters, found[limit - 1][0] if len(found) > limit else None)

@@ -180,7 +180,11 @@ class BrokerIdentity:
         self._is_unrecorded = False
 
     def pin(self) -> None:
-        """Record the identity of a broker that is the state store, which `name` leaves out so that reading never writes."""
+        """Record the identity of a broker that is the state store itself.
+
+        `name` does not record the identity of such a broker, so that a process that only reads never writes to the
+        store.
+        """
         if self.is_own_store and not self.namespace and not self._read_addresses([_OWN_STORE]):
             with _unless_read_only():
                 self._agree(_OWN_STORE, self.name())
@@ -196,9 +200,9 @@ class BrokerIdentity:
         marked = self._with_marker(markers, record)
         if record.marker:
             log.warning(_MARKER_LOST, self.address, record.identity, extra={"action": "broker_identity"})
-        with (
-            _unless_read_only()
-        ):  # it becomes the first, and so wins at a new address if the broker has further markers
+        # The record moves to the front of the registry. If the broker has further markers, a process with a new address
+        # takes the first record whose marker it finds, which is then this one.
+        with _unless_read_only():
             self._registry.update(lambda records: _with_record(records, marked))
         return True
 
@@ -214,6 +218,8 @@ class BrokerIdentity:
             is_own_store = self.is_own_store or self._is_in_store(found)
             addresses = [_OWN_STORE, self.address] if is_own_store else [self.address]
 
+            # The broker's identity so far is that of its address, or else that of its record in the registry. A broker
+            # with neither has none of its own.
             former = self._read_addresses(addresses) or (found.identity if _find(records, found.identity) else identity)
             if former != identity and not replaces:
                 return False
@@ -246,12 +252,17 @@ class BrokerIdentity:
         return proposal if is_first else self._read_addresses([address]) or proposal
 
     def _register(self) -> str:
-        """Find the identity for an address that the store does not know, and record it."""
+        """Find the identity for an address that the store does not know, and record it.
+
+        The broker is recognized inside the update of the registry, so that this is repeated if another process changes
+        the registry meanwhile. A process that may not write uses the identity that it has found without recording it.
+        """
         identity = ""
 
         def add_broker(records: list[BrokerRecord]) -> list[BrokerRecord]:
             nonlocal identity
             record = self._recognize(broker, records)
+            # A new broker whose marker shows up among the store's keys is the store itself, and gets no record.
             if _find(records, record.identity) is None and self._is_in_store(record):
                 identity = self._read_addresses([_OWN_STORE]) or _OWN_STORE
                 return records
@@ -276,7 +287,16 @@ class BrokerIdentity:
             return bool(record.marker and kv.get_many([marker_key(record.marker)])[0])
 
     def _recognize(self, broker: Broker, records: Sequence[BrokerRecord]) -> BrokerRecord:
-        """Return the record of the broker, which may be new, without regard to its address. Add a marker if it has none."""
+        """Return the record of the broker, which may be new, whatever its address. Add a marker if it has none.
+
+        A *namesake* is a record with the name that the broker's server reports. The cases, in order:
+
+        - The broker has the marker of a record. That is its record, whatever the names say.
+        - The namesake has a marker, which the broker lacks. So this is another broker, and it gets a new identity.
+        - Otherwise it is the namesake, or a new broker whose identity is its name.
+
+        If the broker cannot have markers, or this user may not use them, the name alone decides.
+        """
         name = broker.default_identity()
         namesake = next((record for record in records if name in record.names), None)
         record = namesake or BrokerRecord(name, (name,))

@@ -135,9 +135,11 @@ class KeyValueBackend(BaseAdapter, Backend):
 
     def cleanup(self) -> None:
         """Delete expired values, unless the store does that itself. ``celery.backend_cleanup`` calls this."""
+        # An adapter need not override `_keys` if its store deletes expired values itself.
         if type(self)._keys is KeyValueBackend._keys:
             return
         with self._calling():
+            # "celer" is the common start of the keys "celery-..." and "celeriac-kv-...".
             for key in self._keys(f"{self.prefix}celer"):
                 name = key.removeprefix(self.prefix)
                 stored = self._get(key) if name.startswith((TASK_KEY, SAVED_GROUP, KV_PREFIX)) else None
@@ -190,6 +192,11 @@ class AtomicKeyValueBackend(KeyValueBackend, StateBackend):
     def _update(
         self, key: str, change: Callable[[Stored | None], tuple[bytes, float | None] | None], probably_absent: bool
     ) -> bool:
+        """Update a key with a conditional write, and repeat that while other writers get in between.
+
+        With `probably_absent`, the first attempt saves the read and assumes that the key does not exist. If that is
+        wrong, its write fails, and the second attempt follows without a pause.
+        """
         with self._calling():
             for attempt in range(_SWAPS_MAX):
                 old = None if probably_absent and not attempt else self._get(key)
@@ -268,7 +275,8 @@ class AtomicExpiringKvStore(ExpiringKvStore, AtomicKvStore):
         def swap(stored: Stored | None) -> tuple[bytes, float | None] | None:
             if _live_value(stored) != old:
                 return None
-            # Few stores have a conditional delete, so an expired value takes its place.
+            # Few stores have a conditional delete. The key is instead set to an empty value with the expiry time 0,
+            # which reads as missing, and which the store has to keep for only a second.
             return (b"0 ", 1.0) if new is None else self._wrap(key, new, ttl_s)
 
         return self._backend._update(self._stored_key(key), swap, probably_absent=old is None)

@@ -35,11 +35,15 @@ _POLL_KEYS = 16
 
 class _Chord(msgspec.Struct, frozen=True, array_like=True):
     size: int | None = None
+    """The number of header tasks without those in `added`, or None until it is registered."""
     saved: bytes = b""
+    """The encoded result structure of the header, as in `ChordHeader.saved`."""
     until: float = 0.0
     """The expiry in POSIX seconds, which may be infinite. 0 for a chord that is not stored."""
     added: tuple[str, ...] = ()
+    """The ids of the tasks that were added to the header while it ran."""
     completed_by: str = ""
+    """The id of the task that has completed the chord, which never changes afterwards."""
     has_early_results: bool = False
     """Whether a result came before the size. The task in the last slot may then have ended without completing it."""
 
@@ -150,7 +154,12 @@ class CountedChords(ChordStore):
         )
 
     def add_result(self, part: HeaderResult) -> CompletedHeader | None:
-        """Count a header result. Return all header results if this task completed the chord, else None."""
+        """Count a header result. Return all header results if this task completed the chord, else None.
+
+        The task takes a slot, and completes the chord if that slot is the last by the chord's size. If a result came
+        before the size was known, the task in the last slot may have ended without knowing that it was the last. Each
+        task then counts all taken slots instead, and the first that finds enough completes the chord.
+        """
         group_id = part.group_id
         until = _until(part.expires_s)
 
@@ -179,6 +188,7 @@ class CountedChords(ChordStore):
         if chord.completed_by != part.task_id:
             return None
 
+        # Each slot has the id of a task, and the result is stored under that id.
         ids = self._kv.get_many([_key(group_id, "slot", slot) for slot in range((chord.size or 0) + len(chord.added))])
         keys = [_key(group_id, "result", (task_id or b"").decode()) for task_id in ids]
         values = dict(zip(keys, self._kv.get_many(keys), strict=True))
@@ -200,6 +210,7 @@ class CountedChords(ChordStore):
         return taken
 
     def _take_slot(self, part: HeaderResult, ttl_s: float | None) -> int:
+        """Store a task's result unless it has one, and return the number of its slot, from 0."""
         kv = self._kv
         group_id = part.group_id
         me = part.task_id.encode()
@@ -263,7 +274,11 @@ class PolledChords(ChordStore):
         raise StoreRejected("add_to_chord needs a result_backend with atomic operations, such as Redis")
 
     def add_result(self, part: HeaderResult) -> CompletedHeader | None:
-        """Store a header result. Return all header results if this task completed the chord, else None."""
+        """Store a header result. Return all header results if this task completed the chord, else None.
+
+        The steps are to store the result, to poll for the others, and to stand for election. A task that runs again
+        after it was elected skips all three, and gets the results again.
+        """
         kv = self._kv
         group_id = part.group_id
         elected = _key(group_id, "completed_by")
@@ -290,7 +305,7 @@ class PolledChords(ChordStore):
             return None
 
         keys = list(self._keys_to_poll(group_id, chord))
-        if not chord.saved:
+        if not chord.saved:  # the keys of a flat header are positions, whose values are the ids of its tasks
             keys = [_key(group_id, "result", (task_id or b"").decode()) for task_id in kv.get_many(keys)]
         return _take_results(kv, dict(zip(keys, kv.get_many(keys), strict=True)), chord.saved, part.expires_s)
 

@@ -73,6 +73,7 @@ def note_lasting(identity: BrokerIdentity, key: str) -> None:
         # If this fails, the next check adds the markers.
         with suppress(BrokerUnavailable, BrokerRejected, BrokerMisconfigured), identity.open_broker() as broker:
             if (markers := broker.markers()) is not None:
+                # This is called only to add the markers. `LeftBehind.check` reports another store.
                 _has_other_store(markers, before.store_marker, identity.default_queue, may_mark=True)
     elif new_keys.issubset(before.keys[name]):
         return
@@ -127,7 +128,9 @@ class LeftBehind:
         self._schedule_prefix = schedule_prefix
         self._is_store_named = is_store_named
         self._of_markers: Sequence[str] = ()
+        """The warnings from the last search of the broker's markers. Each check repeats them until the next search."""
         self._search_at = 0.0
+        """The monotonic time of the next search."""
 
     def check(self, broker: Broker | None) -> ScopeCheck:
         """See `AtomicKvStore.check_scope`."""
@@ -135,6 +138,7 @@ class LeftBehind:
         identity.pin()
         lasting = _lasting_of(identity).read()
         record = identity.record()
+        # A broker that the caller has passed is open, and stays so.
         with identity.open_broker() if broker is None else nullcontext(broker) as opened:
             markers = opened.markers()
             if markers is not None:

@@ -199,6 +199,7 @@ class ResultMailbox(Generic[E]):
             guard.leave()
 
     def _ready_records(self, ids: Sequence[str], number: int, final: bool) -> list[Record] | None:
+        """Return the result of a `wait`, or None to go on waiting. `number` is that of its `subscribe` request."""
         arrived = self._arrived
         if not arrived:
             return None
@@ -263,6 +264,7 @@ class ResultMailbox(Generic[E]):
         guard = shield.mine
         while True:
             if guard.pending_interrupt is not None:
+                # A time limit has expired inside the shield. Opening the shield for a call that does nothing raises it.
                 guard.opened(bool)
 
             with self.lock:
@@ -280,6 +282,7 @@ class ResultMailbox(Generic[E]):
                 if left_s <= 0:
                     return []
 
+                # Another thread reads for all, and wakes this one after each read. Otherwise this thread reads.
                 if self._reading:
                     self._has_waiters = True
                     self._changed.wait(min(left_s, _SLEEP_S_MAX))
@@ -308,6 +311,7 @@ class ResultMailbox(Generic[E]):
             wake_end = pipe.fileno()
             fds = [wake_end] if listener_fd is None else [wake_end, listener_fd]
 
+        # The listener is disconnected, and it is time to connect.
         if listener_fd is None and wait_s <= 0:
             made = listener.connect(min(deadline - time.monotonic(), listener.connect_timeout_s))
             if made is not None:

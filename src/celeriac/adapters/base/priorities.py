@@ -93,8 +93,9 @@ class QueueOrder:
         """Whether a queue is served only while those before it are empty."""
         self._turns = itertools.count(1)
         self._last_turns: defaultdict[str, int] = defaultdict(int)
-        """By queue. It is empty unless queues take turns."""
+        """By queue, the number of its last turn. It stays empty until `arrange` has let several queues take turns."""
         self._round_of_size: Callable[[int], set[str]] = lru_cache(_SIZES_MAX)(lambda _limit: set())
+        """Returns the current round for a size of claim. The cache makes that the same set each time."""
         self._round: set[str] = set()
         """The queues that have had their turn in the round of the last claim."""
 

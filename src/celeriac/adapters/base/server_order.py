@@ -62,6 +62,7 @@ class ServerOrder(Generic[S]):
 
         try:
             for position, server in enumerate(ordered):
+                # With a wait of 0, this only starts the attempt in the background.
                 attempts[server] = run_within(0.0, partial(connect_to, server), "connect")
                 share_s = (deadline - time.monotonic()) / (len(ordered) - position)
                 is_last = position == len(ordered) - 1

@@ -325,7 +325,7 @@ class BrokerState(OptionalState):
         """
         if self._store is None:
             return False
-        until, was = self._paused.get(queue, (0.0, None))
+        until, was = self._paused.get(queue, (0.0, None))  # `was` is None if the queue has never been read
         if was is not None and time.monotonic() < until:
             return was
         try:

@@ -74,6 +74,7 @@ class StateFailures(BaseFailureStore):
 
     is_in_broker = False
     addresses = QueueAddresses(("",), lambda _queue: "")
+    """By default all queues have the empty address, and so share one tag."""
 
     def __init__(self, broker: FailureSource, store: StateStore) -> None:
         self._broker = broker
@@ -86,9 +87,11 @@ class StateFailures(BaseFailureStore):
         return cls(broker, store) if store is not None and store.can_keep_failures else None
 
     def _used_key(self) -> str:
+        """Return the key that exists once a failure has been kept. It names the broker, so the tags derive from it."""
         return self._store.key("failures", "used")
 
     def _tag(self, used_key: str, address: str) -> str:
+        """Return the prefix of the ids, tasks and queues in the archive, such as ``3f9c0a1b5d7e.``."""
         return blake2b((used_key + address).encode(), digest_size=_TAG_BYTES).hexdigest() + "."
 
     def _tag_of(self, message: Message) -> str:
@@ -117,7 +120,7 @@ class StateFailures(BaseFailureStore):
 
     def keep(self, settlements: Sequence[Settlement]) -> Sequence[Settlement]:
         """Store the failures among the settlements. See `FailureStore.keep`."""
-        failures: dict[int, tuple[Message, Bury]] = {}
+        failures: dict[int, tuple[Message, Bury]] = {}  # by position in `settlements`
         for index, one in enumerate(settlements):
             if type(one.verdict) is Bury and one.verdict.failed:
                 message = one.verdict.message if one.receipt is None else self._broker.held_message(one.receipt)
@@ -165,7 +168,9 @@ class StateFailures(BaseFailureStore):
             # Every time, because the store may have been emptied. A full Redis would refuse `set`.
             kv.add_if_absent(key, b"1", None)
 
-        # A repeated commit or delivery replaces its failure. It cannot rely on the earlier one, which a retry may be removing.
+        # A repeated commit or delivery stores the failure of one call twice. The earlier copy could not serve instead,
+        # because a retry may be removing it, so it is removed now. If another call has failed under the same id, all
+        # failures of that id stay, because they can only be removed by id and time.
         calls = {_call_of(message) for message, _ in failures}
         reused_ids = {each.message.id for each in earlier if _call_of(each.message) not in calls}
         self._remove([each for each in earlier if each.message.id not in reused_ids])
@@ -258,7 +263,8 @@ class StateFailures(BaseFailureStore):
             if each.task.startswith(tags) and not each.is_mixed
         ]
 
-        # Only a mixed group can have members from several brokers.
+        # Only a mixed group can have members from several brokers, so its stored count and example may not be ours. It
+        # is listed if it has a member of this broker, and counts those of our failures that are in no other group.
         for mixed in (each for each in stored if each.is_mixed):
             for newest in self.page(mixed.id, limit=1).letters:
                 count = self.totals().count - sum(each.count for each in groups)

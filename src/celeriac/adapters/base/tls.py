@@ -59,6 +59,7 @@ class TlsOptions(Struct, frozen=True, kw_only=True):
         if self.max_version:
             made.maximum_version = self.max_version
 
+        # `loading` names the options that are being applied, for the error message.
         loading = f"ssl_ca_certs: {self.ca_certs or self.ca_path or 'the given CA data'!r}"
         try:
             if self.ca_certs or self.ca_path or self.ca_data:
@@ -104,6 +105,7 @@ OPTION_NAMES = frozenset({*TLS_SWITCHES, "ssl_password", *(f"ssl_{name}" for nam
 
 _ALIASES = {"password": "keyfile_password", "tls_minimum_version": "min_version", "tls_maximum_version": "max_version"}
 _PATHS = ("ca_certs", "ca_path", "certfile", "keyfile")
+# Each mode has three spellings, such as "cert_required", "required" and "2".
 _VERIFY_MODES = {
     text: mode for mode in ssl.VerifyMode for text in (mode.name.lower(), mode.name[5:].lower(), str(mode.value))
 }
@@ -193,6 +195,7 @@ def parse_tls_options(
 def _flatten(url: str, options: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     """Yield the name and value of each TLS option, also of those in a dictionary such as ``broker_use_ssl``."""
     for outer, given in (*find_tls_options("", options).items(), *find_tls_options(url, {}).items()):
+        # A dictionary stands for its switch, which is on unless the dictionary is empty, and for each of its entries.
         is_nested = outer in TLS_SWITCHES and isinstance(given, Mapping)
         for name, value in ((outer, bool(given)), *given.items()) if is_nested else ((outer, given),):
             if name == "ssl_version" and value == ssl.PROTOCOL_TLSv1_2:  # as in Amazon MQ's instructions

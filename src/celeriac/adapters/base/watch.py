@@ -29,8 +29,9 @@ class WatchState:
         self._unseen: deque[str] = deque()
         """Ids to look up, because their records may predate the subscription."""
         self._round: list[str] = []
-        """The ids that the current recheck round has yet to look up."""
+        """The ids that the current recheck round has yet to look up, the next one last."""
         self._updates: dict[str, list[Record]] = {}
+        """By id, the records that have not been reported yet, oldest first."""
         self.woken = False
         """Whether the waiting thread should return."""
 
@@ -63,7 +64,9 @@ class WatchState:
         if is_news:
             self._reported[record.id] = record
             pending = self._updates.setdefault(record.id, [])
-            if pending and pending[-1].state in READY_STATES:  # the task was retried, so that outcome must end no wait
+            # A record after a final state means that the task was retried. If that outcome has not been reported yet,
+            # it is dropped, so that it ends no wait.
+            if pending and pending[-1].state in READY_STATES:
                 pending.pop()
             pending.append(record)
             del pending[: -self._updates_max]

@@ -74,7 +74,12 @@ class SimpleAdmin(BrokerAdmin):
             return depths
 
     def _all_queues(self, letters: Iterable[DeadLetter]) -> set[str]:
-        """Return the task queues, without those that hold their priority levels or dead letters."""
+        """Return the task queues, without those that hold their priority levels or dead letters.
+
+        A system may change characters in a name. A listed name is therefore translated back (`own_names`) if it belongs
+        to a queue that is `known` from the app or from a dead letter. A queue with dead letters counts even if the
+        system does not list it.
+        """
         broker = self._broker
         with_letters = {letter.message.queue for letter in letters}
         known = with_letters.union(self._expected_queues())
@@ -145,7 +150,7 @@ class SimpleAdmin(BrokerAdmin):
 
         if wanted:
             return count + self._revive((DEAD_QUEUE, PARKED_QUEUE), matches)
-        # Workers revive parked messages on the thread that renews their leases.
+        # Workers revive parked messages on the thread that renews their leases, so the search must end well within one.
         return count + self._revive((PARKED_QUEUE,) if tasks else (), matches, limit_s=self._broker._lease_s / 3)
 
     def _revive(self, queues: Sequence[str], matches: Callable[[DeadLetter], bool], limit_s: float = math.inf) -> int:

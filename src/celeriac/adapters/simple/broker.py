@@ -150,8 +150,10 @@ class SimpleBroker(QueueHooks):
         """Receipts that were settled by a call that then raised. They are not stale when the caller repeats them."""
         self._denied_queues = Denials()
         self._running: set[int] = set()
+        """The keys in the last `report_running`."""
         self._outages = OutageWatch(self._lease_s, self.timeout_s)
         self._idle: dict[tuple[str, ...], _Idle] = {}
+        """By the queues of a `take` that has found nothing, when to poll them again."""
         self._keys = itertools.count(1 + secrets.randbits(52))
         self._queue_order = QueueOrder()
 
@@ -189,7 +191,11 @@ class SimpleBroker(QueueHooks):
         self._denied_queues.clear(queue, use)
 
     def _is_about_one_queue(self, error: StoreMisconfigured) -> bool:
-        """Tell a denied queue from a refused login. Where the adapter cannot, a renewed lease proves the login."""
+        """Return whether an error means that one queue is denied, and not that the login is refused.
+
+        Some adapters cannot tell the two apart. This then renews the lease of one delivered message, and if that
+        succeeds, the login is still valid.
+        """
         if isinstance(error, QueueDenied):
             return True
         if isinstance(error, BackendUnavailable):  # a password or a certificate
@@ -309,7 +315,12 @@ class SimpleBroker(QueueHooks):
     # ---------------------------------------------------------------- taking
 
     def take(self, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
-        """Claim up to `limit` messages, waiting up to `wait_s` seconds for the first."""
+        """Claim up to `limit` messages, waiting up to `wait_s` seconds for the first.
+
+        Each turn waits for the time of the next poll, receives messages into this process (`_fill`), and delivers those
+        that are due. Polls that find nothing become rarer. If the system has long polls and only one queue is read, the
+        request itself waits, and that time counts towards the pause.
+        """
         deadline = time.monotonic() + wait_s
         key = tuple(queues)
         while True:
@@ -371,6 +382,7 @@ class SimpleBroker(QueueHooks):
                 has_read = True
                 has_received = has_received or bool(got)
                 for received in got:
+                    # Only a message that is due counts towards the limit.
                     wanted -= self._admit(queue, source, received, began + self._lease_s + wait_s)
 
         if denial is not None and not has_read:
@@ -393,6 +405,8 @@ class SimpleBroker(QueueHooks):
             source, received, envelope, receipt, claimed_at=time.monotonic(), lease_until=lease_until, due_at=due_at
         )
 
+        # An early message is replaced by a copy if the system can delay that, or if it has lost deliveries, which the
+        # copy does not inherit. Any other waits in this process.
         if not is_due and (lost or min(self.traits.delay_max_s, self._delay_max_s(source)) > 0):
             with suppress(QueueDenied):  # it waits in this process instead
                 self._requeue(claim, envelope)
@@ -436,7 +450,11 @@ class SimpleBroker(QueueHooks):
         return deliveries
 
     def _with_lost_deliveries(self, claim: HeldMessage) -> Envelope:
-        """Add the deliveries whose leases ended to the crash count and the run history."""
+        """Add the deliveries whose leases ended to the crash count and the run history.
+
+        With a state store, exactly those count as crashes that were running (`lost_runs`). Without one, those beyond
+        `_FREE_DELIVERIES` do. The history gets an entry for each crash, and at least one.
+        """
         envelope = claim.envelope
         deliveries = claim.received.deliveries
         if deliveries == 1:
@@ -454,6 +472,7 @@ class SimpleBroker(QueueHooks):
 
     def report_running(self, keys: Sequence[int]) -> None:
         """Record in the state store which messages are running, so that only they count a crash if this process dies."""
+        # Only the messages that have started or stopped are written. Each stores its lost runs, plus one while it runs.
         for key in self._running.symmetric_difference(keys):
             claim = self._claims.get(key)
             if claim is not None:
@@ -569,7 +588,12 @@ class SimpleBroker(QueueHooks):
         return SettleResult(tuple(stale))
 
     def _apply_verdicts(self, verdicts: Mapping[Receipt, Ack | Release | Bury]) -> set[Receipt]:
-        """Apply verdicts, and return the receipts that were still held."""
+        """Apply verdicts, and return the receipts that were still held.
+
+        Releases and burials replace their messages one at a time, and the acknowledgements follow in batches. Any of
+        these requests may raise, and the caller then repeats all verdicts. A receipt whose message was replaced
+        therefore stays in `_unreported` until a call has returned it.
+        """
         # The order of the keys is the order in which the messages were taken.
         claims = sorted(filter(None, map(self._claim_of, verdicts)), key=lambda claim: claim.receipt)
 

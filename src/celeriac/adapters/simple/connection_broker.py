@@ -94,6 +94,7 @@ class ConnectionBroker(SimpleBroker):
             self._used_queues |= {queue}
 
     def _receive(self, queue: str, limit: int, lease_s: float, wait_s: float) -> Sequence[Received]:
+        """Receive messages. Each handle becomes a pair (connection, handle), and is lost when that connection ends."""
         connection = self._current()
         return [each._replace(handle=(connection, each.handle)) for each in connection.receive(queue, limit, wait_s)]
 
@@ -107,6 +108,7 @@ class ConnectionBroker(SimpleBroker):
         self._settle(handles, requeue=True)
 
     def _settle(self, handles: Sequence[Any], requeue: bool) -> Collection[Any]:
+        """Settle the messages that the current connection holds, and return the handles of the others."""
         connection = self._connection
         is_open = connection.error is None
         held = [handle for owner, handle in handles if owner is connection and is_open]

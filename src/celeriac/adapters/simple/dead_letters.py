@@ -87,7 +87,7 @@ class DeadLetterStore:
         letters: list[DeadLetter] = []
         for queue in (DEAD_QUEUE, PARKED_QUEUE):
             stored = self._broker._peek(queue, sys.maxsize)
-            if stored is None:
+            if stored is None:  # the system cannot show messages without claiming them
                 stored = []
                 with self._denials.skipping(queue), self._broker._translating():
                     stored = [data for _, data in self._search(queue, set(), math.inf)]
@@ -122,6 +122,7 @@ class DeadLetterStore:
 
         count = 0
         for queue in queues:
+            # A search claims every letter, so it is skipped if the system can show that none matches.
             stored = broker._peek(queue, sys.maxsize)
             if stored is not None and not any(is_selected(_decode(data)[0]) for data in stored):
                 continue
@@ -132,6 +133,7 @@ class DeadLetterStore:
                     letter, envelope = _decode(data)
                     if is_selected(letter):
                         if revive is None:
+                            # `_ack` returns the handles that were no longer held, so an empty result is a success.
                             count += not broker._ack(queue, [handle])
                         else:
                             count += broker._move(queue, handle, *revive(envelope))

@@ -92,7 +92,9 @@ class DocumentBroker(SimpleBroker):
     ) -> None:
         super().__init__(url, options, traits, store_id, state_namespace)
         self._backlogs: dict[str, tuple[float, list[Entry]]] = {}
+        """By queue, the monotonic time of the last listing, and its ready entries that are left, the next one last."""
         self._stamp_ns = 0
+        """The time in the last stem that this object made. Each new one is later, even if the clock stands still."""
         self._stamping = threading.Lock()
 
     def _after_fork(self) -> None:
@@ -149,6 +151,7 @@ class DocumentBroker(SimpleBroker):
     def _count(self, queue: str) -> Depth:
         entries = list(self._list(queue))
         now_ms = after_ms(0)
+        # An entry that is not due is either delayed (False) or under a lease (True). All others are ready.
         later = [entry.is_claimed for entry in entries if entry.due_ms > now_ms]
         return Depth(queue, len(entries) - len(later), later.count(False), later.count(True))
 

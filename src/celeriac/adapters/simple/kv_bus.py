@@ -59,12 +59,17 @@ class KvBus(Bus):
 
 
 class _Gap(NamedTuple):
-    """A message that is missing from a log."""
+    """The wait for the messages that are missing from a log.
+
+    A publisher takes a number and then writes its slot, so a missing message may be about to appear, or its publisher
+    may have died. All numbers up to `head` were taken before the wait began, so they share one deadline. After it, each
+    of them that is still missing is skipped at once. A missing message beyond `head` begins a new wait.
+    """
 
     head: int
-    """The head of the log when it was found missing."""
+    """The head of the log, which is the highest number taken, when the first of them was found missing."""
     wait_until: float
-    """The monotonic time until which to wait for it."""
+    """The monotonic time until which to wait for them."""
 
 
 class KvSubscription:
@@ -80,6 +85,7 @@ class KvSubscription:
         self._read = self._heads()
         """By log, the number of the last message that was read or skipped."""
         self._gaps: dict[str, _Gap] = {}
+        """By log, the latest wait for missing messages."""
 
     def receive(self, wait_s: float) -> Sequence[tuple[str, bytes]]:
         """Wait up to `wait_s` seconds for messages, and return them as (topic, data)."""
@@ -102,6 +108,7 @@ class KvSubscription:
         return {log: int(head or 0) for log, head in zip(self._logs, heads, strict=True)}
 
     def _fetch(self, log: str, head: int) -> list[tuple[str, bytes]]:
+        """Read the next batch of a log, up to the number `head`, and return the messages of the subscribed topics."""
         # A counter that went back means that the store was emptied.
         first = max(self._read[log] if head >= self._read[log] else 0, head - _SLOTS) + 1
         numbers = range(first, min(head + 1, first + _BATCH))
@@ -116,7 +123,8 @@ class KvSubscription:
         for number, value in zip(numbers, values, strict=True):
             stored_number, topic, data = (0, "", b"") if value is None else _decode(value)
             if stored_number != number:
-                # The publisher may have taken its number and not written its slot yet.
+                # The slot is empty, or has a message with another number. The publisher may have taken its number and
+                # not written the slot yet, so reading stops here until the wait is over, and then skips the number.
                 if log not in self._gaps or number > self._gaps[log].head:
                     self._gaps[log] = _Gap(head, time.monotonic() + _GAP_S)
                 if time.monotonic() < self._gaps[log].wait_until:

@@ -69,6 +69,7 @@ class ClusterMonitor:
 
     def order(self, last: Endpoint | None) -> list[Endpoint]:
         """Return the nodes in the order of the failover strategy, but those that failed recently last."""
+        # All nodes without a recent failure get the same key, so the sort keeps the strategy's order among them.
         forgotten_at = time.monotonic() - _AVOIDED_S
         return sorted(
             self._address.order(last),
@@ -123,6 +124,7 @@ class ClusterMonitor:
         return {endpoint for endpoint in endpoints if endpoint is not None}
 
     def _run(self) -> None:
+        """Probe the suspected nodes and those that connections receive from, and end when there are none."""
         probes: dict[Endpoint, NodeProbe] = {}
         while True:
             self._wakeup.wait(_TIMEOUTS_PER_INTERVAL * self._address.timeout_s)
@@ -158,7 +160,7 @@ class ClusterMonitor:
             return
 
         serving = self._find_serving_node(but=endpoint)
-        # An election may have ended between the two probes.
+        # The node is probed again, because the other one may have passed only since an election has ended meanwhile.
         if serving is None or probe.check() is not Health.FAILING:
             return
 

@@ -119,6 +119,7 @@ class AmqpConnection:
         self._established: OpenedConnection | None = None
         self._parser = FrameParser()
         self._fatal_error: AmqpError | None = None
+        """Why the connection has failed or was closed. Any thread may set this; the reading one then tears down."""
 
         self._channels: dict[int, AmqpChannel] = {}
         self._channels_max = 0
@@ -184,7 +185,11 @@ class AmqpConnection:
         return dispatched
 
     def _drain_for_reader(self) -> bool:
-        """Like `_drain`, but spare a lone message the read that finds nothing. The caller's next wait sees the rest."""
+        """Like `_drain`, but stop after one read if that has probably emptied the socket.
+
+        This saves a lone message a second system call. If more has arrived after all, the descriptor stays readable, so
+        the caller's next wait returns at once.
+        """
         dispatched = self._read(0.0)
         if dispatched is None:
             return False
@@ -195,10 +200,13 @@ class AmqpConnection:
         return self._drain() or dispatched
 
     def _read(self, wait_s: float) -> bool | None:
-        """Dispatch input, waiting up to `wait_s`. Return whether a channel owner received an event, or None if nothing
-        came.
+        """Read and dispatch input, waiting up to `wait_s`.
 
-        Raises StoreUnavailable if the connection is lost, after notifying all channels.
+        Returns:
+            None if nothing came, and otherwise whether a channel owner received an event.
+
+        Raises:
+            StoreUnavailable: The connection is lost. All channels have been notified.
         """
         # An earlier read may have left events, which come before any new input.
         if self._events:
@@ -211,6 +219,7 @@ class AmqpConnection:
         try:
             data = sock.read(wait_s)
             if data is None:
+                # The connection was marked as failed, and a wait has brought nothing more, so it is torn down.
                 if self._fatal_error is not None and sock is self._sock and wait_s > 0:
                     raise EOFError
                 return None
@@ -227,6 +236,7 @@ class AmqpConnection:
         return self._dispatch()
 
     def _dispatch(self) -> bool:
+        """Pass the parsed events to the connection or their channels. Return whether a channel owner received one."""
         dispatched = False
         events = self._events
         channels = self._channels
@@ -244,6 +254,7 @@ class AmqpConnection:
                 channel.on_event(event)
                 dispatched = True
             elif type(event) is Method and event.class_id == _CLASS_CHANNEL and self._channel_event(channel, event):
+                # Of these methods, only the closing of its channel concerns the owner.
                 dispatched = dispatched or not channel.is_open
             elif channel.receive(event):
                 dispatched = True
@@ -278,7 +289,8 @@ class AmqpConnection:
             if not channel.is_open:
                 with self._mutex:
                     self._channels.pop(channel.number, None)
-            # A late close-ok may find a new channel under the same number.
+            # A late close-ok may find a new, open channel under the same number, and is then ignored. On the closing
+            # channel, it resolves the pending reply.
             return channel.is_open or not channel.receive(event)
 
         if kind is spec.Channel.Flow:
@@ -390,7 +402,10 @@ class AmqpConnection:
     def _send_frames(
         self, channel: AmqpChannel, frames: bytes, timeout_s: float, awaited: Sequence[PendingReply], last: bool
     ) -> None:
-        """Write frames and queue `awaited` in the same order. Raises StoreUnavailable or the channel's error."""
+        """Write frames and queue `awaited` in the same order. Raises StoreUnavailable or the channel's error.
+
+        With `last`, the frames close the channel, so nothing more can be sent on it.
+        """
         sock = self._sock
         if sock is None:
             raise channel.closed_error()

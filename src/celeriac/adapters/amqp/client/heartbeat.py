@@ -121,6 +121,7 @@ class AdaptiveTimeout:
         self._handshake_factor = 1
         self._silence_factor = 1
         self._since = 0.0
+        """The monotonic time at which the reply timeout last expired and was raised."""
 
     def reply_timeout_s(self, now: float) -> float:
         """Return the current default timeout for one reply. `now` is the monotonic time."""

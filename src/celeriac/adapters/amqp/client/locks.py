@@ -37,7 +37,9 @@ class ReadCoordinator:
         self.owner = 0
         """The id of the reading thread, or 0."""
         self._followers: list[PendingReply] = []
+        """What the sleeping threads wait for that are willing to take over the reading."""
         self._watchers: list[PendingReply] = []
+        """One entry for each thread in `watch`, which waits for any event instead of a particular reply."""
 
     def try_lead(self, call: Callable[..., T], *args: Any) -> T | None:
         """Return ``call(*args)`` as the reading thread, or None if this thread cannot become that now.
@@ -45,7 +47,8 @@ class ReadCoordinator:
         One function takes and gives up the role, for the reason given at `ConnectionLock`.
         """
         me = threading.get_ident()
-        # A signal handler on the writing thread could not tear down the connection.
+        # This thread may already be reading or writing, as when a signal handler has interrupted it. A writer must not
+        # read, because a read may have to tear down the connection, which needs the write lock.
         if me in (self.owner, self._writing.owner):
             return None
 
@@ -80,6 +83,7 @@ class ReadCoordinator:
         return awaited.done
 
     def _lead(self, awaited: PendingReply, deadline: float) -> bool:
+        """Read until `awaited` is done or `deadline`. Returns True, to differ from the None of a failed `try_lead`."""
         while not awaited.done and (left_s := deadline - time.monotonic()) > 0:
             self._read(left_s)
         return True
@@ -107,6 +111,7 @@ class ReadCoordinator:
 
     def _follow(self, awaited: PendingReply, wait_s: float, leads: bool) -> None:
         """Sleep until `awaited` is done or, with `leads`, until this thread may read."""
+        # The lock serves as a one-time signal: it starts out locked, so the second `acquire` sleeps until `wake`.
         gate = threading.Lock()
         gate.acquire()
 

@@ -79,10 +79,12 @@ class _Batch:
         self.missing = 0
         """The number of written messages that are not confirmed yet."""
         self.enough = 0
-        """`awaited` resolves when `missing` falls to this number."""
+        """`awaited` resolves when `missing` falls to this number: 0 after the last write, and half a window before."""
         self.awaited = PendingReply()
         self.returned: dict[int, BasicReturn] = {}
+        """By position in `items`, the server's return of each message that was routed to no queue."""
         self.nacked: list[int] = []
+        """The positions of the messages that a queue has refused."""
         self.was_alone = True
         """Whether no other batch had unconfirmed messages when the channel closed."""
 
@@ -150,8 +152,8 @@ class AmqpPublisher:
         deadline = now + bound_s
 
         batch = _Batch(items)
-        at = 0
-        taken = 0
+        at = 0  # the number of messages written so far
+        taken = 0  # the number of those that the server has confirmed
         confirms: _ConfirmChannel | None = None
         try:
             while at < len(items):
@@ -194,7 +196,13 @@ class AmqpPublisher:
     # ---------------------------------------------------------------- the confirm channel
 
     def await_unblocked(self, deadline: float, bound_s: float, began: bool) -> None:
-        """Wait until no resource alarm blocks the connection. Raises StoreUnavailable."""
+        """Wait until no resource alarm blocks the connection. Raises StoreUnavailable.
+
+        Args:
+            deadline: The monotonic time limit.
+            bound_s: The timeout that `deadline` stands for, for the error message.
+            began: Whether the caller has already written messages. The error then has `maybe_done`.
+        """
         connection = self.connection
         if time.monotonic() - self._used_at > _RECENT_USE_S:
             # Detect a lost connection before writing, while it is certain that nothing was sent.
@@ -294,6 +302,7 @@ class AmqpPublisher:
         left_s = max(deadline - time.monotonic(), 0.001)
         self._order.run(left_s, self._number_and_send, confirms, batch, range(at, stop), b"".join(pieces), left_s)
 
+        # `_confirmed` resolves the wait only when `missing` falls to `enough`, but it may be that low already.
         with self._lock:
             if batch.missing <= batch.enough:
                 batch.awaited.resolve(error=batch.awaited.error)
@@ -320,7 +329,8 @@ class AmqpPublisher:
                     confirms.pending[tag] = (batch, position)
             channel.send(frames, timeout_s)
         except BaseException:
-            # After an interrupt that follows the write, each later message would get the confirm of the one before it.
+            # The tags are taken back only if nothing was written. An interrupt may also come after the write, and then
+            # the server has used these tags. Reusing them would give later messages the confirms of earlier ones.
             if channel.write_count == write_count:
                 confirms.next_tag = first
             raise

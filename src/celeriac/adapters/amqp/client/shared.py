@@ -76,6 +76,7 @@ class SharedAmqpConnection(AmqpConnection):
         self.round_trip_s = 0.0
         """The shortest time that the server of the latest connection has taken to reply."""
         self._timed_epoch = -1
+        """The epoch of the connection on which `round_trip_s` was measured."""
         _connections.add(self)
 
     # ---------------------------------------------------------------- the choice of a node
@@ -251,7 +252,8 @@ class SharedAmqpConnection(AmqpConnection):
                 if not each.done:
                     self.wait_for_reply(each, min(deadline, time.monotonic() + bound_s), bound_s)
         except BaseException as exc:
-            # Later requests would wait behind the unanswered one, so only a channel with a consumer is kept.
+            # Later requests would wait behind the unanswered one, so the channel is dropped unless its owner receives
+            # events on it. After an unanswered basic.get it is always dropped, or a late message would stay on it.
             awaits_message = any(each.expects is spec.Basic.GetOk and not each.done for each in awaited)
             if awaits_message or channel.on_event is ignore_event:
                 self.drop(channel, exc)
@@ -272,6 +274,13 @@ class SharedAmqpConnection(AmqpConnection):
 
     def wait_for_reply(self, awaited: PendingReply, deadline: float, bound_s: float) -> None:
         """Wait until `awaited` is resolved, possibly with an error.
+
+        The wait is divided into steps of half the silence limit. A step without the reply ends in one of three ways:
+
+        - The server has sent nothing at all for the silence limit, and no alarm explains that. The connection is
+          failed, unless it holds tasks and has heartbeats.
+        - The deadline has passed. Only this wait fails, and the connection stays open.
+        - Otherwise the server gets another request, so that a live one sends something, and the wait goes on.
 
         Args:
             awaited: The pending reply.

@@ -86,7 +86,7 @@ class AmqpSocket:
         After an error, part of the data may have been sent and the connection is unusable.
         """
         self.wrote_bytes = 0
-        deadline = 0.0
+        deadline = 0.0  # 0 while the write makes progress; set when it first has to wait
         view = memoryview(data)
         while self.wrote_bytes < len(data):
             try:

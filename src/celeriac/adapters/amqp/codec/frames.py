@@ -154,7 +154,9 @@ class _Source(NamedTuple):
     size_bytes: int
     """Number of bytes that `layout` consumes."""
     begin: bytes
+    """The bytes before the delivery tag: the head of the method frame, the method's ids and the consumer tag."""
     middle: bytes
+    """The bytes after the flag byte: exchange, routing key, end marker, and the next frame's kind and channel."""
     channel: int
     consumer_tag: str
     exchange: str
@@ -212,11 +214,17 @@ class FrameParser:
         """
 
         self._pieces: list[bytes] = []
+        """The input that has not been parsed, because it is no complete frame."""
         self._have = 0
+        """The number of bytes in `_pieces`."""
         self._need = OVERHEAD
+        """The number of bytes that `_pieces` must reach before parsing can go on."""
         self._partial: dict[int, _PartialMessage] = {}
+        """By channel, the message that is being received."""
         self._buffered_bytes = 0
+        """The total size of the body frames that those messages have received."""
         self._sources: dict[tuple[int, bytes, bytes], _Source] = {}
+        """By channel, consumer tag, and encoded exchange and routing key."""
         self._failure: ProtocolError | None = None
 
     def feed(self, data: bytes) -> list[Event]:
@@ -297,6 +305,8 @@ class FrameParser:
 
     def _deliver(self, data: bytes, start: int, stop: int, channel: int, events: list[Event]) -> int:
         """Parse the basic.deliver at `start:stop`, plus any frames the fast path can take. Return the end offset."""
+        # The payload is the method's ids (4 bytes), the length of the consumer tag (1), that tag from `name`, the
+        # delivery tag and flag from `at`, and the exchange and routing key from `begin`.
         name = start + 5
         at = name + data[start + 4]
         begin = at + TAG_BYTES
@@ -339,6 +349,7 @@ class FrameParser:
             if head != begin or between != middle:
                 break
 
+            # The content header is at `start:stop`. It must be followed by one complete body frame with the whole body.
             start = at + to_header
             stop = start + size
             body_at = stop + OVERHEAD

@@ -295,6 +295,7 @@ def basic_get(channel: int, queue: str, *, no_ack: bool = False) -> bytes:
 def basic_ack(channel: int, tag: int, *, multiple: bool = False) -> bytes:
     """Encode basic.ack for this delivery, or with `multiple` for all up to it."""
     # Not with pika, which costs several times as much: a worker may send one for each task.
+    # The constants are the kind of a method frame, the size of its payload, the ids of basic.ack, and the end marker.
     return _ack(1, channel, 13, 60, 80, tag, multiple, 0xCE)
 
 

@@ -316,7 +316,11 @@ class DeliveryDispatcher:
     def _classify(
         self, delivery: UnackedDelivery, deaths: Sequence[DeathRecord], delivery_count: int, exchange: str
     ) -> None:
-        """Classify a delivery that needs more than the fast path: a copy, a redelivery, or one with an ETA."""
+        """Classify a delivery that needs more than the fast path: a copy, a redelivery, or one with an ETA.
+
+        This finds out in turn what its earlier deliveries add to its counts, whether it is settled, early or due,
+        whether it may be a duplicate, and what a node has to check or relay before it runs the task.
+        """
         # A classic queue only sets the flag; a quorum queue also counts.
         requeues = max(int(delivery.redelivered), delivery_count)
         was_dead_lettered = bool(deaths)
@@ -338,6 +342,8 @@ class DeliveryDispatcher:
 
         if self.is_node:
             delivery.is_suspect = is_suspect or delivery.crashes > 0
+            # A crash that was counted just now is provisional, because the owner may only have lost its connection.
+            # Setting `owner` requests the check that ends in `resolve_owner`.
             if owner is not None and delivery.crashes > delivery.marks.crashes:
                 delivery.owner = owner
             is_urgent = delivery.is_fetched or delivery_count >= DELIVERY_COUNT_LIMIT
@@ -474,7 +480,10 @@ class DeliveryDispatcher:
         feed.ready.extend(others)
 
     def _count_in_turn(self, ready_queue: deque[UnackedDelivery]) -> int:
-        """Count the ready deliveries that arrived before the queue's oldest delivery that still needs a claim."""
+        """Count the ready deliveries that arrived before the queue's oldest delivery that still needs a claim.
+
+        Only these are handed out from a queue with a single active consumer, so that none overtakes that delivery.
+        """
         queue = ready_queue[0].message.queue
         unclaimed_keys = [
             delivery.key
@@ -516,7 +525,7 @@ class DeliveryDispatcher:
         A needless orphan is discarded instead. Any other orphan counts as an ordinary message.
         """
         table = self.table
-        has_ended = table.orphans.pop(marks.copy, None)
+        has_ended = table.orphans.pop(marks.copy, None)  # None if the copy is no orphan
         if has_ended is not None and is_orphan_needless(has_ended=has_ended, is_from_hold_queue=consumer.feed.is_hold):
             _log_discard(message, marks.copy, "that it was made from", "was taken by this worker")
             self.done.append((inbound, frame.delivery_tag))
@@ -526,6 +535,7 @@ class DeliveryDispatcher:
         if key is None:
             return False
 
+        # It is removed here and added again below, because `table.held` is in the order of `received_at`.
         delivery = table.held.pop(key)
         if marks.copy not in table.unconfirmed:
             self.done.append((delivery.inbound, delivery.tag))
@@ -570,10 +580,15 @@ def _note_cancelled(inbound: InboundChannel, method: object) -> None:
 
 def _with_routing(message: Message, frame: Deliver | GetOk, feed: QueueFeed) -> Message:
     """Return the message with the exchange and routing key that its sender used."""
+    # Through Celeriac's delay queues, whose exchange and key are not the sender's.
     if frame.exchange.startswith(delays.PREFIX):
         return message
+
+    # Not delayed.
     if not frame.exchange.startswith(PREFIX):
         return replace(message, routing=Routing(frame.exchange, frame.routing_key))
+
+    # Through Celery's delay queues, where the sender's key follows the digits of the delay.
     key = key_before_delay(frame.routing_key, feed.task_queue)
     if key is None or message.routing is not None:
         return message
@@ -595,11 +610,13 @@ def _mark_as_repeat(delivery: UnackedDelivery) -> None:
 def _insert_ready(delivery: UnackedDelivery) -> None:
     """Insert a delivery in order into the ready queue. Checks may have delayed it, and interrupted tasks go first."""
     ready_queue = delivery.consumer.feed.ready
+    # An interrupted task finds its place from the front, by `sort_key`.
     if delivery.is_fetched or delivery.crashes:
         position = sum(1 for _ in takewhile(lambda neighbor: neighbor.sort_key < delivery.sort_key, ready_queue))
         ready_queue.insert(position, delivery)
         return
 
+    # Any other delivery goes to the end, but before those that arrived after it on the same channel.
     position = len(ready_queue)
     while position:
         neighbor = ready_queue[position - 1]

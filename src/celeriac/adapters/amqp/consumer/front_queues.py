@@ -59,6 +59,10 @@ class FrontQueues:
     def ensure_queue(self, feed: QueueFeed) -> bool:
         """Return whether the feed's task queue has a usable front queue, declaring it if necessary.
 
+        The first declaration also checks that there is room for the queue and that it has a leader. Later ones only
+        recreate it, in case it was deleted. After a failure, the task queue goes without a front queue for a pause that
+        doubles each time, and the next attempt counts as a first one.
+
         Raises StoreUnavailable if the connection is lost.
         """
         task_queue = feed.task_queue
@@ -178,6 +182,7 @@ class FrontQueues:
                 push.front_inbound = None
             raise
 
+        # Every delivery in the table has a consumer, so fetched ones get one that does not exist on the server.
         consumer = AmqpConsumer(feed, "", 0)
         with table.lock:
             for answer in answers:

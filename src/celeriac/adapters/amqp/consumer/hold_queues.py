@@ -55,6 +55,7 @@ class HoldQueues:
         """
         self._declarer = Declarer(connection)
         self._feeds: dict[str, QueueFeed] = {}
+        """Per task queue, the feed of its hold queue."""
 
         self._stored: set[str] = set()
         """Names of the hold queues for which the server has confirmed a message."""
@@ -64,9 +65,11 @@ class HoldQueues:
         """Names of the hold queues that were abandoned while empty."""
 
         self._failed: dict[str, int] = {}
+        """Per task queue, how many declarations of its hold queue in a row have ended in an internal server error."""
         self._refused_until: dict[str, float] = {}
         """Per task queue for which no hold queue can be created, the monotonic time of the next attempt."""
         self._numbers = itertools.count(1)
+        """The numbers for consumer tags. They also tell `delete_queues` how many consumers were started."""
         self._leader_s = _LEADER_S
 
     def name(self, task_queue: str) -> str:
@@ -85,6 +88,8 @@ class HoldQueues:
         """Return whether a hold queue is available for the delivery, creating it if necessary. Raises StoreUnavailable."""
         task_feed = held.consumer.feed
         task_queue = task_feed.task_queue
+        # The first call decides whether the hold queue forwards to the front queue. It does if the time to live is long
+        # enough to be split, and the front queue is usable at that moment.
         if self._by_front.get(task_queue, self.ttl_s >= 2 * FRONT_S):
             # Checked every time, which recreates a deleted front queue.
             has_front = self._fronts.ensure_queue(task_feed)
@@ -230,7 +235,8 @@ class HoldQueues:
         self._feeds = {}
         self._delete_leaderless()
 
-        # If a queue briefly had no consumer, messages may be leaving it by dead-lettering, which no count shows.
+        # If more consumers were started than there are queues, one was replaced, and its queue briefly had none.
+        # Messages may then be leaving that queue by dead-lettering, which no count shows, so nothing is deleted.
         had_gaps = next(self._numbers) > len(feeds) + 1
         inbound = self.inbound
         if inbound is None or not feeds or had_gaps:

@@ -75,9 +75,11 @@ class QueueKeepAlive:
         """Whether to ask for Celery's delay queues without an entry, which Celery's workers do not add."""
 
         self._created_at = 0
+        """The Unix time at which the sentinel was created, or 0 until that is known."""
         self._safe_s = 0.0
         """How long a queue may stay unused. 0 before the first round."""
         self._has_policy = False
+        """Whether the sentinel has been deleted once, which suggests that the policy ``expires`` applies."""
         self._absent_until: dict[str, float] = {}
         """Per missing or forbidden queue, the monotonic time of the next request. The server logs each as an error."""
 
@@ -112,7 +114,8 @@ class QueueKeepAlive:
                 created_at = int(time.time())
             created_at = self._declare_sentinel(created_at)
         except (ChannelRefused, StoreMisconfigured) as exc:
-            # No permission, or no room. Only a longer policy can then be withstood.
+            # There is no permission or no room for the sentinel. If its age was never known, the rounds get the longest
+            # pause, which protects the queues only from a policy with a longer time than that.
             if not self._created_at and self._safe_s != _PAUSE_MAX_S:
                 log.warning("the policy `expires` cannot be noticed: %s", exc, extra={"action": "amqp_no_sentinel"})
             self._safe_s = self._safe_s if self._created_at else _PAUSE_MAX_S
@@ -120,6 +123,7 @@ class QueueKeepAlive:
         except StoreUnavailable:
             return  # a cluster with a silent node creates no queue, but the existing ones can be used
 
+        # Another creation time than in the last round means that the sentinel was deleted and created again.
         if self._created_at not in (0, created_at):
             if not self._has_policy:
                 log.warning(_HAS_POLICY, SENTINEL, extra={"action": "amqp_queues_expire"})
@@ -164,7 +168,11 @@ class QueueKeepAlive:
         return uses
 
     def _drop_missing(self, uses: dict[str, Callable[[str], object]], feeds: Iterable[QueueFeed]) -> bool:
-        """Remove the queues without an entry in the catalog from `uses`. Return False if the catalog is unavailable."""
+        """Remove the queues without an entry in the catalog from `uses`. Return False if the catalog is unavailable.
+
+        A queue stays if it is expected to exist without an entry, or if this or an earlier round has found its entry.
+        All queues stay while the catalog is refused to this worker, and until it has been read once.
+        """
         if time.monotonic() < self._catalog_at:
             return True
 
@@ -201,7 +209,8 @@ class QueueKeepAlive:
         try:
             use(name)
         except (ChannelRefused, StoreMisconfigured) as exc:
-            # The round that makes this request may be a whole pause later.
+            # The queue may be created right after this, so it has to be asked for again within the safe time. The round
+            # that asks may come a whole pause after the time set here, so the longest pause is subtracted.
             self._absent_until[name] = now + self._safe_s - _PAUSE_MAX_S
             if is_deleted(exc):
                 self._forget(name)

@@ -161,10 +161,15 @@ class NodeConsumer:
         """Whether the pauses must be read before anything more is taken."""
 
         self._running: frozenset[int] = frozenset()
+        """The keys of the deliveries in the last `report_running`."""
         self._running_since = time.monotonic()
+        """The monotonic time of that report."""
         self._pauses_at = 0.0
+        """The monotonic time at which the maintenance thread reads the pauses again."""
         self._starting = threading.Lock()
+        """Guards changes to `queues` and to the paused queues, and the start of the maintenance thread."""
         self._records_starts_at = 0.0
+        """The monotonic time before which `record_start` does nothing, because it has failed."""
 
         self._maintenance: MaintenanceThread | None = None
         self.keep_alive: QueueKeepAlive | None = None
@@ -206,7 +211,8 @@ class NodeConsumer:
             if self._maintenance is None:
                 self._maintenance = MaintenanceThread(self._run_round)
                 self._maintenance.start()
-                # The first probe creates its queue, which is impossible once a node is cut off.
+                # The first probe creates the queue that probes use. That is impossible once a node of the cluster is
+                # cut off, so it is done now.
                 self._connection.cluster.probe_now()
 
     def stop_consuming(self, queues: Sequence[str]) -> None:
@@ -295,6 +301,7 @@ class NodeConsumer:
         self._running = running
         self._running_since = time.monotonic()
 
+        # `over` are marked as running and have stopped; `late` are running and not marked yet.
         with self._table.lock:
             over = [
                 held
@@ -448,7 +455,12 @@ class NodeConsumer:
     # ---------------------------------------------------------------- narrowing and relaying
 
     def _narrow(self) -> None:
-        """Cancel the consumers of each queue whose deliveries do not start here, and return those to the server."""
+        """Cancel the consumers of each queue whose deliveries do not start here, and return those to the server.
+
+        To *narrow* a queue is to shrink its prefetch window in this way. It applies to a queue that was given up, and
+        to one whose deliveries wait too long for a slot. A queue that keeps its consumers returns only the interrupted
+        tasks that were fetched from its front queue and have not started.
+        """
         for feed in list(self.push.feeds.values()):
             if self._is_given_up(feed) or self._has_surplus(feed):
                 self.push.cancel(feed, self._connection.address.timeout_s, then=self._return_untaken)
@@ -462,7 +474,8 @@ class NodeConsumer:
             return False
         if feed.can_narrow:
             return True
-        # A standby must not start beside a running task, and a task's retry needs its queue.
+        # Cancelling would hand this queue to a standby, or delete it. That has to wait until none of its deliveries is
+        # handed out: a standby must not start beside a running task, and a task's retry needs its queue.
         with self._table.lock:
             deliveries = self._table.held.values()
             return not any(delivery.is_handed_out and delivery.message.queue == feed.queue for delivery in deliveries)
@@ -499,7 +512,10 @@ class NodeConsumer:
         self._settler.release_unwanted(sorted(deliveries, key=attrgetter("sort_key")))
 
     def return_all_untaken(self) -> None:
-        """Return the untaken deliveries before the connection closes, which would count for each. Raises a store error."""
+        """Return the untaken deliveries to the server before the connection closes. Raises a store error.
+
+        If the closure returned them, the server would count a redelivery for each.
+        """
         for feed in list(self.push.feeds.values()):
             if feed.can_narrow:
                 self.push.cancel(feed, _CANCEL_S, then=self._return_untaken)
@@ -538,7 +554,10 @@ class NodeConsumer:
         return delivery.consumer.is_cancelled and feed.may_be_quorum and feed.queue in self.queues
 
     def _close_windows(self, deliveries: Sequence[UnackedDelivery]) -> None:
-        """Cancel the consumers to which a relay of `deliveries` would bring messages that the node does not want."""
+        """Cancel the consumers to which a relay of `deliveries` would bring messages that the node does not want.
+
+        A relay acknowledges the original, which makes room in its consumer's window, so the server would push another.
+        """
         examples = {delivery.consumer.feed: delivery for delivery in deliveries if delivery.is_in_task_queue}
         for feed, delivery in examples.items():
             if self._may_narrow(feed) and self._relay.prepare(delivery):

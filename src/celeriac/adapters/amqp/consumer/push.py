@@ -80,7 +80,8 @@ class PushConsumer:
         """Return up to `demand` received deliveries, and widen the windows that are used up. Raises a store error."""
         with self._table.lock:
             self.process_incoming()
-            # Before any is handed out, because the caller's demand depends on what they turn out to be.
+            # The plan is made before any delivery is handed out, so a queue with ready ones does not count as used up.
+            # The caller's further demand depends on what those turn out to be.
             plan = self._plan(queues, demand)
             deliveries = self.dispatcher.take_ready(queues, demand, self.paused)
 
@@ -164,7 +165,11 @@ class PushConsumer:
         return feed
 
     def _is_used_up(self, feed: QueueFeed, demand: int = 0) -> bool:
-        """Return whether a queue delivers nothing more, or far less than `demand`, and may get another consumer now."""
+        """Return whether a queue needs another consumer, and may get one now.
+
+        It needs one if none of its deliveries is ready, and either no consumer has room in its window, or the server
+        has a backlog and the windows are far too narrow for `demand`.
+        """
         if feed.ready:
             return False
         has_backlog = feed.load.ready_count > demand
@@ -211,6 +216,7 @@ class PushConsumer:
         if max(len(arrival_times), len(self.dispatcher.pending_work)) >= _UNTAKEN_MAX:
             return 0
 
+        # A delivery that still waits for a check counts towards the demand only for as long as a check should take.
         recent_since = time.monotonic() - _CHECK_S
         recent_count = sum(received_at > recent_since for received_at in arrival_times)
         room = sum(max(0, consumer.window - consumer.unacked) for consumer in feed.consumers)
@@ -304,7 +310,7 @@ class PushConsumer:
 
         is_first = not feed.consumers
         consumer = inbound.consume(feed, f"c{next(self._numbers)}", window, self._table.lock)
-        # Only the first can be refused, so the node does not stall for the other replies.
+        # The server can refuse only the first consumer of a queue, so the node waits only for that one's reply.
         if is_first:
             try:
                 self._await_start(consumer, self.connection.timeouts.reply_timeout_s(time.monotonic()))

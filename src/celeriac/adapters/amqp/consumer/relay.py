@@ -64,6 +64,7 @@ class HoldRelay:
 
         self._working = threading.RLock()
         self._batch = _BATCH
+        """How many pending items `work` takes at a time: 1 after a failure."""
         self._declarer = Declarer(connection)
         self.missing: list[UnackedDelivery] = []
         """Deliveries whose previous owners are not consuming their hold queues at present."""
@@ -75,8 +76,12 @@ class HoldRelay:
     def work(self) -> None:
         """Run the pending operations: delay early messages, claim possible duplicates and check previous owners.
 
-        After a failure, items are retried singly to isolate the one that fails the batch. Raises a store error; unfinished
-        items stay pending.
+        One item can fail its whole batch, so after a failure the items are processed singly until none is left. A
+        failed batch ends in one of three ways:
+
+        - A single early delivery that the server refuses to delay is kept in the process, and the work goes on.
+        - Several items were refused. They are put back, and the work goes on with one at a time.
+        - Otherwise, as when the broker is unavailable, the unfinished items stay pending and the error is raised.
         """
         pending_work = self._dispatcher.pending_work
         if self._unclaimed and not self._deduplicator.is_store_down:
@@ -115,7 +120,8 @@ class HoldRelay:
 
             was_only_delayed = is_original_copy(held.marks.copy) and not held.redelivered and not held.history
             if was_only_delayed:
-                # Every countdown and retry that is sent during the outage arrives like this.
+                # It has only passed through the delay queues, and goes on without a claim. Otherwise every countdown
+                # and retry that is sent during the outage would wait for its end.
                 held.needs_claim = False
                 self._dispatcher.dispatch(disposition, held)
             else:
@@ -244,6 +250,7 @@ class HoldRelay:
                     for held, inbound in dispatcher.urgent
                     if held.inbound is inbound and held.key in self._table.held
                 ]
+                # A delivery that may still be a duplicate stays in the list until it has been claimed.
                 dispatcher.urgent = [(held, inbound) for held, inbound in urgent if held.needs_claim]
                 sure = [held for held, _ in urgent if not held.needs_claim]
             self.move(sure, is_running=False)
@@ -354,7 +361,12 @@ class HoldRelay:
             return [held for held in self._table.held.values() if held.consumer.feed.is_hold and not held.is_handed_out]
 
     def _undo_copies(self, held: Sequence[UnackedDelivery], sent: Sequence[str], is_maybe_there: bool) -> None:
-        """Undo unconfirmed copies: the originals stay valid, and a copy that arrives later is an orphan."""
+        """Undo the records of copies whose publish has failed.
+
+        A copy that has arrived nevertheless has already replaced its original, which is now acknowledged. For any
+        other, the original stays valid. If the server may have stored such a copy (`is_maybe_there`), it becomes an
+        orphan whose task has not ended.
+        """
         table = self._table
         for name in sent:
             former = table.unconfirmed.pop(name, None)

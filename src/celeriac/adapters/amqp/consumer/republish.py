@@ -113,7 +113,10 @@ class Republisher:
         self._dead_keep_s = dead_keep_s
         self._delayed_ids = delayed_ids
         self._stored: set[UnackedDelivery] = set()
-        """Deliveries that were copied in a batch that met a full dead-letter queue. The caller repeats that batch."""
+        """Deliveries whose copies were stored, in a batch that then failed because a dead-letter queue was full.
+
+        The caller repeats the whole batch, and `move` skips these, so that they are not copied twice.
+        """
 
     def publish(self, messages: Sequence[Message], marks: Sequence[DeliveryMarks | None] = ()) -> None:
         """Publish new messages, each with its `marks` if given.
@@ -180,6 +183,7 @@ class Republisher:
         try:
             self.publish([message for _, messages in parents for message in messages], marks)
         except (Unroutable, Nacked) as exc:
+            # `exc.unsent` has positions in the joined list, and `first` is where each parent's messages begin in it.
             unsent = set(exc.unsent)
             first = 0
             for _, messages in parents:
@@ -240,7 +244,10 @@ class Republisher:
         return self._topology.routes(messages, now)
 
     def _resend(self, items: Sequence[Outgoing], first: Unroutable | Nacked, routes: Callable[[], list[Route]]) -> None:
-        """Publish the items that `first` left unsent by new routes. An error has their positions in `items`."""
+        """Publish the items that the error `first` left unsent, by the new `routes`.
+
+        If that fails too, the positions in the second error are translated, so that they refer to `items`.
+        """
         try:
             again = [
                 route.address(items[at].properties, items[at].body)
@@ -276,7 +283,8 @@ class Republisher:
             if any(moves[at].death_info is not None for at in exc.unsent):
                 self._stored.update(move.held for move in moves if move.held not in refused)
                 raise
-        # The sender of an early message may be Celery, which records nothing.
+        # Our senders record the ids of delayed tasks. An early message may come from Celery, so its id is recorded
+        # here.
         self._delayed_ids.add([move.held.message for move in moves if move.only_delays])
         return refused
 
@@ -287,7 +295,12 @@ class Republisher:
         return next_copy(move.held.copy_id)
 
     def returns_as_new(self, delivery: UnackedDelivery) -> bool:
-        """Return whether an unstarted delivery goes back as a new message, because any other would wait for the store."""
+        """Return whether an unstarted delivery goes back to its queue as a new message.
+
+        A requeued message or a copy may be a duplicate, so its next consumer has to claim it in the state store, and
+        would hold it for as long as the store is down. During such an outage, an original message that has never been
+        started is therefore published as a new one, which needs no claim.
+        """
         if not self._deduplicator.is_store_down or delivery.consumer.feed.is_single_active:
             return False
         is_original = not delivery.marks.copy or is_original_copy(delivery.marks.copy)

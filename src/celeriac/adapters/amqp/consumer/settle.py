@@ -62,6 +62,8 @@ class AmqpSettler:
         if table.copies:
             self._await_copies(settlements)
 
+        # Each delivery goes into one group. `acked` only need an acknowledgement. `back` return to this node's ready
+        # queues and stay in the table. `others` are requeued on the server, or replaced by a copy.
         stale: list[Receipt] = []
         acked: list[UnackedDelivery] = []
         others: list[tuple[UnackedDelivery, Verdict]] = []
@@ -96,7 +98,8 @@ class AmqpSettler:
         if others:
             acked += self._release_or_bury(others, acked)
         if back:
-            # After the copies, which may fail, because this ends the receipts.
+            # This makes their receipts stale. It comes after the copies, because the caller repeats the whole call with
+            # the same receipts if those fail.
             with table.lock:
                 _requeue_locally(table, back)
             self._dispatcher.wake_listener()
@@ -158,6 +161,11 @@ class AmqpSettler:
         return True
 
     def _end(self, held: Sequence[tuple[UnackedDelivery, Verdict]]) -> None:
+        """Apply verdicts to deliveries that no caller has taken.
+
+        After an error they are put back into the table. Released ones are offered to `take` again, and those that were
+        to be delayed are left to the caller.
+        """
         table = self._table
         with table.lock:
             mine = [(one, verdict) for one, verdict in held if table.held.get(one.key) is one]
@@ -178,7 +186,13 @@ class AmqpSettler:
             self._acknowledge(acked)
 
     def _copy_or_requeue(self, others: Sequence[tuple[UnackedDelivery, Verdict]]) -> list[UnackedDelivery]:
-        """Publish the copies that the verdicts need, and requeue or reject. Return the deliveries to acknowledge."""
+        """Publish the copies that the verdicts need, and requeue or reject. Return the deliveries to acknowledge.
+
+        A delivery is requeued (`back`) if there is nothing to record and the server keeps its place. It is finished
+        (`done`) if its task has rejected it and it needs no dead letter. Any other needs a copy (`moves`), and is
+        finished once that is stored. A finished delivery is acknowledged, except that a rejected one is rejected on the
+        server if it is still in its task queue.
+        """
         back: list[UnackedDelivery] = []
         done: list[UnackedDelivery] = []
         moves: list[CopyRequest] = []
@@ -198,6 +212,8 @@ class AmqpSettler:
                 has_backlog = held.consumer.feed.task_queue in self._table.backlogs
                 moves.append(_copy_request(held, verdict, has_backlog=has_backlog))
 
+        # If a full queue refuses a copy, the original is requeued, or kept in the process if there is something to
+        # record.
         verdicts = dict(others)
         refused = self._move(moves) if moves else ()
         for move in moves:
@@ -334,6 +350,7 @@ def _requeue_locally(table: UnackedTable, back: dict[UnackedDelivery, Verdict]) 
 def _copy_request(held: UnackedDelivery, verdict: Verdict, has_backlog: bool) -> CopyRequest:
     crashes = held.crashes
     if isinstance(verdict, Bury):
+        # Only a parked message keeps its run history. A dead letter that is revived starts as a new call.
         death_info = DeadLetterInfo(
             verdict.reason, time.time(), crashes + verdict.crashed, verdict.parked, held.history * verdict.parked
         )

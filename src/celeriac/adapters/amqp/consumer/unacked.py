@@ -45,6 +45,9 @@ class DeliveryTags:
     def done(self, tags: list[int]) -> tuple[int, list[int]]:
         """Mark tags as settled, for acknowledging or requeueing. Sorts `tags` in place.
 
+        A frame with ``multiple`` settles every open tag up to its own, so it may be used only up to the first tag that
+        stays open. If 1 to 5 are open, settling 1, 2 and 4 returns ``(2, [4])``.
+
         Returns:
             The tag to send with ``multiple`` set (0 for none), and the tags to send individually. Tags returned by an
                 earlier call are not repeated.
@@ -215,6 +218,7 @@ class InboundChannel:
         """Keeps acknowledgements in the order they were computed. Held briefly; no other lock is taken inside it."""
         self.is_closed = False
         self._unsent: list[bytes] = []
+        """The acknowledgement frames that have not been written yet."""
         self.channel: AmqpChannel = connection.open_channel(self.incoming.append)
 
     @property
@@ -438,9 +442,11 @@ class UnackedTable:
         self._done: deque[tuple[float, Sequence[Fingerprint]]] = deque()
         """Recent settlements with their monotonic times."""
         self._done_count = 0
+        """The number of fingerprints in `_done`."""
         self._doubtful: dict[Fingerprint, float] = {}
         """Settled messages that may be redelivered, with the monotonic time until which that is expected."""
         self._returned: dict[tuple[str, str], int] = {}
+        """By task id and copy id, the attempt in which this process requeued a message without running it."""
 
     def find(self, receipt: Receipt) -> UnackedDelivery | None:
         """Return the delivery for a receipt, or None if the receipt is stale."""
@@ -496,7 +502,11 @@ class UnackedTable:
         self._expect_redeliveries()
 
     def _note_lost(self, held: UnackedDelivery) -> None:
-        """Note a delivery of a closed channel, if it can supersede another and need not have reached the disk."""
+        """Note a delivery of a closed channel, if its claim has to be withdrawn.
+
+        A classic queue may deliver a copy before it is on disk, and lose it in a crash. The claim on that copy would
+        still supersede the message that it replaced, which may be the only one left.
+        """
         is_copy = bool(held.marks.copy) and not is_original_copy(held.marks.copy)
         may_be_lost_copy = is_copy and held.is_in_task_queue and held.consumer.feed.kind == "classic"
         if may_be_lost_copy:

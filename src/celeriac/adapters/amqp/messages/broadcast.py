@@ -45,7 +45,11 @@ def encode_broadcast(data: bytes) -> tuple[Properties, bytes]:
 
 
 def _parse_envelope(data: bytes) -> EnvelopeFields | str:
-    """Parse an envelope with a short body in place of its own, which is long for a batch of events."""
+    """Return the fields of an envelope, or an error message if it is unreadable.
+
+    The body of a batch of events is long. To spare the parser that, the envelope is parsed with a short body in its
+    place, and the real body is decoded separately. If that fails, the whole envelope is parsed as it is.
+    """
     body_at = len(_ENVELOPE_PREFIX)
     body_end = data.find(b'"', body_at)
     parts = parse_envelope_lenient(_ENVELOPE_PREFIX + to_base64(_SHORT_BODY) + data[body_end:])

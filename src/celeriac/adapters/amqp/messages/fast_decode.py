@@ -74,7 +74,9 @@ _VALUE_TAGS = {
     "group_index": _SIGNED_INTEGERS,
     "stamps": b"F",
 }
-"""The types with which a standard header is a value. A custom header is a value with any type."""
+"""By standard header, the AMQP type tags with which it counts as a value. With any other tag it is a constant, so b""
+means always. A custom header is not listed, and is a value with any type.
+"""
 _LINKS = slice(-len(NO_LINKS), None)
 _PLACEHOLDER = "\x00"
 
@@ -138,6 +140,7 @@ class FastDecoder:
         self._roots: dict[bytes, _Node] = {}
         """A tree for each combination of the constants before the header table."""
         self._layouts: dict[int, tuple[_Layout, ...]] = {}
+        """By the size of a content header, the latest layouts of that size."""
         self._value_tags = dict(_VALUE_TAGS)
         self._time_limits: set[tuple[float | None, float | None]] = set()
         self._shape_count = 0
@@ -146,6 +149,7 @@ class FastDecoder:
 
     def decode(self, header: bytes, body: bytes, queue: str) -> tuple[Message, DeliveryMarks, int, Head] | None:
         """Return a delivery's (message, marks, delivery count, head), or None if it needs the general decoder."""
+        # A known layout is tried first, and then a known shape, which `_match` may learn from this message.
         try:
             for layout in self._layouts.get(len(header), ()):
                 if layout.cut_constants(header) == layout.constants:
@@ -182,6 +186,8 @@ class FastDecoder:
         if found is None:
             return None
 
+        # Add the spans of the three last properties. A present one starts after its length byte; an absent one is
+        # empty.
         _, spans = found
         at = priority_at + 1
         for is_present in last_properties:
@@ -211,6 +217,8 @@ class FastDecoder:
         node.add(constants[-1], value_bytes=1).shape = shape
 
     def _learn_layout(self, header: bytes, shape: _Shape, spans: list[tuple[int, int]]) -> None:
+        # The sizes alternate between a constant and a value. Each format reads one kind ("s") and skips the other
+        # ("x").
         sizes = tuple(end - start for start, end in pairwise(chain([_FLAGS_AT], *spans)))
         # The size of the body, before the flags, is neither a constant nor a value.
         cut_constants = struct.Struct((b"2s10x" + b"%ds%dx" * len(spans)) % sizes).unpack
@@ -388,6 +396,9 @@ def _build_shape(header: bytes, tags: dict[str, int]) -> _Shape | None:
     placeholder = _encode(_PLACEHOLDER)
     text = table_to_json(task_headers | dict.fromkeys(tags, _PLACEHOLDER))
 
+    # A shape cannot represent these cases, in order: an unusual delivery mode, an unreadable message, a broker's header
+    # other than the counts, no task name among the values, a typed value, a field of the message among the constants,
+    # and placeholders that do not match the values.
     if (
         sent.delivery_mode not in _MODES
         or sent.content_type == UNREADABLE

@@ -27,10 +27,13 @@ class _Surround(NamedTuple):
     """The encoded properties before and after the header table."""
 
     before: bytes
+    """The property flags, the content type and the content encoding."""
     modes: bytes
+    """The delivery mode and the priority."""
     reply_to: bytes
 
 
+# A cache for each position of a segment. The fourth is always empty, because `kwargsrepr` follows `argsrepr` directly.
 _to_first, _to_second, _to_third, _, _to_last = map(SegmentCache, range(5))
 _KWARGS = b"\x0akwargsreprS"
 _KWARGS_TEXT = b'","kwargsrepr":"'
@@ -89,7 +92,12 @@ def _build_surround(
 
 
 def _build_table(message: Message, task_id: bytes) -> bytes | None:
-    """Build the table entries from cached segments and the four values between them."""
+    """Build the table entries from cached segments and the four values between them, or return None.
+
+    This finds the values of `id`, `root_id`, `argsrepr` and `kwargsrepr` in the JSON, in that order. Each offset
+    ``to_...`` is the end of the segment before such a header, except for `to_last`, which is the start of the last
+    segment.
+    """
     headers = message.headers
     to_id = headers.find(_TO_ID)
     begin = to_id + len(_TO_ID)

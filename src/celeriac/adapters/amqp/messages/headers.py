@@ -83,6 +83,11 @@ def _to_table_value(value: Any) -> Any:
 
 
 def _unwrap_typed(value: Mapping[str, Any]) -> Any:
+    """Return the table value for a typed value, or the typed value itself if a table would alter it.
+
+    A datetime or a decimal is converted only if a table can hold it, and if converting it back gives the same text.
+    A datetime also needs a time zone and whole seconds, because an AMQP timestamp is a number of seconds in UTC.
+    """
     kind = value["__type__"]
     text = value["__value__"]
     if not isinstance(text, str):

@@ -135,6 +135,7 @@ def encode_message(
     try:
         is_transient = message.properties in _ONLY_TRANSIENT
         has_usual_properties = is_transient or not message.properties
+        # The fast path writes no `x-celeriac`. A named priority needs that header, and so does 0, which reads as None.
         may_be_fast = has_usual_properties and message.routing is None and (given is None or given == priority != 0)
         if may_be_fast:
             mode = 1 if is_transient else delivery_mode
@@ -147,6 +148,12 @@ def encode_message(
 
 
 def _encode_properties_slow(message: Message, marks: DeliveryMarks | None, delivery_mode: int, number: int) -> bytes:
+    """Encode the properties of any message. `number` is the AMQP priority.
+
+    The caller and Celeriac may both want the property `app_id`. Celeriac takes it if there are marks, if the caller's
+    value looks like marks, or if it has to announce the header `x-celeriac`. The caller's value then moves into that
+    header.
+    """
     if message.eta_at is not None and not math.isfinite(message.eta_at):
         raise EncodeError(f"eta_at is {message.eta_at!r}, which is not a finite timestamp")
 
@@ -206,7 +213,8 @@ def _is_text(value: object) -> bool:
 def _encode_extra(message: Message, sent: Properties, app_id: str) -> bytes | None:
     """Encode the fields that headers and properties cannot convey, or return None if there are none.
 
-    `app_id` is the caller's own `app_id` if it is kept, otherwise empty.
+    Each field is compared with what a receiver would derive from the headers and from `sent`, and is stored only if it
+    differs. `app_id` is the caller's own `app_id` if it is kept, otherwise empty.
     """
     task, task_id, eta = identity_from_headers(message.headers)
     known = task_id or sent.correlation_id
@@ -268,7 +276,8 @@ def decode_message(header: bytes, body: bytes, queue: str) -> DecodedDelivery:
 
     delivery_count = parse_count(table.get(DELIVERY_COUNT))
     if any(death.get("reason") == REJECTED for death in deaths_in(table)):
-        # The marks describe the way of the message up to its rejection, which has ended that.
+        # A rejection has ended the call that the marks describe. A message that comes back after it counts as a new
+        # one.
         return DecodedDelivery(message, NO_MARKS, (), delivery_count)
     return DecodedDelivery(message, marks, parse_deaths(table), delivery_count)
 
@@ -297,6 +306,11 @@ def _parse_extra(table: Mapping[str, Any]) -> _Extra:
 def _build_message(
     sent: Properties, table: Mapping[str, Any], body: bytes, queue: str, extra: _Extra, app_id: str
 ) -> Message | None:
+    """Build the message of a delivery, or return None if it names a task and has no id.
+
+    What `extra` has takes precedence over the headers. If neither names a task, the body may, as in Celery's protocol
+    1.
+    """
     task_headers = strip_broker_headers(table)
     deaths = _all_deaths(table, extra)
     shown_headers = {**task_headers, DEATHS: deaths} if deaths else task_headers
@@ -448,6 +462,8 @@ def copy_properties(
     found = parse_app_id(sent.app_id)
     _, has_extra = found or (NO_MARKS, False)
     extra = table.get(EXTRA_HEADER) if has_extra else None
+    # The copy overwrites these three properties. Those of another producer's message are therefore saved in
+    # `x-celeriac`.
     would_lose_properties = found is None and (sent.app_id or sent.user_id or sent.expiration)
     if would_lose_properties:
         text = _properties_text(sent, _text(table.get("id")) or sent.correlation_id, sent.app_id)

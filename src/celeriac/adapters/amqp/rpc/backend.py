@@ -163,7 +163,11 @@ class ReplyStore:
                 self._note_refusals(items, set())
 
     def _note_refusals(self, sent: Sequence[Outgoing], refusing: set[str]) -> float:
-        """Record refusals and return for how many seconds all queues in `refusing` have been refusing."""
+        """Record refusals and return for how many seconds all queues in `refusing` have been refusing.
+
+        The earlier refusals of a queue are forgotten when it accepts one of `sent`, or after `_REFUSAL_RESET_S` without
+        another.
+        """
         now = time.monotonic()
         taking = {item.routing_key for item in sent} - refusing
         known = {
@@ -293,7 +297,8 @@ class RpcBackend(Backend):
                 continue
             if reply_to == listener.queue:
                 listener.declare_reply_queue()
-            # Without a confirm, a later state from another connection, or this process's own read, could overtake it.
+            # Two kinds of record always need a confirm. A state that is not final could otherwise be overtaken by a
+            # later one from another connection, and a record for this process's own queue by its next read.
             confirms |= record.state not in READY_STATES or reply_to == listener.queue
             properties, body = encode_reply(record, layout.is_persistent, layout.formats)
             items.append(Outgoing("", reply_to, properties, body, mandatory=False))

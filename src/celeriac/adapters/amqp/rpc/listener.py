@@ -236,9 +236,12 @@ class RpcResultListener:
         """Events read by any thread, each with its subscription number."""
 
         self._subscription = 0
+        """The number of the latest channel, which tells its events from those of earlier ones."""
         self._consumer_count = 0
         self.answered = 0
+        """The number of the last `subscribe` request that is complete."""
         self._asked = 0
+        """The number of the last `subscribe` request. A fence carries it, and so completes all requests up to it."""
 
         self._tag = 0
         """The last delivery tag on this channel."""
@@ -278,6 +281,7 @@ class RpcResultListener:
 
     @shielded
     def _reach(self, timeout_s: float) -> AmqpChannel:
+        """Return an open channel. Declare the queue if the channel is new, or the queue is no longer known to exist."""
 
         def reach() -> AmqpChannel:
             channel = self._channel
@@ -326,7 +330,8 @@ class RpcResultListener:
             and self.answered == self._asked - 1
             and (is_here or self.connection.is_blocked or not self.is_reached)
         ):
-            # A fence is either impossible or unnecessary.
+            # No earlier request is open, and this one needs no fence: all its tasks have succeeded, or the queue has
+            # never been declared. During an alarm, no fence can be sent.
             self.answered = self._asked
         elif at_once:
             self._send_fence()
@@ -366,6 +371,7 @@ class RpcResultListener:
         if self._fences:
             if now < self._fences[0].deadline:
                 return self._fences[0].deadline
+            # The oldest fence is overdue, so the connection counts as lost.
             if endpoint := self.connection.endpoint:
                 self.connection.cluster.avoid(endpoint)
             self.connection.close()
@@ -406,7 +412,7 @@ class RpcResultListener:
     def _process_events(self) -> None:
         events = self._events
         gone = False
-        tag = 0
+        tag = 0  # the last delivery tag of the current channel; the results of earlier channels cannot be acknowledged
 
         while events:
             number, event = events.popleft()
@@ -417,7 +423,7 @@ class RpcResultListener:
                 if type(reply) is Record:
                     if self.cache.put(reply):
                         self._on_record(reply)
-                elif type(reply) is int:
+                elif type(reply) is int:  # the number of a fence
                     self._on_fence(reply)
             elif number == self._subscription:
                 # The channel closed, the consumer was cancelled, or the fence was returned: the queue may be gone.
@@ -462,7 +468,8 @@ class RpcResultListener:
             # Use a new consumer tag, because the server may still know the previous one on this channel.
             self._consumer_count += 1
             tag = f"results-{self._consumer_count}"
-            # A consumer on a lost node stays for a minute. With the same priority, it would get every second result.
+            # The server keeps an earlier consumer on a lost node for a minute, and would give it every second result.
+            # Each new consumer therefore has a higher priority.
             arguments = {"x-priority": self._consumer_count}
             frames = methods.basic_consume(channel.number, self.queue, tag, arguments=arguments)
 

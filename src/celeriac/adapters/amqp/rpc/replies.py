@@ -99,6 +99,11 @@ class ReplyDecoder:
         return Record(task_id, record.state, record.payload, content_type=properties.content_type)
 
     def _read_header(self, header: bytes) -> tuple[str, Properties]:
+        """Return the task id and the properties in a content header.
+
+        The id is usually the last property, and all before it is the same in each reply. A header of that form is
+        remembered, so that the next one only has to be compared. The `correlation_id` of the result may then be stale.
+        """
         if header[_FLAGS_AT : -self._id_bytes] == self._before_id:
             return header[-self._id_bytes :].decode("utf-8", "ignore"), self._properties
         _, properties = decode_properties(header)
