@@ -214,10 +214,12 @@ class AmqpBackend(AtomicKeyValueBackend):
                 except ChannelRefused as exc:
                     if exc.code == NOT_FOUND and wanted is None:
                         return None
-                    expected_code = NOT_FOUND if arguments is None else PRECONDITION_FAILED
-                    if exc.code != expected_code:
+                    if exc.code == PRECONDITION_FAILED and arguments is not None:
+                        arguments = None  # the queue exists with another lifetime
+                    elif exc.code == NOT_FOUND and arguments is None:
+                        arguments = wanted  # that queue has vanished since
+                    else:
                         raise
-                    arguments = wanted if arguments is None else None  # the queue may have another lifetime
                     continue
 
                 try:

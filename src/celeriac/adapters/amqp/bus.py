@@ -146,15 +146,18 @@ class SubscriptionPlan:
         first = bindings[0].exchange if bindings else BusExchange(TOPICS_EXCHANGE, "topic", True)
         is_for_events = first.name in names.event_exchanges
         self.arguments = (names.events if is_for_events else names.control).table()
-        self._name, self._parts = _queue_name(first, topics[0] if topics else "", names, is_for_events)
+        self._fixed_name, self._affixes = _queue_name(first, topics[0] if topics else "", names, is_for_events)
 
-    def queue(self, random: str, is_taken: bool) -> str:
+    def queue(self, unique_id: str, is_taken: bool) -> str:
         """Return the name of the subscriber's queue.
 
         That is the fixed name that Celery expects, if there is one and no other connection has taken it. Otherwise the
         name is made unique, as in ``celeryev.<unique id>``.
         """
-        return self._name if self._name and not is_taken else random.join(self._parts)
+        if self._fixed_name and not is_taken:
+            return self._fixed_name
+        prefix, suffix = self._affixes
+        return f"{prefix}{unique_id}{suffix}"
 
     def topic_of(self, exchange: str, routing_key: str) -> str | None:
         """Return the topic of a received message, or None if it was not subscribed to."""
@@ -172,7 +175,7 @@ class SubscriptionPlan:
 def _queue_name(
     exchange: BusExchange, topic: str, names: BusOptions, is_for_events: bool
 ) -> tuple[str, tuple[str, str]]:
-    """Return Celery's name for the queue ("" if random), and the prefix and suffix for a random name."""
+    """Return Celery's fixed name for the queue ("" if there is none), and the prefix and suffix of a unique name."""
     if is_for_events:
         return "", (f"{names.event_prefix}.", "")
     if exchange.kind == "direct":
@@ -321,11 +324,10 @@ class AmqpBus(Bus):
                 self._channel = channel
                 self._declared = set()
                 self._tried = set()
-            if (
-                exchange.name in self._declared
-                or exchange.name in self._undeclarable
-                or self._try_declare(channel, exchange)
-            ):
+
+            if exchange.name in self._declared or exchange.name in self._undeclarable:
+                return channel
+            if self._try_declare(channel, exchange):
                 return channel
 
     def _try_declare(self, channel: AmqpChannel, exchange: BusExchange) -> bool:
@@ -442,16 +444,23 @@ class _BusSubscription:
             try:
                 channel.calls(self._setup_requests(channel.number, undeclarable, is_taken))
             except (ChannelRefused, StoreMisconfigured) as exc:
-                if denied is not None and isinstance(exc, ChannelRefused) and exc.code == NOT_FOUND:
-                    # The exchange is missing, so the next subscription has to try the declaration again.
-                    undeclarable.difference_update(binding.exchange.name for binding in self._plan.bindings)
+                exchange_names = {binding.exchange.name for binding in self._plan.bindings}
+                is_missing = isinstance(exc, ChannelRefused) and exc.code == NOT_FOUND
+                if is_missing and denied is not None:
+                    # The next subscription has to try the declaration again.
+                    undeclarable.difference_update(exchange_names)
                     raise denied from exc
-
-                denied = exc if isinstance(exc, QueueDenied) else denied
-                if attempt + 1 == _TRIES or not (_is_undeclarable(exc) or _is_locked(exc)):
+                if attempt + 1 == _TRIES:
                     raise
-                is_taken = is_taken or _is_locked(exc)
-                undeclarable.update(binding.exchange.name for binding in self._plan.bindings if _is_undeclarable(exc))
+
+                if _is_locked(exc):
+                    is_taken = True
+                elif _is_undeclarable(exc):
+                    undeclarable.update(exchange_names)
+                else:
+                    raise
+                if isinstance(exc, QueueDenied):
+                    denied = exc
             except BaseException:
                 # Do not wait for the close, which is answered only after the request that has just timed out.
                 self._connection.drop(channel)

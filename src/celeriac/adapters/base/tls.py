@@ -195,9 +195,12 @@ def parse_tls_options(
 def _flatten(url: str, options: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     """Yield the name and value of each TLS option, also of those in a dictionary such as ``broker_use_ssl``."""
     for outer, given in (*find_tls_options("", options).items(), *find_tls_options(url, {}).items()):
-        # A dictionary stands for its switch, which is on unless the dictionary is empty, and for each of its entries.
-        is_nested = outer in TLS_SWITCHES and isinstance(given, Mapping)
-        for name, value in ((outer, bool(given)), *given.items()) if is_nested else ((outer, given),):
+        pairs: list[tuple[Any, Any]] = [(outer, given)]
+        if outer in TLS_SWITCHES and isinstance(given, Mapping):
+            # A dictionary stands for its switch, which is on unless the dictionary is empty, and for its entries.
+            pairs = [(outer, bool(given)), *given.items()]
+
+        for name, value in pairs:
             if name == "ssl_version" and value == ssl.PROTOCOL_TLSv1_2:  # as in Amazon MQ's instructions
                 yield from (("ssl_min_version", "1.2"), ("ssl_max_version", "1.2"))
             elif name == "ssl_version" and value in (ssl.PROTOCOL_TLS, ssl.PROTOCOL_TLS_CLIENT):

@@ -109,10 +109,17 @@ class KvSubscription:
 
     def _fetch(self, log: str, head: int) -> list[tuple[str, bytes]]:
         """Read the next batch of a log, up to the number `head`, and return the messages of the subscribed topics."""
-        # A counter that went back means that the store was emptied.
-        first = max(self._read[log] if head >= self._read[log] else 0, head - _SLOTS) + 1
+        last_read = self._read[log]
+        if head < last_read:
+            # The counter went back, so the store was emptied and the log starts again.
+            last_read = 0
+        if head - last_read > _SLOTS:
+            # This subscriber is so far behind that the slots of its next messages were reused, so it skips those.
+            last_read = head - _SLOTS
+        self._read[log] = last_read
+
+        first = last_read + 1
         numbers = range(first, min(head + 1, first + _BATCH))
-        self._read[log] = first - 1
         if not numbers:
             return []
 

@@ -153,7 +153,7 @@ class AmqpPublisher:
 
         batch = _Batch(items)
         at = 0  # the number of messages written so far
-        taken = 0  # the number of those that the server has confirmed
+        confirmed_count = 0
         confirms: _ConfirmChannel | None = None
         try:
             while at < len(items):
@@ -168,8 +168,8 @@ class AmqpPublisher:
                 if batch.awaited.error is not None:
                     raise self._closed_error(batch, batch.awaited.error)
                 # More messages were confirmed, so the next window gets the whole timeout.
-                if at - batch.missing > taken:
-                    taken = at - batch.missing
+                if at - batch.missing > confirmed_count:
+                    confirmed_count = at - batch.missing
                     deadline = time.monotonic() + bound_s
         except StoreUnavailable as exc:
             exc.maybe_done = exc.maybe_done or at > 0

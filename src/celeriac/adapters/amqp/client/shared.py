@@ -337,7 +337,7 @@ class SharedAmqpConnection(AmqpConnection):
             frames = methods.channel_open(channel.number) + methods.channel_close(channel.number)
             answers = (PendingReply(spec.Channel.OpenOk), PendingReply(spec.Channel.CloseOk))
             try:
-                self._send_frames(channel, frames, _HEARTBEAT_WRITE_S, answers, True)
+                self._send_frames(channel, frames, _HEARTBEAT_WRITE_S, answers, last=True)
             except STORE_ERRORS:
                 with self._mutex:
                     if self._channels.get(channel.number) is channel:
@@ -349,7 +349,7 @@ class SharedAmqpConnection(AmqpConnection):
             channel.error = why
         with suppress(*STORE_ERRORS):
             close = PendingReply(spec.Channel.CloseOk)
-            self._send_frames(channel, methods.channel_close(channel.number), CLOSE_S, (close,), True)
+            self._send_frames(channel, methods.channel_close(channel.number), CLOSE_S, (close,), last=True)
 
     @shielded
     def send(
@@ -435,19 +435,18 @@ class SharedAmqpConnection(AmqpConnection):
             if sock is None:
                 return False
 
-            if self.agreed_heartbeat_s and now - self._received_at > _SILENT_INTERVALS * self.agreed_heartbeat_s:
+            interval_s = self.agreed_heartbeat_s
+            if not interval_s:
+                return self.is_open
+
+            silent_s = now - self._received_at
+            is_due = now - self._sent_at >= interval_s / _HEARTBEATS_PER_INTERVAL
+            if silent_s > _SILENT_INTERVALS * interval_s:
                 self._fail(
-                    sock,
-                    connection_error(
-                        f"{self.peer} has sent nothing for {now - self._received_at:.0f} s", maybe_done=True
-                    ),
+                    sock, connection_error(f"{self.peer} has sent nothing for {silent_s:.0f} s", maybe_done=True)
                 )
-            elif (
-                self.agreed_heartbeat_s
-                and now - self._sent_at >= self.agreed_heartbeat_s / _HEARTBEATS_PER_INTERVAL
-                and not self._writing.owner
-            ):
-                self._write_raw(sock, methods.HEARTBEAT_FRAME, min(self.agreed_heartbeat_s, _HEARTBEAT_WRITE_S))
+            elif is_due and not self._writing.owner:
+                self._write_raw(sock, methods.HEARTBEAT_FRAME, min(interval_s, _HEARTBEAT_WRITE_S))
         except STORE_ERRORS:
             return False
         return self.is_open

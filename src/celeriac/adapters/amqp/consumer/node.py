@@ -301,20 +301,20 @@ class NodeConsumer:
         self._running = running
         self._running_since = time.monotonic()
 
-        # `over` are marked as running and have stopped; `late` are running and not marked yet.
         with self._table.lock:
-            over = [
+            stopped = [
                 held
                 for held in self._table.held.values()
                 if held.is_running and not held.is_start_recorded and held.is_handed_out and held.key not in running
             ]
-        late = self._unmarked()
+        unmarked = self._unmarked()
 
-        for moved, is_running in ((over, False), (late, True)):
-            if moved:
-                self._relay.move(moved, is_running=is_running)
-        if late or over:
-            self._relay.await_copies([*late, *over])
+        if stopped:
+            self._relay.move(stopped, is_running=False)
+        if unmarked:
+            self._relay.move(unmarked, is_running=True)
+        if unmarked or stopped:
+            self._relay.await_copies([*unmarked, *stopped])
             self.push.flush_acks()
 
     def _unmarked(self) -> list[UnackedDelivery]:

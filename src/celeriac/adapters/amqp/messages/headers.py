@@ -103,12 +103,16 @@ def _unwrap_typed(value: Mapping[str, Any]) -> Any:
             found = parse_iso(text)
         elif kind == "decimal":
             found = Decimal(text)
-        again = _wrap_typed(found)["__value__"] if found is not None and encode_table({"": found}) else None
+        if found is None:
+            return value
+        encode_table({"": found})  # only to raise EncodeError if no table can hold it
+        text_again = _wrap_typed(found)["__value__"]
     except (ValueError, ArithmeticError, TypeError, DecodeError, EncodeError):
         return value
 
-    whole = not isinstance(found, datetime) or (found.tzinfo is not None and not found.microsecond)
-    return found if again == text and whole else value
+    if isinstance(found, datetime) and (found.tzinfo is None or found.microsecond):
+        return value
+    return found if text_again == text else value
 
 
 def parse_count(value: object) -> int:
