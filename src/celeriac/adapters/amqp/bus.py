@@ -146,11 +146,18 @@ class SubscriptionPlan:
         first = bindings[0].exchange if bindings else BusExchange(TOPICS_EXCHANGE, "topic", True)
         is_for_events = first.name in names.event_exchanges
         self.arguments = (names.events if is_for_events else names.control).table()
-        self._name, self._parts = _queue_name(first, topics[0] if topics else "", names, is_for_events)
+        self._fixed_name, self._affixes = _queue_name(first, topics[0] if topics else "", names, is_for_events)
 
-    def queue(self, random: str, is_taken: bool) -> str:
-        """Return the queue name that Celery expects, or one containing `random` if there is none or it is taken."""
-        return self._name if self._name and not is_taken else random.join(self._parts)
+    def queue(self, unique_id: str, is_taken: bool) -> str:
+        """Return the name of the subscriber's queue.
+
+        That is the fixed name that Celery expects, if there is one and no other connection has taken it. Otherwise the
+        name is made unique, as in ``celeryev.<unique id>``.
+        """
+        if self._fixed_name and not is_taken:
+            return self._fixed_name
+        prefix, suffix = self._affixes
+        return f"{prefix}{unique_id}{suffix}"
 
     def topic_of(self, exchange: str, routing_key: str) -> str | None:
         """Return the topic of a received message, or None if it was not subscribed to."""
@@ -168,7 +175,7 @@ class SubscriptionPlan:
 def _queue_name(
     exchange: BusExchange, topic: str, names: BusOptions, is_for_events: bool
 ) -> tuple[str, tuple[str, str]]:
-    """Return Celery's name for the queue ("" if random), and the prefix and suffix for a random name."""
+    """Return Celery's fixed name for the queue ("" if there is none), and the prefix and suffix of a unique name."""
     if is_for_events:
         return "", (f"{names.event_prefix}.", "")
     if exchange.kind == "direct":
@@ -291,6 +298,7 @@ class AmqpBus(Bus):
         except ChannelRefused as exc:
             if exc.code != NOT_FOUND or exchange not in self._undeclarable:
                 raise
+            # The exchange is missing because its declaration was refused. The next publish tries to declare it again.
             self._undeclarable.discard(exchange)
             raise QueueDenied(f"the user lacks the permission configure on the exchange {exchange}: {exc}") from exc
 
@@ -307,18 +315,19 @@ class AmqpBus(Bus):
                 maybe_done=False,
             )
 
-        while True:  # at most twice: a refused exchange is then marked undeclarable
+        # This loops at most twice. A refused declaration closes the channel and marks the exchange as undeclarable, so
+        # the second turn only opens another channel.
+        while True:
             channel = self._channel
             if channel is None or not channel.is_open:
                 channel = connection.open_channel(timeout_s=_SEND_TIMEOUT_S)
                 self._channel = channel
                 self._declared = set()
                 self._tried = set()
-            if (
-                exchange.name in self._declared
-                or exchange.name in self._undeclarable
-                or self._try_declare(channel, exchange)
-            ):
+
+            if exchange.name in self._declared or exchange.name in self._undeclarable:
+                return channel
+            if self._try_declare(channel, exchange):
                 return channel
 
     def _try_declare(self, channel: AmqpChannel, exchange: BusExchange) -> bool:
@@ -404,11 +413,25 @@ class _BusSubscription:
         """Resolved to wake the waiting receiver."""
         self._error: AmqpError | None = None
         self._attempt = 0
+        """The number of the latest attempt of `begin`. Events from the channels of earlier attempts are ignored."""
         self._is_closed = False
         self._receiving = threading.Lock()
 
     def begin(self, undeclarable: set[str]) -> None:
-        """Start consuming, and add exchanges that cannot be declared to `undeclarable`. Raises a store error."""
+        """Declare the exchanges and the queue, bind them, and start consuming. Raises a store error.
+
+        Three refusals have a remedy, and any other is raised:
+
+        - Another connection owns the queue with the fixed name. The next attempt uses a unique name.
+        - An exchange exists with other properties, or the user may not declare it. The exchanges of this subscription
+          are added to `undeclarable`, and the next attempt binds to them without declaring them.
+        - An attempt after such a denial finds that the exchange does not exist. The missing permission is the cause, so
+          the earlier denial is raised.
+
+        Args:
+            undeclarable: The names of the exchanges that are used without a declaration. The bus shares this set with
+                all its subscriptions.
+        """
         is_taken = False
         denied: QueueDenied | None = None
 
@@ -421,16 +444,23 @@ class _BusSubscription:
             try:
                 channel.calls(self._setup_requests(channel.number, undeclarable, is_taken))
             except (ChannelRefused, StoreMisconfigured) as exc:
-                if denied is not None and isinstance(exc, ChannelRefused) and exc.code == NOT_FOUND:
-                    # The exchange is missing, so the next subscription has to try the declaration again.
-                    undeclarable.difference_update(binding.exchange.name for binding in self._plan.bindings)
+                exchange_names = {binding.exchange.name for binding in self._plan.bindings}
+                is_missing = isinstance(exc, ChannelRefused) and exc.code == NOT_FOUND
+                if is_missing and denied is not None:
+                    # The next subscription has to try the declaration again.
+                    undeclarable.difference_update(exchange_names)
                     raise denied from exc
-
-                denied = exc if isinstance(exc, QueueDenied) else denied
-                if attempt + 1 == _TRIES or not (_is_undeclarable(exc) or _is_locked(exc)):
+                if attempt + 1 == _TRIES:
                     raise
-                is_taken = is_taken or _is_locked(exc)
-                undeclarable.update(binding.exchange.name for binding in self._plan.bindings if _is_undeclarable(exc))
+
+                if _is_locked(exc):
+                    is_taken = True
+                elif _is_undeclarable(exc):
+                    undeclarable.update(exchange_names)
+                else:
+                    raise
+                if isinstance(exc, QueueDenied):
+                    denied = exc
             except BaseException:
                 # Do not wait for the close, which is answered only after the request that has just timed out.
                 self._connection.drop(channel)

@@ -76,6 +76,7 @@ class SharedAmqpConnection(AmqpConnection):
         self.round_trip_s = 0.0
         """The shortest time that the server of the latest connection has taken to reply."""
         self._timed_epoch = -1
+        """The epoch of the connection on which `round_trip_s` was measured."""
         _connections.add(self)
 
     # ---------------------------------------------------------------- the choice of a node
@@ -251,7 +252,8 @@ class SharedAmqpConnection(AmqpConnection):
                 if not each.done:
                     self.wait_for_reply(each, min(deadline, time.monotonic() + bound_s), bound_s)
         except BaseException as exc:
-            # Later requests would wait behind the unanswered one, so only a channel with a consumer is kept.
+            # Later requests would wait behind the unanswered one, so the channel is dropped unless its owner receives
+            # events on it. After an unanswered basic.get it is always dropped, or a late message would stay on it.
             awaits_message = any(each.expects is spec.Basic.GetOk and not each.done for each in awaited)
             if awaits_message or channel.on_event is ignore_event:
                 self.drop(channel, exc)
@@ -272,6 +274,13 @@ class SharedAmqpConnection(AmqpConnection):
 
     def wait_for_reply(self, awaited: PendingReply, deadline: float, bound_s: float) -> None:
         """Wait until `awaited` is resolved, possibly with an error.
+
+        The wait is divided into steps of half the silence limit. A step without the reply ends in one of three ways:
+
+        - The server has sent nothing at all for the silence limit, and no alarm explains that. The connection is
+          failed, unless it holds tasks and has heartbeats.
+        - The deadline has passed. Only this wait fails, and the connection stays open.
+        - Otherwise the server gets another request, so that a live one sends something, and the wait goes on.
 
         Args:
             awaited: The pending reply.
@@ -328,7 +337,7 @@ class SharedAmqpConnection(AmqpConnection):
             frames = methods.channel_open(channel.number) + methods.channel_close(channel.number)
             answers = (PendingReply(spec.Channel.OpenOk), PendingReply(spec.Channel.CloseOk))
             try:
-                self._send_frames(channel, frames, _HEARTBEAT_WRITE_S, answers, True)
+                self._send_frames(channel, frames, _HEARTBEAT_WRITE_S, answers, last=True)
             except STORE_ERRORS:
                 with self._mutex:
                     if self._channels.get(channel.number) is channel:
@@ -340,7 +349,7 @@ class SharedAmqpConnection(AmqpConnection):
             channel.error = why
         with suppress(*STORE_ERRORS):
             close = PendingReply(spec.Channel.CloseOk)
-            self._send_frames(channel, methods.channel_close(channel.number), CLOSE_S, (close,), True)
+            self._send_frames(channel, methods.channel_close(channel.number), CLOSE_S, (close,), last=True)
 
     @shielded
     def send(
@@ -426,19 +435,18 @@ class SharedAmqpConnection(AmqpConnection):
             if sock is None:
                 return False
 
-            if self.agreed_heartbeat_s and now - self._received_at > _SILENT_INTERVALS * self.agreed_heartbeat_s:
+            interval_s = self.agreed_heartbeat_s
+            if not interval_s:
+                return self.is_open
+
+            silent_s = now - self._received_at
+            is_due = now - self._sent_at >= interval_s / _HEARTBEATS_PER_INTERVAL
+            if silent_s > _SILENT_INTERVALS * interval_s:
                 self._fail(
-                    sock,
-                    connection_error(
-                        f"{self.peer} has sent nothing for {now - self._received_at:.0f} s", maybe_done=True
-                    ),
+                    sock, connection_error(f"{self.peer} has sent nothing for {silent_s:.0f} s", maybe_done=True)
                 )
-            elif (
-                self.agreed_heartbeat_s
-                and now - self._sent_at >= self.agreed_heartbeat_s / _HEARTBEATS_PER_INTERVAL
-                and not self._writing.owner
-            ):
-                self._write_raw(sock, methods.HEARTBEAT_FRAME, min(self.agreed_heartbeat_s, _HEARTBEAT_WRITE_S))
+            elif is_due and not self._writing.owner:
+                self._write_raw(sock, methods.HEARTBEAT_FRAME, min(interval_s, _HEARTBEAT_WRITE_S))
         except STORE_ERRORS:
             return False
         return self.is_open

@@ -83,6 +83,11 @@ def _to_table_value(value: Any) -> Any:
 
 
 def _unwrap_typed(value: Mapping[str, Any]) -> Any:
+    """Return the table value for a typed value, or the typed value itself if a table would alter it.
+
+    A datetime or a decimal is converted only if a table can hold it, and if converting it back gives the same text.
+    A datetime also needs a time zone and whole seconds, because an AMQP timestamp is a number of seconds in UTC.
+    """
     kind = value["__type__"]
     text = value["__value__"]
     if not isinstance(text, str):
@@ -98,12 +103,16 @@ def _unwrap_typed(value: Mapping[str, Any]) -> Any:
             found = parse_iso(text)
         elif kind == "decimal":
             found = Decimal(text)
-        again = _wrap_typed(found)["__value__"] if found is not None and encode_table({"": found}) else None
+        if found is None:
+            return value
+        encode_table({"": found})  # only to raise EncodeError if no table can hold it
+        text_again = _wrap_typed(found)["__value__"]
     except (ValueError, ArithmeticError, TypeError, DecodeError, EncodeError):
         return value
 
-    whole = not isinstance(found, datetime) or (found.tzinfo is not None and not found.microsecond)
-    return found if again == text and whole else value
+    if isinstance(found, datetime) and (found.tzinfo is None or found.microsecond):
+        return value
+    return found if text_again == text else value
 
 
 def parse_count(value: object) -> int:
