@@ -155,13 +155,13 @@ def parse_text(name: str, text: str) -> Any:
     try:
         if kind in {"bool", "flag"}:
             return _parse_flag(text)
-        if kind in {"int", "count", "positive"}:
+        if kind in {"int", "count", "positive", "protocol"}:
             return int(text)
         if kind == "concurrency":
             return text if is_auto(text) else int(text)
-        if kind == "mode":
+        if kind in {"mode", "priority"}:
             return int(text) if text.isdigit() else text
-        if kind in {"float", "number", "secs", "finite secs"}:
+        if kind in {"float", "number", "factor", "secs", "finite secs", "positive secs", "secs by name"}:
             return float(text) if not text.lstrip("-").isdigit() else int(text)
         if kind in {"list", "tuple", "texts"}:
             return [item.strip() for item in text.split(",") if item.strip()]

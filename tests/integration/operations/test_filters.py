@@ -94,6 +94,9 @@ def test_waiting_claimed_and_dead_calls_get_the_same_answers(app, capsys):
     assert set(printed.out.split()) == selected
     assert f"{undecided} tasks may match" in printed.err
 
+    assert main(["queues", "dead", "--match", ACME, "--ids", "-n", "1"], app=app) == 0
+    assert "-n 0 shows all" in capsys.readouterr().err
+
 
 def test_failures_and_the_history_get_them_too_and_show_no_shifted_password(app, site):
     selected, undecided = send_calls(app)

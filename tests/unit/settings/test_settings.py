@@ -308,6 +308,14 @@ def test_texts_of_a_command_line_become_values(name: str, text: str, value: obje
     assert parse_text(name, text) == value
 
 
+@pytest.mark.parametrize(
+    "name",
+    ["task_protocol", "task_default_priority", "warning_run_factor", "warning_check_interval_s", "warning_queue_age_s"],
+)
+def test_a_number_is_read_from_text_for_each_kind_of_setting_that_takes_one(name):
+    assert parse_text(name, "2") == 2
+
+
 def test_unparsable_text_is_refused_with_the_settings_name():
     with pytest.raises(ImproperlyConfigured, match="worker_concurrency: 'many'"):
         parse_text("worker_concurrency", "many")

@@ -457,18 +457,16 @@ def dead(invocation: Invocation, /, wanted: DeadLetterFilter, limit: int, wants_
 
     if wants_json:
         click.echo(as_data.dump([as_data.dead_letter_to_dict(dead_letter) for dead_letter in shown]))
-        return 0
-    if wants_ids:
+    elif wants_ids:
         for dead_letter in shown:
             click.echo(without_controls(dead_letter.message.id))
-        return 0
-    if not shown:
+    elif not shown:
         click.echo("No dead letters." if wanted == DeadLetterFilter() else "No matching dead letters.")
-        return 0
+    else:
+        from celeriac.cli.output.tables import make_display, show_dead_letters
 
-    from celeriac.cli.output.tables import make_display, show_dead_letters
+        show_dead_letters(make_display(invocation, time.time()), shown)
 
-    show_dead_letters(make_display(invocation, time.time()), shown)
     if len(dead_letters) > len(shown):
         total = sum(depth.dead + depth.parked for depth in operations.queues.list())
         count = f"of {total:,} " if wanted == DeadLetterFilter() else ""
