@@ -130,10 +130,10 @@ def wait_for_change(
         ignore_permission_denied=True,
     )
 
-    pending: set[Path] = set()
+    pending: set[Path] = set()  # all changed files so far, including those that a syntax error has held back
     for number, batch in enumerate(batches):
         changed = {Path(name) for _, name in batch}
-        if not number:
+        if not number:  # the watcher runs from the first batch on; earlier changes show only in the files' times
             changed |= _changed_since(loaded, since)
         if not changed:
             continue

@@ -81,7 +81,10 @@ class PoolSize:
         """Do nothing, because a change takes effect by itself. Autoscalers written for Celery call this."""
 
     def count_work(self) -> int:
-        """Return the number of tasks that are running, reserved, or ready in the worker's queues. None is blocked."""
+        """Return the number of tasks that are running, reserved, or ready in the worker's queues.
+
+        Tasks that more slots would not help are left out: those that wait for another task or for a distant turn.
+        """
         pool = self._pool
         held = len(pool.backlog) + sum(len(child.in_flight) - child.waits for child in tuple(pool.hosts))
         held += pool.limited_ready + len(pool.limited_behind)

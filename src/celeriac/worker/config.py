@@ -187,6 +187,7 @@ def with_pools_of(config: WorkerConfig, policies: Iterable[TaskPolicy]) -> Worke
     If the user chose the pools, only those of batch tasks are added. An added pool starts no process until its first task
     arrives. This function is idempotent.
     """
+    # `wanted` has the batch options by pool name, and `sizes` the slots of each pool that may be added.
     wanted = {task.pool: task.batch for task in policies}
     there = {pool.name for pool in config.policy.pools}
     pools = list(config.policy.pools)

@@ -101,9 +101,9 @@ class SlotTableRegion(NamedTuple):
 class StartProcess(_Message, frozen=True):
     """The first message to a spawned process.
 
-    That to a child has its data, control and slot table descriptors and, on a system with fork, that of the lifeline.
-    That to a node has the file of its `Reloader`, if restarts may be requested.
-    The last descriptor, also for the node, is that of `celeriac._core.runtime.known_servers`.
+    A child is sent the descriptors of its data and control sockets and of the slot table. On a system with fork, it
+    also gets the *lifeline*, a pipe that closes when the supervisor dies. A node is sent the file of its `Reloader`, if
+    restarts may be requested. For both, the last descriptor is that of `celeriac._core.runtime.known_servers`.
     """
 
     launch: bytes

@@ -110,15 +110,21 @@ def fork_launcher(green_pool: str | None) -> None:
 
 
 class _Launcher:
+    """The loop of the launcher process. It ends by exiting, or by executing the command line again."""
+
     def __init__(self, rendezvous: Rendezvous, main_pid: int) -> None:
         self._rendezvous = rendezvous
         self._channel = ProcessChannel[ToLauncher](rendezvous.client_fd)
         self._wakeup = Wakeup()
         self._watched = [self._wakeup.fileno(), rendezvous.client_fd]
         self._main_pid = main_pid
+        """The current main process, or 0 while there is none."""
         self._main_status = 0
+        """The wait status of the last main process. It is 0 if that died while the worker went on."""
         self._supervisor_pid = 0
+        """The supervisor, or 0 until it has reported its start."""
         self._ended: WorkerEnded | None = None
+        """The supervisor's last message, once the worker has ended."""
 
     def run(self) -> NoReturn:
         name_process("celeriac-launch")
@@ -135,8 +141,10 @@ class _Launcher:
             self._read()  # after that check, so that a supervisor's last message is not missed
             self._reap()
 
+            # The main process is gone for good: the worker has ended, or it never got as far as a supervisor.
             if not self._main_pid and (self._ended is not None or not self._supervisor_pid):
                 self._exit()
+            # The supervisor has died without its last message.
             if self._supervisor_pid and self._ended is None and not (is_supervised or is_running(self._supervisor_pid)):
                 send_signal(self._main_pid, Signals.SIGKILL)
                 exit_now(1)
@@ -151,8 +159,9 @@ class _Launcher:
             return
         if signum != Signals.SIGUSR2:
             self._channel.send(ForwardedSignal(signum))
-        # The main process may still be importing the app, or have a handler of the app's own. A terminal has sent it
-        # Ctrl-C already, and a second KeyboardInterrupt would end the import with a traceback.
+        # The main process gets the signal too, because it may still be importing the app, or have a handler of the
+        # app's own. The exception is Ctrl-C during the import: the terminal has sent that to the main process already,
+        # and a second KeyboardInterrupt would end the import with a traceback.
         is_duplicate = signum == Signals.SIGINT and not self._supervisor_pid and has_terminal()
         if signum != Signals.SIGUSR1 and not is_duplicate:
             send_signal(self._main_pid, signum)
@@ -168,7 +177,7 @@ class _Launcher:
                 else:
                     self._ended = message
         except EOFError:
-            del self._watched[1:]
+            del self._watched[1:]  # the closed channel would always be readable; only the wakeup is left to watch
 
     def _follow(self, supervisor: Supervising, streams: list[int]) -> None:
         """Take on the user and the standard streams that the main process has chosen for the worker."""
@@ -207,6 +216,12 @@ class _Launcher:
             self._channel.send(MainExited(exit_status(status)))
 
     def _exit(self) -> NoReturn:
+        """Exit or restart, now that the main process has ended.
+
+        If no supervisor was started, the launcher exits as the main process did, with 128 plus the number for a signal.
+        Otherwise it restarts if the supervisor has asked for that, or exits with the supervisor's code, unless the
+        main process has exited with an error code of its own.
+        """
         code = exit_code(self._main_status)
         ended = self._ended
         if ended is None:

@@ -91,15 +91,22 @@ class MainChild:
         """Whether a main process is importing the app."""
         self._failed_starts = 0
         self._is_ending = False
+        """Whether the main process has been killed or asked to quit, and is not yet known to have ended."""
         self._is_replacing = False
+        """Whether the main process has said that it is about to execute its command line again."""
         self._kill_at = inf
 
         self._serving: SpawnRequest | None = None
+        """The request for the child that the main process stands for now."""
         self._requests: deque[SpawnRequest] = deque()
+        """The requests that wait for a main process that is free."""
 
         self._is_stopping = False
+        """Whether the worker is shutting down."""
         self._is_abandoned = False
+        """Whether the other end of the rendezvous socket has been closed."""
         self._is_lost = False
+        """Whether the main process has died and there is no launcher to replace it."""
         self._seen_signals: set[int] = set()
         self.exit_code: int | None = None
         """The code with which user code in the main process has asked the worker to exit."""
@@ -167,7 +174,7 @@ class MainChild:
             self._kill_at = inf
             log.error("the main process did not end in time; killing it", extra={"action": "main_overdue"})
             send_signal(self.pid, Signals.SIGKILL)
-        # A process that the app has forked can keep the socket open.
+        # A process that the app has forked can keep the socket open after a death, so the process id is checked too.
         if self._is_lost or (not self._is_abandoned and is_running(self._public_pid)):
             return True
         if not self._has_launcher:
@@ -195,6 +202,7 @@ class MainChild:
     # The main process.
 
     def _serve_next(self) -> None:
+        """Pass the next request to the main process if it is free, or ask the launcher for one if there is none."""
         if not self._requests or self._serving is not None or self._is_ending:
             return
         if self._channel is None:
@@ -217,6 +225,11 @@ class MainChild:
             os.close(descriptor)
 
     def _end_process(self) -> None:
+        """End the main process, which is the only way to end the tasks that it runs.
+
+        If a launcher will replace it, it is killed at once. Otherwise it is asked to quit, and killed after `_QUIT_S`.
+        The exception is a shutdown without a launcher, in which the child is only reported as gone.
+        """
         if self._is_ending:
             return
         self._is_ending = True
@@ -253,7 +266,7 @@ class MainChild:
         self.pid = 0
         self._kill_at = inf
         self._is_ending = False
-        self._is_expected = not self._has_launcher
+        self._is_expected = not self._has_launcher  # without a launcher, the process starts again by itself
         self._serve_next()
 
     def _stop_without_main(self) -> None:
@@ -313,7 +326,8 @@ class MainChild:
         if isinstance(message, ForwardedSignal):
             if message.exit_code is not None:
                 self.exit_code = message.exit_code
-            # The launcher passes signals on, so the main process gets one twice that was sent to all processes.
+            # The launcher passes signals on, so a signal that is sent to all processes reaches the main process twice.
+            # With a launcher, only its first report of each signal counts. The launcher reports real repetitions.
             if not (self._has_launcher and message.signum in self._seen_signals):
                 self._seen_signals.add(message.signum)
                 self._owner.on_signal(message.signum, "main")
@@ -323,5 +337,6 @@ class MainChild:
             self._owner.notify_node(message, descriptors)
             os.close(*descriptors)
         else:
+            # `PoolEnded`: the process lives on, but to the node, its child has exited.
             self._report_exit("exit code 0")
             self._serve_next()

@@ -111,12 +111,19 @@ class _MainProcess:
         self._sockets: Sockets | None = None
 
         self._is_serving = False
+        """Whether the process acts as a child, so that the main thread may be running a task."""
         self._is_busy: Callable[[], bool] = lambda: False
+        """Returns whether the slot table shows a running task of this process."""
         self._is_ready = False
+        """Whether `worker_ready` has been sent."""
         self._is_stopping = False
+        """Whether the node has announced a shutdown."""
         self._was_asked_to_stop = False
+        """Whether this process has itself requested a shutdown."""
         self._is_quitting = False
+        """Whether `_quit` has been called."""
         self._has_ended = False
+        """Whether the supervisor's last message has been passed to the main thread."""
         self._is_restart_cancelled = False
 
     # On the main thread.
@@ -226,6 +233,7 @@ class _MainProcess:
     # On any thread.
 
     def _end(self, ended: WorkerEnded) -> int:
+        """Send `worker_shutdown` and return the exit code. If the worker restarts, this does not return."""
         self._send_shutdown()
         if not self._is_quitting:
             reap(ended.pid)  # returns at once if an earlier main process has forked it
@@ -240,7 +248,7 @@ class _MainProcess:
         return ended.exit_code if self._hub.exit_code is None else self._hub.exit_code
 
     def _request_stop(self) -> None:
-        # A second signal would make the shutdown cold.
+        # A second signal would make the shutdown cold. The number 0 is no signal, and only passes on the exit code.
         signum = 0 if self._is_stopping or self._was_asked_to_stop else warm_stop_signal()
         self._was_asked_to_stop = True
         self._channel.send(ForwardedSignal(signum, self._hub.exit_code))
@@ -250,7 +258,12 @@ class _MainProcess:
             self._hub.call(partial(worker_shutdown.send, self._worker))
 
     def _quit(self) -> None:
-        """End the tasks that are still running, by ending this process or replacing it."""
+        """End the tasks that are still running, by ending this process or replacing it.
+
+        With a launcher, the process exits: in an orderly way during a shutdown, and otherwise at once, to be replaced.
+        Without one, it executes its command line again or, if it cannot, stops the worker. During a shutdown without
+        a launcher it does nothing yet, and exits when the supervisor's last message arrives.
+        """
         if self._is_quitting:
             return
         self._is_quitting = True
@@ -290,6 +303,7 @@ class _MainProcess:
         elif isinstance(message, ServePool):
             self._to_main.put((message, descriptors))
         elif self._is_serving:
+            # The worker has ended, but a task may still block the main thread, so this thread ends the process.
             exit_with_handlers(self._end(message))
         else:
             self._has_ended = True

@@ -62,6 +62,7 @@ class MainSignals:
         """The signals to pass to `translate`."""
         self._had_terminal = has_terminal()
         self._counts: defaultdict[int, Counter[str]] = defaultdict(Counter)
+        """By signal number, how often each source has reported that signal."""
         self._phase = _Phase.RUNNING
 
     @property

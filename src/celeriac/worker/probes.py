@@ -120,6 +120,7 @@ class ProbeServer:
 
         with self._rendering:
             if status is not None and time.monotonic() >= self._count_at:
+                # The counts are out of date, so the sampler is asked for new ones.
                 self._counted.clear()
                 self._wakeup.set()
                 self._counted.wait(_COUNT_WAIT_S)
@@ -141,6 +142,7 @@ class ProbeServer:
         return self._detector.stall(status)
 
     def _sample(self, broker: Broker, counter: QueueCounter) -> None:
+        """Tell the stall detector regularly whether messages are waiting, and count the queues when a scrape asks."""
         admin = broker.admin
         depths = None if admin is None else DepthCache(lambda: admin)
         is_scraped = False

@@ -59,6 +59,7 @@ class SharedSignals:
         self._absorb = absorb
         self._set_native = _native.signal
         self._handling: set[int] = set()
+        """The signals whose handlers are running."""
 
     def open(self) -> None:
         """Take over the worker's signals, and wrap the present and future handlers of the others."""
@@ -81,6 +82,10 @@ class SharedSignals:
         return isinstance(handler, partial) and handler.func == self._handle
 
     def _set_handler(self, signum: int, handler: Any) -> Any:
+        """Do as `signal.signal`, but wrap the handlers of user code and every handler of the worker's own signals.
+
+        The previous handler is returned unwrapped, so that the caller gets back what it has installed.
+        """
         is_of_user = callable(handler) and not str(getattr(handler, "__module__", "")).startswith("celeriac.")
         if (is_of_user or signum in self._own) and not self._is_wrapper(handler):
             handler = partial(self._handle, handler)

@@ -64,6 +64,7 @@ class SingleProcessWorker(ThreadSpawner):
         self._main_child: int | None = None
         """The child that the main thread is, until its exit has been reported."""
         self._main_record: Future[int] = Future()
+        """That child's record in the slot table. The main thread waits here until the node requests a child."""
         self._node_control, self._main_control = socket_pair()
         self._exit_lock = threading.Lock()
 
@@ -168,11 +169,16 @@ class SingleProcessWorker(ThreadSpawner):
             return
         if not self.slot_table.is_stopping() and self._hub.exit_code is None:
             log.error("the main thread cannot take further tasks (%s)", status, extra={"action": "main_thread_lost"})
+            # A worker that has been ready restarts, as after SIGHUP. One that has not makes a cold shutdown.
             self._on_signal(Signals.SIGHUP if self._is_ready else Signals.SIGQUIT)
         self._events.post(Exited(child, os.getpid(), status))
 
     def _absorb_handler_error(self, error: BaseException) -> bool:
-        """Keep what a signal handler of user code has raised out of the node's loop. Return False if it is not there."""
+        """Keep what a signal handler of user code has raised out of the node's loop.
+
+        While the child waits for jobs, the main thread may be running that loop. At any other time, this returns False
+        and the error propagates.
+        """
         if not self._selector.is_child_waiting:
             return False
         if isinstance(error, SystemExit):

@@ -140,6 +140,7 @@ def pickle_each(values: Mapping[str, Any]) -> dict[str, bytes | None]:
 
 def _find_path(worker: WorkController) -> str:
     """Return ``module:name`` for an app that ``-A`` has not named, or "" for the default app."""
+    # A module other than `__main__` is preferred, so that one is sorted last.
     for name, module in sorted(sys.modules.items(), key=lambda item: item[0] == "__main__"):
         if name.partition(".")[0] not in ("celeriac", "celery", "__mp_main__"):
             for attribute, value in tuple(getattr(module, "__dict__", {}).items()):

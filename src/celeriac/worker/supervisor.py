@@ -165,16 +165,20 @@ class Supervisor:
 
         self.selector: selectors.BaseSelector = selectors.DefaultSelector()
         self._children: dict[int, int] = {}
+        """The process ids of the children, by their indexes."""
         self.slot_table: SlotTable | None = None
         self.slot_table_file: SlotTableRegion | None = None
         self._starter = starter
 
         self._node_pid = 0
         self._node_exit: int | None = None
+        """The exit code of the last node if that ends the worker, or None if a node is running or is to be replaced."""
         self._channel: ProcessChannel[FromNode] | None = None
 
         self._stopping_at = inf
+        """The monotonic time at which a node that has been told to stop is killed."""
         self._stops = 0
+        """The number of stop signals so far."""
         self._stop_code = 0
         """The exit code after a stop signal, if no node supplies one."""
         self._is_cold_stop = False
@@ -210,6 +214,7 @@ class Supervisor:
                 if self._node_exit is not None:
                     return self._node_exit
                 self._pause(time.monotonic() - started)
+            # A stop signal has come, but no node has exited on purpose. That is a failure if the node was ready.
             return 1 if self._node_ready else self._stop_code
         finally:
             self._kill_children()
@@ -423,6 +428,11 @@ class Supervisor:
             announce_ready(self._config)
 
     def _reap(self) -> None:
+        """Report the children that have exited. If the node has, kill the rest, and decide whether the worker ends.
+
+        The worker ends with the node's exit code if the node has exited on purpose, or before any node was ready. A
+        negative code stands for a signal, and never ends the worker by itself.
+        """
         for child, pid in list(self._children.items()):
             status = try_reap(pid)
             if status is None:

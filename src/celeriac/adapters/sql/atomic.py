@@ -1,9 +1,12 @@
 """The transaction of an atomic task, and the completion record that is committed in it.
 
 The primary key of the record lets a call commit only once. Two locks, held for the length of the transaction, decide who
-may try. That of the message is taken from an earlier delivery by ending its session, which also frees the rows that a
-frozen worker has locked. The sweep does that too, because the tasks that wait for those rows may fill all slots.
-That of the call makes a second message with the same id wait in its queue.
+may try:
+
+- The *message lock* keeps two deliveries of one message apart. A later delivery takes it from an earlier one by ending
+  that one's session, which also frees the rows that a frozen worker has locked. The sweep ends such sessions too,
+  because the tasks that wait for those rows may fill all slots.
+- The *call lock* makes a second message with the same task id wait in its queue.
 
 The record and the claim must be read as they are now. PostgreSQL's ``READ COMMITTED`` allows that in the transaction, so
 tasks that fill a proxy's pool do not wait for one more connection. Otherwise they are read on the broker's own connection.
@@ -72,7 +75,10 @@ def delete_expired(conn: sa.Connection) -> int:
 
 
 def sessions_running(conn: sa.Connection, db: Database, keys: Sequence[int | str]) -> dict[int, int]:
-    """Return the database sessions in which the atomic tasks of these messages are running, by the messages' locks."""
+    """Return the database sessions in which the atomic tasks of these messages are running.
+
+    A key is the id of a message lock, and its value is the id of the session that holds that lock.
+    """
     locks = [_lock_of(db, key) for key in keys]
     if locks and db.family == POSTGRESQL:
         query = f"SELECT id, pid FROM {_HELD_ON_POSTGRESQL} WHERE id IN ({', '.join(map(str, locks))})"  # noqa: S608 - numbers
@@ -84,7 +90,10 @@ def sessions_running(conn: sa.Connection, db: Database, keys: Sequence[int | str
 
 
 def end_sessions(db: Database, sessions: Mapping[int, int]) -> None:
-    """End sessions, which rolls their transactions back. A run that is kept waiting by one reports a failure of this."""
+    """End the sessions from `sessions_running`, which rolls their transactions back.
+
+    Errors are ignored. If a session stays, the run that waits for its lock reports that.
+    """
     for lock, session in sessions.items():
         with suppress(*STORE_ERRORS):  # it has ended by itself, or belongs to another user
             statement = _END_SESSION[db.family].format(lock=lock, session=session)
@@ -117,7 +126,7 @@ class SqlTaskTransaction(ABC):
         self._call: AtomicCall | None = None
         self._name = ""
         self._savepoint = f"SAVEPOINT celeriac_{id(self)}"
-        """It can be released only if the transaction has neither ended nor failed since it began."""
+        """Set before the body. Its release afterwards works only if the transaction has neither ended nor failed."""
 
         self._locks: list[int] = []
         self._is_open = False
@@ -180,6 +189,7 @@ class SqlTaskTransaction(ABC):
         message_lock = _lock_of(db, call.receipt.key)
         self._locks = [call_lock, message_lock]
 
+        # An earlier delivery may still hold the message lock. Its session is ended, as long as the claim is ours.
         backoff = Backoff(0.005, 0.2)
         deadline = time.monotonic() + _TAKEOVER_S
         while not self._query(_LOCK[db.family], (message_lock,))[0]:
@@ -289,6 +299,7 @@ class AlchemyTransaction(SqlTaskTransaction):
         self._driver: Any = self.connection.connection.dbapi_connection
         self._transaction = self.connection.begin()
 
+        # The body must not commit, so a listener refuses every commit until `_commit` sets the flag in this list.
         may_commit = [False]
         self._may_commit = may_commit
 

@@ -135,6 +135,8 @@ def _view(row: Any) -> ScannedMessage:
 def _scan(conn: sa.Connection, queue: str, state: WaitingState | None, start: Position, limit: int) -> ScanStep:
     """Return the next messages after `start`: the delayed rows, the ready ones, and then those in lanes."""
     stored, precedence, key = start
+    # The scan goes on in the cursor's state: the rest of its precedence, then the later precedences. The later states
+    # follow. A delayed row that is due counts as ready.
     first = _IS_DUE if stored == DELAYED and state == "ready" else in_state(stored)
     precedence = int(min(max(precedence, 0), ORDERED_PRECEDENCE))
     ranges: list[Any] = [first & (m.precedence == precedence) & (key < POSITION), first & (m.precedence > precedence)]
@@ -211,7 +213,10 @@ _LANE_HOLDERS = _PLACES.where(m.held_lane.is_not(None)).order_by(m.held_lane).su
 
 
 def _locate_with_work(conn: sa.Connection, ids: Sequence[str], candidates: Any) -> list[Any]:
-    """Do as `locate`, and add those of the `candidates` that run in the name of these tasks. They have no index."""
+    """Do as `locate`, and add the messages that run in the name of these tasks.
+
+    The column ``runs_for`` has no index, so these are looked for only among `candidates`, a subquery with a limit.
+    """
     wanted = set(ids)
     has_text = candidates.c.runs_for.contains(text_in_all(ids).decode())
     rows = conn.execute(sa.select(candidates).where(has_text)).all()
@@ -242,6 +247,8 @@ def _sample(conn: sa.Connection, queue: str, state: WaitingState, size: int, tot
     if low is None or not total:
         return []
 
+    # If enough of the table's ids belong to the queue, ids are guessed, and the misses are dropped at the end.
+    # Otherwise the queue's rows are numbered, and some of the numbers are picked.
     span = high - low + 1
     if span <= total * _PROBES_PER_ROW_MAX:
         keys = [low + index for index in spread(span, size * span // total)]
@@ -280,7 +287,11 @@ def _fronts(conn: sa.Connection, queue: str) -> list[ScannedMessage]:
 
 
 def _measure(conn: sa.Connection, queue: str, mark: object) -> QueueMeasure:
-    """Count the waiting messages, and those whose ids are larger than `mark`."""
+    """Count the waiting messages, and those that have arrived since `mark`, the largest id of an earlier measure.
+
+    The arrivals are reported only while an earlier message is still ready. Otherwise workers may already have taken
+    some of them.
+    """
     # Without the id, the index alone gives a count. Only the new rows are read from the table.
     count = sa.select(sa.func.count()).where(m.queue == queue)
     is_new = m.id > mark if mark else sa.false()

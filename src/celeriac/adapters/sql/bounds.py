@@ -54,6 +54,7 @@ _NO_ID = 0
 """Pads a list of ids. An empty list implies the condition of every partial index, which the planner may then read."""
 
 Span = tuple[int, int]
+"""A range of message ids, as its first and its last id."""
 
 _CHECK = """
 SELECT coalesce(pg_sequence_last_value(pg_get_serial_sequence(:table, 'id')), 0), {now},
@@ -127,6 +128,7 @@ class _Survey(NamedTuple):
     spans: Mapping[tuple[str, int], Sequence[Span]] = {}
     """By queue and precedence, the ranges of ids in which ready messages are, in order."""
     due_from: float = 0.0
+    """A time before which no delayed message is due."""
     overdue: Sequence[int] = ()
     """The claimed messages whose first lease period has ended."""
 
@@ -220,6 +222,12 @@ class ScanBounds:
             self._lock.release()
 
     def _refresh(self, now: float, timeout: Timeout | None) -> None:
+        """Find out whether a snapshot is old, and make or drop the survey.
+
+        The server does not say when a snapshot was taken, only how many transactions ago (`oldest_age`). So a check
+        notes the next transaction id in `_watched`, and later checks compare the `age` of that id. A snapshot that is
+        at least as many transactions old has been there since that check.
+        """
         xid, watched_at, claims = self._watched
         values = {"table": self._table, "xid": xid}
         (found,) = self._db.read(fetch, self._check, values, timeout=timeout)
@@ -227,6 +235,7 @@ class ScanBounds:
         mark = _Mark(last_id, at - _MARGIN_S)
 
         if xid is None or (oldest_age or 0) < age or age <= 0:
+            # No snapshot precedes the watched id, or nothing has been written since. A new id is watched.
             self._survey = None
             self._watched = (next_xid, now, self._claims_at_mark)
             self._check_at = now + _OLD_AFTER_S
@@ -241,6 +250,11 @@ class ScanBounds:
         self._claims_at_mark = self.claims
 
     def _next_survey(self, conn: sa.Connection, previous: _Survey, mark: _Mark) -> _Survey:
+        """Find the live rows, reading only where `previous` found some and where some can have appeared since.
+
+        Rows can have appeared since `start`. That is the previous mark or, if a writer that was open then has ended,
+        the moment before its first write. `wanted` has the ranges of ids to read, and `found` those to keep.
+        """
         # In this order: the mark, the writers, the rows. A row that is not yet visible then belongs to one of these
         # writers, or follows the mark.
         names = conn.scalars(self._text(_WRITERS), {"table": self._table})
@@ -256,7 +270,7 @@ class ScanBounds:
         spans = _arrays({key: _merged(each) for key, each in wanted.items()})
         for queue, precedence, high, ids in conn.execute(self._text(_SURVEY), spans):
             found[queue, precedence] += [(key, key) for key in ids]
-            if len(ids) == _IDS_PER_SPAN:
+            if len(ids) == _IDS_PER_SPAN:  # the list was cut off, so the rest of the span is kept unread
                 found[queue, precedence].append((ids[-1], high))
 
         values = {
@@ -275,6 +289,7 @@ _instances = after_fork_each(ScanBounds._reset)  # noqa: SLF001 - our own class
 
 
 def _merged(spans: Iterable[Span]) -> list[Span]:
+    """Sort spans, and join those that overlap or are at most `_GAP_IDS` apart."""
     merged: list[Span] = []
     for low, high in sorted(spans):
         if merged:

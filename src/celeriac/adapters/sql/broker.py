@@ -191,6 +191,7 @@ class SqlBroker(Broker):
         """Take a new identity that holds no claims."""
         self._owner = random_id()
         self._held: set[Receipt] = set()
+        """The claims that this process knows of. `leases.renew` releases any other that the table has for the owner."""
         self._ordered: dict[Receipt, Message] = {}
         """The claimed messages of ordered lanes."""
 
@@ -312,7 +313,10 @@ class SqlBroker(Broker):
         return self._messages.claim_plain(conn, values, is_last=True)
 
     def _arranged(self, claim: Claim) -> Claim:
-        """Return a claim in the order in which it is about to be made."""
+        """Return a claim with its queues in the order in which they are tried.
+
+        The claim answers the wakeups of these queues and finds out anew what it leaves in lanes, so both are cleared.
+        """
         self.wakeups.woken.difference_update(claim.queues)
         self._lane_claims.left_in.difference_update(claim.queues)
         return Claim(self._queue_order.arrange(claim.queues, claim.limit), claim.limit)
@@ -381,6 +385,7 @@ class SqlBroker(Broker):
     def _commit_transaction(
         self, settlements: Sequence[Settlement], follow_ups: Sequence[list[Row]], claim: Claim | None
     ) -> _Committed:
+        """Commit with the fast `_settle_acks` if all verdicts are acknowledgements, and else with `_settle_each`."""
         if all(type(each.verdict) is Ack for each in settlements):
             run = partial(self.database.write, self._settle_acks, settlements, follow_ups)
             # After a rejection nothing is committed, and the slower transaction finds out which receipts are stale.
@@ -391,6 +396,11 @@ class SqlBroker(Broker):
 
     @staticmethod
     def _commit_acks(run: Callable[[Claim | None], _Committed], claim: Claim | None) -> _Committed:
+        """Run the transaction of acknowledgements, and repeat it once if its outcome is unknown.
+
+        The repetition is safe, because it fails unless all receipts are still held, and they are only if the first
+        attempt had no effect. If it fails, the first error is raised.
+        """
         try:
             return run(claim)
         except StoreUnavailable as exc:
@@ -433,6 +443,7 @@ class SqlBroker(Broker):
         were_held = iter(self._messages.apply(conn, self._owner, verdicts))
         bury_acknowledged(conn, [each.verdict for each in settlements if each.receipt is None])
 
+        # `were_held` has one entry for each settlement with a receipt, in the same order.
         stale: list[Receipt] = []
         applied: list[Settlement] = []
         applied_follow_ups: list[list[Row]] = []

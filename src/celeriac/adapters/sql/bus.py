@@ -103,6 +103,7 @@ class SqlSubscription:
             self._notified.set()
 
     def _renew(self) -> None:
+        """Extend the rows of this subscription, or write them if it is new or some were deleted after they expired."""
         mine = subscription.update().where(subscription.c.subscriber == self._id).values(expires_at=NOW + _KEEP_S)
         is_new = self._renew_at == -math.inf
         if is_new or self._db.execute(lambda conn: conn.execute(mine).rowcount) < len(self._topics):

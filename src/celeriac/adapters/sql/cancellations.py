@@ -91,7 +91,12 @@ class SqlCancellationExpirer:
 
 
 def _continue_scan(conn: sa.Connection, scan: _Scan | None) -> _Scan | None:
-    """Read the next messages. After the last, delete what had expired when the scan began. Return None when that is done."""
+    """Do the next part of a scan, and return its progress, or None when it is finished.
+
+    A cancellation must stay for as long as a message names it. So the scan reads all messages, a batch in each call,
+    and renews the expired cancellations of their owners. After the last batch, it renews those of the messages' own
+    ids, and deletes the others that had expired when the scan began.
+    """
     scan = scan or _Scan(began_at=conn.execute(sa.select(NOW)).scalar_one(), last_id=0)
     has_expired = c.expires_at < scan.began_at
 

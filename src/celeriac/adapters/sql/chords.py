@@ -1,6 +1,10 @@
 """Chord counting in SQL tables. The functions run in the transaction that `SqlChords` gives them.
 
 Every change locks the chord's row first, so exactly one header task sees the count become complete.
+
+A chord that has failed may be kept with its results, so that its failed tasks can be retried. That is called a *hold*.
+To bound that storage, each hold is entered in the *log of holds*, which is stored like a chord with the id
+`HOLD_LOG_ID`. An entry's *offset* is the running total of the bytes of all holds. See `celeriac.adapters.base.chords`.
 """
 
 from __future__ import annotations
@@ -51,8 +55,12 @@ _ADDED, _RESULT, _FAILED, _HELD = range(4)
 
 
 class _Chord(NamedTuple):
+    """A row of `_LOCK`: the counts of a chord, and the server's time."""
+
     expected: int | None
+    """The registered size of the header, or None if the chord is not registered yet."""
     added: int
+    """The number of tasks that were added to the header. A hold counts as one, which keeps the chord incomplete."""
     counted: int
     completed_by: str | None
     expires_at: float
@@ -265,6 +273,8 @@ def add_result(conn: sa.Connection, part: HeaderResult) -> bool | CompletedHeade
     if state.completed_by is not None:
         return state.completed_by == task_id
 
+    # Each task is counted once. The exception is a success after a failure of the same task, which replaces that.
+    # `is_new` says that this is the task's first result, and `is_added` that the result is stored now.
     row = {"chord_id": group_id, "task_id": task_id}
     result = {**row, "kind": _RESULT, "header_index": part.index, "entry": part.entry}
     is_added = is_new = _add_part(conn, **result)
@@ -273,6 +283,7 @@ def add_result(conn: sa.Connection, part: HeaderResult) -> bool | CompletedHeade
         state = _withdraw(conn, group_id, state, [task_id])
         is_added = _add_part(conn, **result)
 
+    # A failure that is counted for the first time is marked as such. It also extends the life of a held chord.
     if is_new and part.is_failure:
         _add_part(conn, **row, kind=_FAILED, keep_s=keep_s_of(part))
         # Only a chord with an added task can have a hold.
@@ -308,6 +319,7 @@ def add_results(conn: sa.Connection, parts: Sequence[HeaderResult]) -> list[str]
         return [state.completed_by] if state.completed_by in by_id else []
 
     kinds = _rows_of(conn, group_id, [*by_id])
+    # As in `add_result`, a success replaces an earlier failure of the same task.
     if failed := [task_id for task_id, kind in kinds if kind == _FAILED]:
         state = _withdraw(conn, group_id, state, failed)
         kinds = _rows_of(conn, group_id, [*by_id])
@@ -364,6 +376,8 @@ def _hold(conn: sa.Connection, part: HeaderResult, state: _Chord) -> CompletedHe
     _add_part(conn, chord_id=HOLD_LOG_ID, task_id=offset, kind=_ADDED, entry=group_id.encode())
     _add_part(conn, chord_id=group_id, task_id=part.task_id, kind=_HELD, entry=offset.encode())
 
+    # The entries up to the offset `displaced` no longer fit. The chord of such an entry is deleted only if that entry
+    # is still its hold, because the chord may have been retried, or held again, since.
     oldest = sa.select(columns.task_id, columns.entry).where(_OF_CHORD, columns.task_id <= displaced)
     for old_offset, entry in conn.execute(oldest.order_by(columns.task_id).limit(DROPS_MAX), log).all():
         old_chord = {"group_id": entry.decode()}
@@ -400,7 +414,7 @@ def withdraw_failures(
     if failed and not dry_run:
         if reopens(failures):
             _update(conn, group_id, state, REOPENED_CHORD_TTL_S)
-        if held_by in failed:  # its next run is no repetition
+        if held_by in failed:  # the hold must forget it, or its retry would count as a repeated run
             conn.execute(chord_part.update().where(_IS_HOLD).values(task_id=""), chord_id)
         _withdraw(conn, group_id, state, [*failed])
     return failures

@@ -87,9 +87,12 @@ class CommitAnnouncer:
         self._interrupt = threading.Event()
         self._thread: threading.Thread | None = None
         self._open: dict[int, _OpenTransaction] = {}
+        """By transaction id, the transactions that have sent messages and are not known to have ended."""
         self._check_at = math.inf
         self._shares_until = -math.inf
+        """The monotonic time before which no check is made, so that the commits until then share a notification."""
         self._unheard_until = -math.inf
+        """The monotonic time until which sends are not noted, because nobody was listening."""
 
     @shielded
     def add(self, xid: int, rows: Sequence[Row]) -> None:
@@ -137,7 +140,7 @@ class CommitAnnouncer:
         while True:
             with self._lock:
                 self._interrupt.clear()
-                # It stays while commits share a notification, so that frequent sends do not each start a thread.
+                # The thread stays while commits share a notification, so that frequent sends do not each start one.
                 wake_at = self._check_at if self._open else self._shares_until
                 pause_s = wake_at - time.monotonic()
                 if pause_s <= 0 and not self._open:
@@ -163,6 +166,7 @@ class CommitAnnouncer:
         awaited = {row.xid for row in rows if row.is_heard and not row.has_ended}
 
         with self._lock:
+            # A transaction stays if it is still open and somebody listens, or if it has sent more during this check.
             for xid, each in list(self._open.items()):
                 has_sent_since = each.payloads() != checked.get(xid)
                 is_too_old = now - each.first_sent_at >= _OPEN_MAX_S

@@ -60,6 +60,7 @@ def count_up_to(conn: sa.Connection, queues: Sequence[str], limits: CountLimits)
     """Count the messages of these queues, or of all, as far as `limits`."""
     depths: list[Depth] = []
     for some in batched(sorted(set(queues or _names(conn))), _QUEUES_PER_STATEMENT):
+        # The first statement counts a due message as delayed too. If it finds any, the costlier one replaces it.
         counts = _tally(conn.execute(_bounded_query(tuple(some), limits, has_due=False)))
         if limits.delayed and any(each["due"] for each in counts.values()):
             counts = _tally(conn.execute(_bounded_query(tuple(some), limits, has_due=True)))
@@ -88,7 +89,11 @@ def _bounded_query(queues: Sequence[str], limits: CountLimits, *, has_due: bool)
 
 
 def _names(conn: sa.Connection) -> Iterator[str]:
-    """Yield the queues that are paused or have messages. Each statement skips the rest of the last one's last queue."""
+    """Yield the queues that are paused or have messages, some of them more than once.
+
+    Each statement reads a page of messages by queue, and the next begins after the last queue of that page. A long
+    queue therefore costs only one page.
+    """
     yield from conn.scalars(sa.union_all(*_ALWAYS))
     for state in _STATES:
         query = sa.select(m.queue).where(in_state(state)).order_by(m.queue).limit(_LISTED_ROWS)

@@ -261,6 +261,7 @@ class Database:
                 raise self.error(exc) from exc
 
         pool = self.pool
+        # A timeout that may grow is remembered for each body, and doubles whenever that body times out.
         code = getattr(body, "__code__", type(body))
         may_grow = timeout.max_s > timeout.first_s
         running_s = self._grown_s.get(code, timeout.first_s) if may_grow else timeout.first_s
@@ -286,7 +287,14 @@ class Database:
                 time.sleep(pause_s)
 
     def _prepare_repeat(self, pool: SqlPool, call: _Call, exc: Exception) -> float:
-        """Return the seconds to pause before a failed call is repeated. Raises its store error if it must not be."""
+        """Return the seconds to pause before a failed call is repeated. Raises its store error if it must not be.
+
+        Only two kinds of failure are repeated:
+
+        - The connection was lost or has to be replaced. The first attempt is then repeated at once, unless it may have
+          committed, or its own statements have timed out.
+        - The transaction has lost a race. It is repeated after a random pause, for up to `_ATTEMPTS_MAX` attempts.
+        """
         is_lost = call.is_expired or call.is_lost
         maybe_done = is_lost and call.is_committing
         if is_lost or dialects.needs_new_connection(exc):
@@ -304,6 +312,7 @@ class Database:
         return random.uniform(0, _CONFLICT_PAUSE_S * call.attempts)
 
     def _attempt(self, pool: SqlPool, call: _Call, body: Callable[..., T], args: Sequence[Any], mode: _Mode) -> T:
+        """Run the body once. The flags of `call` record its progress, by which `_prepare_repeat` judges an error."""
         call.is_expired = False
         call.is_lost = False
         call.has_started = False
@@ -311,8 +320,9 @@ class Database:
         call.limit_s = call.connecting_s
 
         generation = pool.generation
-        # Only a transaction has a lock timeout. Without one, each repeat would leave a session waiting on the server.
-        # And a COMMIT that is sent ahead would leave the outcome of each timeout in doubt.
+        # After a recent timeout, a table may be locked. Every call then runs in a transaction, because only that has a
+        # lock timeout, without which each repeat would leave a session waiting on the server. The pipeline is not used
+        # either, because it sends the COMMIT ahead, which would leave the outcome of each timeout in doubt.
         may_be_locked = self.family == POSTGRESQL and pool.has_timed_out()
         in_transaction = mode == "write" or may_be_locked
 

@@ -43,7 +43,7 @@ class SocketId(NamedTuple):
 
 
 class WatchedCall:
-    """One call in progress."""
+    """One call in progress. Its limit is on silence: the count starts again whenever its socket transfers bytes."""
 
     __slots__ = ("is_expired", "limit_s", "seen_at", "seen_bytes", "silent_s", "socket")
 
@@ -51,7 +51,9 @@ class WatchedCall:
         self.limit_s = limit_s
         self.silent_s = 0.0
         self.seen_at = time.monotonic()
+        """The monotonic time of the last check, up to which `silent_s` is counted."""
         self.seen_bytes: int | None = None
+        """The bytes that the socket had transferred at the last check, or None if that is unknown."""
         self.socket: SocketId | None = None
         """The socket on which the call waits, if any."""
         self.is_expired = False
@@ -67,6 +69,7 @@ class WatchedCall:
         # A late check counts as a short one: this process was suspended, which says nothing about the server.
         self.silent_s = self.limit_s - self.left_s
         self.seen_at = time.monotonic()
+        # The call has no socket yet, or the driver has closed it and the descriptor may now belong to another file.
         if (known := self.socket) is None or identity(known.descriptor) != known.identity:
             return
         before = self.seen_bytes
@@ -102,7 +105,8 @@ class Watchdog:
                 return
             self._thread = thread = threading.Thread(target=self._run, name="sql-watchdog", daemon=True)
 
-        # Without the lock. If that is older than gevent's patches, the new greenlet would block the process on it.
+        # The thread is started outside the lock. If the lock was created before gevent's patches, the new greenlet
+        # would wait for it in a way that blocks the whole process.
         try:
             thread.start()
         except RuntimeError:  # the interpreter is shutting down

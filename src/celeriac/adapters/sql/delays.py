@@ -103,6 +103,9 @@ class DelayedMessages:
     def note_clock(self, read_at: float, began_at: float) -> None:
         """Adjust the timer, given the server's time during a request that began at `began_at` and has just ended.
 
+        The server has read its clock between the start and the end of the request, which gives an upper and a lower
+        bound for the offset. The known offset is moved only as far as needed to lie between them.
+
         `ServerClock` would not do, because it ignores differences that a timer would notice.
         """
         self._offset_s = min(max(self._offset_s, read_at - time.time()), read_at - began_at)

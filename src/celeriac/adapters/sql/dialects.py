@@ -264,7 +264,7 @@ _TRANSIENT_FIXES: tuple[tuple[set[object], str], ...] = (
     (set(_READ_ONLY), "the next attempt reconnects; if this is not a failover, let the URL name the primary"),
     ({"53100", 1021, 1114}, "its disk is full; make room"),
 )
-"""The codes of errors that may pass, and the advice."""
+"""The codes of transient errors, with the advice. Texts are PostgreSQL's SQLSTATEs, and numbers are MySQL's."""
 _FIXES: tuple[tuple[type[StoreMisconfigured], set[object], tuple[str, ...], str], ...] = (
     (
         StoreDenied,

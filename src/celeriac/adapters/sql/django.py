@@ -49,7 +49,9 @@ _DJANGO_ONLY = frozenset({"context", "conv", "cursor_factory", "prepare_threshol
 """Connection arguments with which Django changes how the driver converts values and runs statements."""
 _atomic: Callable[[str], Any] = transaction.atomic
 _joined_alias: ContextVar[str | None] = ContextVar("celeriac_joined_alias", default=None)
+"""Inside `DjangoImplicitTransactions.joined`, the database on which the backend uses the caller's transaction."""
 _apart_alias: ContextVar[str | None] = ContextVar("celeriac_apart_alias", default=None)
+"""Inside `DjangoImplicitTransactions.apart`, the database on which the caller's transaction is ignored."""
 TASK_SCOPED.extend((_joined_alias, _apart_alias))
 
 
@@ -204,6 +206,7 @@ class _DjangoTaskTransaction(SqlTaskTransaction):
     def _roll_back(self) -> bool:
         django = self._django
         was_closed = django.closed_in_transaction
+        # Leave our own block, and every block that the body has left open inside it.
         for _ in django.atomic_blocks[self._depth - 1 :] if self._is_entered else ():
             with suppress(Exception):  # Django closes a connection that cannot roll back, and fails to open the next
                 self._block.__exit__(TransactionBroken, None, None)
@@ -391,19 +394,21 @@ def _set_up_engine(alias: str, given: Mapping[str, Any], engine: sa.Engine) -> N
 
 
 def _innermost_block(alias: str) -> object:
+    """Return None outside a transaction, and else a value that stands for the current ``atomic()`` block."""
     connection = connections[alias]
     # A pooled connection that was closed inside a block is None, and what is sent there must still not be committed.
     if (connection.connection is None and not connection.in_atomic_block) or connection.autocommit:
         return None
-    # Without `atomic()`, the caller may commit or roll back at any time.
+    # Without `atomic()`, the caller may commit or roll back at any time, so the value is one that equals no other.
     return (connection, len(connection.atomic_blocks)) if connection.in_atomic_block else object()
 
 
 def _join(alias: str, is_backend: bool, db: Database, is_read: bool) -> Callable[..., Any] | None:
     """Return a function that runs a body in the caller's transaction, or None to run it on our own connection.
 
-    Most writes, such as a task's progress, must not wait for the caller's commit. They do on SQLite, where a second writer
-    would wait for the caller, and in a `TestCase`, whose end must undo everything.
+    Most writes, such as a task's progress, must not wait for the caller's commit. So a body joins the caller's
+    transaction, if there is one, only in three cases: the backend was asked to (`joined`); the database is SQLite,
+    where a second writer would wait for the caller; or a `TestCase` is running, whose end must undo everything.
     """
     is_requested = is_backend and _joined_alias.get() == alias
     # In a test, SQLite's database is in a shared cache, where a reader may have to wait too.
@@ -415,7 +420,7 @@ def _join(alias: str, is_backend: bool, db: Database, is_read: bool) -> Callable
     else:
         return None
 
-    # SQLAlchemy learns about the server from the first connection of its own.
+    # SQLAlchemy learns about the server from the first connection of its own, so it cannot borrow one before that.
     if db.check_open().dialect.server_version_info and _in_test_thread(_innermost_block, alias):
         return partial(_in_test_thread, run, alias, db, is_read)
     return None

@@ -41,6 +41,7 @@ _COUNTER_S = 30 * 86400.0
 """The lifetime of a counter. One is left behind only by a process that dies just after its commit."""
 _COUNTER_PREFIX = b"pending-changes:"
 _COUNTERS_END = b"pending-changes;"
+"""Sorts just after all keys with the prefix, because the semicolon follows the colon in ASCII."""
 _AWAIT_S_MAX = 5.0
 """A process that has not made its changes by then is taken to have died."""
 _ABANDONED_S = 3600.0
@@ -218,6 +219,7 @@ def _await_counters(db: Database) -> None:
 
 def _visible_counters(conn: sa.Connection) -> set[bytes]:
     kv = schema.kv.c
+    # A live counter expires in `_COUNTER_S`, and an abandoned one within `_ABANDONED_S`, which tells them apart.
     is_awaited = kv.expires_at + 0 > time.time() + 2 * _ABANDONED_S  # the sum keeps the server from using that index
     query = sa.select(kv.name).where(kv.name >= _COUNTER_PREFIX, kv.name < _COUNTERS_END, is_awaited)
     return set(map(bytes, conn.scalars(query)))

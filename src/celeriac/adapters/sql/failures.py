@@ -34,7 +34,12 @@ from celeriac.adapters.sql.schema import (
 _GROUP, _QUEUE, _STORE = range(3)
 """The values of ``celeriac_dead_letter_count.kind``. Only failures are counted by queue."""
 _POSITION = "position"
+"""The `_STORE` count whose total is the last position in the index. Its row also serves as the lock of the index.
+
+A letter's *position*, ``buried_us``, is the time of its burial in microseconds, raised if necessary to be unique.
+"""
 _DROPPED = "dropped"
+"""The `_STORE` count of the failures that were deleted to stay within the limits, before they had expired."""
 
 m = message.c
 entry = dead_letter.c
@@ -94,6 +99,7 @@ def lock_index(conn: sa.Connection) -> None:
 
 
 def _count(conn: sa.Connection, entries: Iterable[Any], sign: int) -> None:
+    """Add index entries to the counts of their groups and queues, or with a `sign` of -1, subtract them."""
     numbers = Counter[tuple[int, str]]()
     sizes = Counter[tuple[int, str]]()
     for each in entries:
@@ -203,6 +209,7 @@ class SqlFailures(base.BaseFailureStore):
 
     def trim(self, limits: FailureLimits) -> tuple[int, int]:
         """Delete a batch of the oldest failures that are outside the limits. Return how many expired and were dropped."""
+        # One row is read first, so that the index is locked only if there is something to delete.
         _, expired, dropped = self._db.read(_outside, limits, 1)
         return self._db.write(_trim, limits) if expired or dropped else (0, 0)
 

@@ -1,7 +1,7 @@
 """Several PostgreSQL hosts: their forms in a URL, and the choice of one for each new connection.
 
-The drivers try the hosts one after the other, in the same order each time, and give each the whole timeout. So they
-get one host at a time.
+The drivers try the hosts one after the other, in the same order each time, and give each the whole timeout. A silent
+first host would then delay every connection. So this module chooses the order, and gives a driver one host at a time.
 """
 
 from __future__ import annotations
@@ -54,6 +54,7 @@ def parse_postgresql_url(text: str) -> sa.URL:
         ArgumentError, ValueError: The URL is malformed.
         StoreMisconfigured: The numbers of hosts and ports differ.
     """
+    # SQLAlchemy cannot parse a list of hosts or an escaped one before the path, so that part is cut out first.
     parts = _AUTHORITY.fullmatch(text)
     if parts is not None and ("," in parts["hosts"] or "%" in parts["hosts"]):
         url = sa.engine.make_url(parts["start"] + parts["rest"])

@@ -115,6 +115,11 @@ def _delete_pauses(conn: sa.Connection, queue: str, names: Sequence[str]) -> Non
 
 
 def _lane(conn: sa.Connection, queue: str, name: str) -> Lane | None:
+    """Return the length and the first message of a lane, or None if it is empty.
+
+    The first message is the one that holds the lane, if there is one. Otherwise it is chosen among the first messages
+    of the ranges in `_PARTS`: by rank, and then by id in an ordered lane, or by the order of the ranges in any other.
+    """
     if not name.isascii() or "\0" in name:
         return None
 

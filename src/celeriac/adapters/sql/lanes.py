@@ -8,6 +8,11 @@ Within a precedence, a claim alternates between the messages without a lane and 
 Ordered lanes have a precedence of their own. A claim reads the next of them, and gives the oldest of their first messages
 the turn of the messages without a lane, if they are older than those.
 
+The code calls the two sides *keyed*, for the unordered lanes, and *nameless*, for the turn of the messages without a
+lane (the *plain* ones) and the ordered lanes. Where a lane's name is expected, "" stands for the nameless turn. A
+*level* is a precedence, and a lane's *head* is its first ready message. An ordered lane is *held up* while an earlier
+message of it is claimed, parked or delayed.
+
 A consumer that has had to pass over many blocked or skipped lanes keeps a shortlist of the others for a while, so that
 it does not read them all for each claim.
 
@@ -131,7 +136,7 @@ class _Head(NamedTuple):
 
     name: str
     first_id: int | None
-    """As in `_PAGE`."""
+    """For an ordered lane, the id of the message that can be claimed, or 0 if the lane is held up. Otherwise None."""
 
 
 class _PageStart(NamedTuple):
@@ -163,8 +168,11 @@ class _Walk:
         self._lanes = lanes
         self._skipped = skipped
         self._offering = 0
+        """The number of lanes seen from which a message can be claimed."""
         self.passed = 0
+        """The number of lanes seen that are held up or skipped."""
         self.not_held: set[str] = set()
+        """The lanes seen that are not held up, including skipped ones. They would make up a shortlist."""
 
     def _offers(self, head: _Head) -> bool:
         if head.first_id != 0:
@@ -179,7 +187,7 @@ class _Walk:
         return filter(self._offers, self._lanes)
 
     def finish(self) -> bool:
-        """Read the remaining lanes. Give up and return False once most of them offer a message."""
+        """Read the remaining lanes for a shortlist. Give up and return False once most of them offer a message."""
         return all(not self._offers(head) or self._offering <= self.passed for head in self._lanes)
 
 
@@ -230,6 +238,10 @@ def _share_out(
     take: Callable[[Mapping[str, int]], Sequence[Any]],
 ) -> tuple[list[Any], list[Any]]:
     """Claim `limit` messages, `keyed_share` of them in equal shares from the next lanes. A side gets what the other leaves.
+
+    A lane may have fewer messages than its share, so the claim goes in rounds. Each round shares out what is left
+    among further lanes and the `unfinished` ones, which have filled their shares so far. The nameless turn gets the
+    rest, until it has nothing more. `take` claims the shares of one round, which it is given by the name of the lane.
 
     Returns:
         The rows of the nameless turn, and those of the lanes, interleaved.
@@ -349,6 +361,7 @@ class LaneClaims:
         `values` are those of `messages.claim_parameters`. With `is_last`, the caller runs no further statement, so that
         the claim may commit.
         """
+        # Each pass finds the first precedence from `level` on that has ready messages, and claims there.
         rows: list[Any] = []
         level = 0
         while level < LEVELS and len(rows) < values["limit"]:
@@ -484,6 +497,8 @@ class LaneClaims:
             reply = self._read_ahead.pop(wanted, None) or submit(conn, self._page, values | wanted.values())
             page = _in_turn_order(reply.all(), after)[: wanted.count_max]
             for name, first_id in _heads(page):
+                # Turns go through the names after `start`, and then wrap around to the others. The pair gives a
+                # lane's place in that order. If it does not advance, the walk has come full circle.
                 if (name <= start, name) <= (has_wrapped, after):
                     return
                 after = name

@@ -2,6 +2,9 @@
 
 A claim is valid for one lease period by itself, and after that for as long as its owner's row in ``celeriac_lease`` has
 not expired. So a claim needs no second write, and one write renews any number of claims.
+
+The column ``due_at`` of a message depends on its state (see `celeriac.adapters.sql.schema`). For a CLAIMED message it
+is the end of that first lease period, and a renewal does not change it. For a DEAD one it is the time of its burial.
 """
 
 from __future__ import annotations
@@ -29,11 +32,13 @@ from celeriac.adapters.sql.statements import fetch, submit
 log = logging.getLogger("celeriac.sql")
 
 _LEASE_KEEP_S = 3600.0
+"""For how long the row of an ended lease is kept. It stays longer while its owner still has a claim."""
 _LOCKED_S = 2.0
 """Another worker that is recovering the same claims has them locked for less than this."""
 
 _RETURNED = sa.select(m.id, m.queue, m.crashes, m.history, m.owner)
 _IS_LOST = (m.due_at < NOW, ~sa.exists().where(lease.c.owner == m.owner, lease.c.expires_at > NOW))
+"""The conditions that a claimed message is lost: its first lease period has ended, and its owner has no live lease."""
 _CANCELLATION_ENDED = cancellation.c.expires_at < NOW
 _LEASE_END = NOW + sa.bindparam("lease_s", type_=SECONDS)
 _RENEW = (
@@ -55,7 +60,9 @@ def renew(
 ) -> set[Receipt]:
     """Renew an owner's lease and return the receipts that it holds.
 
-    An old claim that is not in `known` is released: its commit succeeded, but the reply never reached the owner.
+    A claim may have been committed although the reply never reached the owner. Nobody would run that message, and the
+    renewals would keep it claimed. So a claim that is not in `known` is released, but only if it is *old*, which means
+    that its first lease period has ended. The reply to a younger one may still be on its way.
     """
     if conn.dialect.name == POSTGRESQL:
         submit(conn, _RENEW, {"owner_id": owner, "lease_s": float(lease_s)})
@@ -76,7 +83,10 @@ def report_running(conn: sa.Connection, owner: str, keys: Sequence[int]) -> None
 
 
 def write_probe(conn: sa.Connection) -> None:
-    """Write a row that has no effect."""
+    """Test that the database accepts writes, for `SqlBroker.probe`.
+
+    The row is a lease of the made-up owner "probe" that has already ended, so it affects no claim.
+    """
     put(conn, lease.c.owner, "probe", expires_at=NOW - _LEASE_KEEP_S / 2)
 
 
@@ -98,7 +108,9 @@ def recover(conn: sa.Connection, db: Database, is_claimed: IsClaimed) -> tuple[i
     """Requeue one batch of the claims of dead owners. Only running tasks count a crash.
 
     Returns:
-        Their number, and the sessions that still have the transaction of an atomic task among them.
+        The number of requeued messages, and the database sessions that still have the transaction of an atomic task
+        among them. That dict maps the id of a message's lock to the id of the session that holds it, which is what
+        `atomic.end_sessions` takes.
     """
     lost = _RETURNED.where(is_claimed.condition, *_IS_LOST).limit(BATCH_ROWS).with_for_update(skip_locked=True)
     rows = conn.execute(lost, is_claimed.values).all()
@@ -138,6 +150,8 @@ class RecoveryLog:
 
 def delete_expired(conn: sa.Connection, dead_expires_s: float | None) -> int:
     """Delete a batch of each kind of row that is no longer needed, and return the size of the largest batch."""
+    # A claimed message always has a `due_at`. Saying so lets PostgreSQL use the index on that column, which covers
+    # only the rows that have one.
     holds_nothing = ~sa.exists().where(in_state(CLAIMED), m.due_at.is_not(None), m.owner == lease.c.owner)
     dead = 0
     if dead_expires_s:

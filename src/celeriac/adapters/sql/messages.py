@@ -278,6 +278,7 @@ def _claim_statement(mark: sa.Update, chosen: Any, delivered: Sequence[Any]) -> 
 
 def _all_or_error(delete: sa.Delete) -> sa.Select[Any]:
     """Return PostgreSQL's statement that fails unless it deletes ``count`` rows, so that nobody has to read its reply."""
+    # The cast of the text `_STALE` to an integer is what fails, and the server's error quotes that text.
     is_complete = sa.func.count() == sa.bindparam("count", type_=sa.Integer)
     number = sa.case((is_complete, sa.literal_column("'0'")), else_=sa.literal_column(f"'{_STALE}'"))
     return sa.select(sa.cast(number, sa.Integer)).select_from(delete.returning(m.id).cte("deleted"))
@@ -333,7 +334,8 @@ class Messages:
         spans = self.bounds.spans_of(queues)
         can_list_filled = self.claims_in_one_statement and not spans
         if can_list_filled and len(queues) > _FEW_QUEUES:
-            # Usually far fewer queues have messages than a consumer has queues.
+            # Usually far fewer queues have messages than a consumer has queues, so those are listed first. The list
+            # can narrow the search only if it is shorter than its limit, because otherwise it may be incomplete.
             filled = [name for (name,) in fetch(conn, _FILLED_QUEUES, {"limit": len(queues)})]
             if len(filled) < len(queues):
                 queues = tuple(filter(set(filled).__contains__, queues))
@@ -362,7 +364,11 @@ class Messages:
         return deliveries
 
     def _claim_from_queue(self, conn: sa.Connection, values: Row, *, is_last: bool) -> list[Delivery]:
-        """Claim in the way that suited the queue last time, and in the other if it has gained or lost its lanes."""
+        """Claim in the way that suited the queue last time, and in the other if it has gained or lost its lanes.
+
+        Each way returns None if the queue needs the other: `LaneClaims.claim` if it has no lanes, and `claim_plain` if
+        it has some.
+        """
         if values["source"] in self.lanes.queues:
             rows = self.lanes.claim(conn, values, is_last=is_last)
             if rows is not None:
@@ -510,7 +516,10 @@ def _burial_parameters(row: Any, verdict: Bury) -> Row:
 
 
 def bury_acknowledged(conn: sa.Connection, verdicts: Iterable[Verdict]) -> None:
-    """Store the messages anew, as failures, that were acknowledged before they ran. Raises BrokerRejected."""
+    """Keep the failures of tasks that were acknowledged before they ran. Raises BrokerRejected.
+
+    The row of such a message is gone, so the verdict carries the message, and it is stored anew.
+    """
     buried: list[tuple[int, Bury]] = []
     for verdict in verdicts:
         if isinstance(verdict, Bury) and verdict.message is not None:

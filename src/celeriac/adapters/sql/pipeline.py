@@ -98,6 +98,7 @@ class Pipeline:
         self._schema = schema
         self._encoding = connection.info.encoding
         self._prepared: dict[object, bytes] = {}
+        """The names of the session's prepared statements, by their text and the types of their values."""
         self._prepared_count = 0
         self.adapter = Transformer(connection)
         self.queue: list[QueuedStatement] = []
@@ -144,7 +145,7 @@ class Pipeline:
                 raise _wrapped(error) from error
 
     def _write(self, request: QueuedStatement | None) -> bool:
-        """Pass a request to libpq, and return whether it is preceded by one that prepares its statement."""
+        """Pass a request, or a Sync for None, to libpq. Return whether a request that prepares it was sent first."""
         pgconn = self._pgconn
         if request is None:
             pgconn.pipeline_sync()
@@ -174,6 +175,7 @@ class Pipeline:
             self._next_result()  # the commit has failed, and the reply to the Sync follows
             return result
 
+        # A request that was prepared just now has two replies. If the first is an error, that is the one to report.
         if is_new:
             preparation = result
             result = self._next_result()

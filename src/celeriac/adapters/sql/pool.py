@@ -30,6 +30,7 @@ class SqlPool:
         """Changes when all connections are given up. Whoever is using an older one closes it afterwards."""
         self._key = key  # keeps the functions in it alive, so that no other gets the same address
         self._slots: threading.Semaphore | None = None
+        """After `limit_to_worker`, the semaphore by which the calls take turns at the connections."""
         self._next_in_line = threading.Lock()
         """Held by the caller that gets the next free connection."""
         self._timed_out_at = -math.inf
@@ -47,7 +48,8 @@ class SqlPool:
     def connect(self, timeout_s: float) -> sa.Connection:
         """Take a connection. Raises TimeoutError if others have been first in line for `timeout_s`.
 
-        SQLAlchemy would give a free one back to the caller that has just returned it, while another waits in vain.
+        SQLAlchemy would give a free one back to the caller that has just returned it, while another waits in vain. So
+        if connections are short, callers line up at a lock, and one connection is reserved for the holder of that lock.
         """
         next_in_line = self._next_in_line
         if _has_more_than(self.engine.pool, reserved=int(next_in_line.locked())):

@@ -143,6 +143,7 @@ class ResultTable:
         # Sorted, so that concurrent writers lock in the same order.
         new = {_key_of(each): self._stored_row(each, rows[each]) for each in sorted(rows)}
 
+        # Without an upsert, the rows that exist are locked and updated, and only the others stay in `new`.
         if not self._upserts:
             states: dict[str, str | None] = {}
             for ids in batched(list(new), BATCH_ROWS):
@@ -210,6 +211,7 @@ class Results:
     tasks: ResultTable
     groups: ResultTable
     _unfinished_tasks: ResultTable
+    """The same table as `tasks`, with writes that replace no final state."""
 
     def __init__(self, db: Database, options: Mapping[str, Any]) -> None:
         self._db = db
@@ -347,6 +349,7 @@ def _key_of(record_id: str) -> str:
 
 
 def _has_record(row: Row) -> bool:
+    """Return whether a task's row holds a record. One that is PENDING without a result counts as missing."""
     return row["status"] is not None and (row["status"] != PENDING or row["result"] is not None)
 
 

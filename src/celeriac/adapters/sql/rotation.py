@@ -46,7 +46,11 @@ class Rotation:
         """Whether the last list of members has this consumer, which then leaves notifications to the others."""
 
     def receive(self, payload: str) -> bool:
-        """Adopt the list of members in a payload that begins with `topic`. Return whether this consumer must claim."""
+        """Adopt the list of members in a payload that begins with `topic`. Return whether this consumer must claim.
+
+        A notification may have fallen to a member that does not answer it. So when a member leaves, the first members
+        of the new list claim. A consumer that a leave or a reset has taken off the list claims too.
+        """
         # For example "rotation 9f86d081884c7d65 join 3fa85f64 b7e23ec2".
         change, *members = payload.removeprefix(self.topic).split()
         was_listed = self.is_listed

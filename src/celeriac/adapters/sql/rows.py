@@ -117,7 +117,11 @@ def _split_json(payload: bytes) -> dict[str, Any] | None:
 
 
 def record_of(record_id: str, state: str, row: Mapping[Any, Any], formats: ResultFormats) -> Record:
-    """Return the record for a row. If the row is unreadable or not accepted, decoding the record raises the error."""
+    """Return the record for a row. If the row is unreadable or not accepted, decoding the record raises the error.
+
+    There are three cases. A record that was stored whole is taken from the result column. If all columns are JSON and
+    there are no stamps, their texts are joined. Otherwise each column is decoded, and the record is encoded anew.
+    """
     encoded = {name: bytes(row[name]) for name in _ENCODED if row.get(name) is not None}
     result = encoded.get("result", b"")
     if result.startswith(_UNSPLIT):

@@ -137,8 +137,11 @@ message = sa.Table(
     sa.Column("state", sa.SmallInteger, nullable=False),
     sa.Column("queue", name_type(), nullable=False),
     sa.Column("precedence", sa.SmallInteger, nullable=False),  # 9 minus the priority level: the smallest goes first
-    # DELAYED: when it is due. CLAIMED: when it is lost unless its owner is alive. DEAD, PARKED, FAILED: when it was buried.
-    # READY: when it became ready again, or NULL if it is new.
+    # The meaning of `due_at` depends on the state:
+    # - READY, IN_LANE: when the message became ready again, or NULL if it is new.
+    # - DELAYED: when it is due.
+    # - CLAIMED: when its first lease period ends. From then on, it is lost unless its owner's lease is alive.
+    # - DEAD, PARKED, FAILED: when it was buried.
     sa.Column("due_at", SECONDS),
     sa.Column("owner", name_type(36)),
     *(sa.Column(name, sa.Integer, nullable=False, server_default="0") for name in ("attempt", "crashes", "history")),
@@ -332,6 +335,7 @@ class Tables:
         self._components = components
         self._unversioned = unversioned
         self._usable_until: dict[str, float] = {}
+        """For each component that `require` has accepted, the monotonic time until which it is not checked again."""
         self._noticed_at = time.monotonic()
         self._created_at: float | None = None
 

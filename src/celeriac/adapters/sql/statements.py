@@ -35,7 +35,7 @@ Notification = tuple[str, str]
 LISTENER_LOCK = "SELECT pg_advisory_lock_shared(hashtextextended(%s, 0))"
 """A session runs this for a channel before it listens. Notifications are sent only to channels that are locked."""
 IS_HEARD = "NOT pg_try_advisory_xact_lock(hashtextextended(channel, 0))"
-"""The condition that a session listens to the column ``channel``."""
+"""The condition that a session listens to the column ``channel``: its `LISTENER_LOCK` makes this lock fail."""
 _NOTIFY = "SELECT pg_notify(channel, payload) FROM {} AS given(channel, payload)"
 _ONE = _NOTIFY.format("(SELECT CAST(:channel AS text), CAST(:payload AS text))")
 _MANY = _NOTIFY.format("unnest(CAST(:channels AS text[]), CAST(:payloads AS text[]))")
@@ -145,7 +145,9 @@ class SqlAttempt:
     def _commit_at_once(self, pipeline: Pipeline, notifications: Sequence[Notification]) -> None:
         if self._is_transaction:
             pipeline.add(_COMMIT, {})
-        elif pipeline.queue and notifications:  # or they would be part of the statement's transaction
+        elif pipeline.queue and notifications:
+            # The statements of one round trip form one implicit transaction. The waiting statement gets an explicit
+            # one, so that the notifications follow its commit instead of being part of it.
             pipeline.add(_BEGIN, {}, is_first=True)
             pipeline.add(_COMMIT, {})
         if notifications:

@@ -139,6 +139,7 @@ class SqlTransactions(Transactions):
         return [fit_mysql_row(row, limit - len(self._insert)) for row in rows] if limit else rows
 
     def _describe(self, conn: sa.Connection) -> None:
+        """Look up what an insert on a caller's connection needs: the table, the statement and the identity."""
         # With the schema, because the caller's connection may have another search path.
         schema = self._db.schema
         if not schema and self._db.family == POSTGRESQL:

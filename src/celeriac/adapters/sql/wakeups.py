@@ -150,11 +150,14 @@ class SqlWakeups(Wakeups):
         self.woken: set[str] = set()
         """The queues that have had a wakeup since they were last named in a claim."""
         self._was_notified = False
+        """Whether a notification has fallen to this consumer since its last claim."""
         self._notified_at = -math.inf
+        """The monotonic time of the last notification for its queues or its rotation, whoever had to answer it."""
 
         self._rotation = Rotation((), None)
         self._has_joined = False
         self._empty_claims = 0
+        """The number of claims that have answered a notification and found nothing, since the last delivery."""
         self._join_at = -math.inf
         self._renew_at = -math.inf
 
@@ -162,7 +165,9 @@ class SqlWakeups(Wakeups):
         self._probe_holds_until = -math.inf
         self._needs_sweeps = True
         self._polls_until = -math.inf
+        """The monotonic time until which the consumer polls because a claim may have left messages in lanes."""
         self._doubts_until = -math.inf
+        """The monotonic time until which it polls because a message has come without a notification."""
         self.saw_parked = True
 
     def listen(self, queues: Sequence[str]) -> int | None:
@@ -212,6 +217,7 @@ class SqlWakeups(Wakeups):
             with self._outages.request():
                 is_ready = self.probe()
         now = time.monotonic()
+        # While notifications suffice, only `poll_now` makes a poll due, by setting the time to -inf.
         is_due = self._poll_at == -math.inf if self.is_claiming() else now >= self._poll_at
         if is_ready or is_due:
             self._poll_at = now + self._listener.interval_s
@@ -252,6 +258,7 @@ class SqlWakeups(Wakeups):
         self._wake(self._queues.values())
 
     def _on_notification(self, payload: str | None) -> None:
+        """Handle a notification: of a ready message, a delayed one or a changed rotation. None means missed ones."""
         queues = self._queues
         rotation = self._rotation
 
@@ -267,7 +274,7 @@ class SqlWakeups(Wakeups):
                 self._wake([queues[payload]])
         elif payload.startswith(NEW_DELAY):
             if self.delays.receive(payload):
-                self._wake(())
+                self._wake(())  # without a queue, the consumer only sets its timer anew
         elif payload.startswith(rotation.topic):
             self._notified_at = time.monotonic()
             if rotation.receive(payload):
@@ -288,6 +295,7 @@ class SqlWakeups(Wakeups):
             self._doubts_until = now + _DOUBT_S
 
         self._empty_claims = 0 if count else self._empty_claims + was_notified
+        # A consumer that is full or skips lanes might not take what falls to it, so it must not be in the rotation.
         if count >= claim.limit or self._lanes.skipped:
             self._leave()
             return

@@ -93,7 +93,10 @@ class SqlWaits(ResultWaits):
         return records
 
     def _note_failure(self, began_at: float) -> float:
-        """Record that a read has failed, and return the seconds for which reads have been failing."""
+        """Record that a read has failed, and return the seconds for which reads have been failing.
+
+        A failure that begins `STALL_S` or more after the last one counts as a new outage.
+        """
         known = self._outage
         first_at = known.first_at if known and began_at - known.last_at < STALL_S else began_at
         now = time.monotonic()

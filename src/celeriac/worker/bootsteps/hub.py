@@ -70,8 +70,9 @@ class WorkerTimer:
     def __init__(self, wake: Callable[[], object]) -> None:
         self._wake = wake
         self._added: deque[tuple[float, int, TimerEntry]] = deque()
+        """New calls from any thread, as (monotonic due time, serial number, entry). The number orders equal times."""
         self._heap: list[tuple[float, int, TimerEntry]] = []
-        """Used only by the thread that runs the calls."""
+        """The calls that `run_due` has taken over from `_added`. Only the thread that runs them reorders it."""
         self._numbers = itertools.count()
 
     def call_after(
@@ -294,7 +295,7 @@ class Hub:
             for event in (selectors.EVENT_READ, selectors.EVENT_WRITE):
                 callback = self._watched.get((key.fd, event)) if mask & event else None
                 if callback is not None and not self.call(callback):
-                    # It would be called again at once, and fail for ever.
+                    # The callback has raised. Its descriptor may still be ready, so it would fail again without end.
                     self._watched.pop((key.fd, event), None)
 
     def call(self, call: Callable[[], object]) -> bool:

@@ -67,7 +67,7 @@ class UserComponents(NodeObserver):
         self._state = context.state
 
         self._prefetch_extra: int | None = None
-        """The latest change that was posted, which the engine may not have seen yet."""
+        """The last posted difference from the configured prefetch, which the engine may not have seen yet."""
         self._rate_limited: set[str] = set()
         """The tasks for which a rate was posted."""
 
@@ -214,6 +214,7 @@ class UserComponents(NodeObserver):
     def _stop_steps(self) -> None:
         for parent in (self._consumer, self._worker):
             parent.blueprint.stop(parent, terminate=self._is_cold)
-        # Without a deadline, only this node ends, or the worker never started.
+        # Only a shutdown sets the deadline. Without one, only this node ends or the worker never started, so
+        # `worker_shutdown` is not sent. With `_notify_main`, the main process sends it.
         if self._deadline_at is not None and self._notify_main is None:
             self._hub.call(partial(worker_shutdown.send, self._worker))

@@ -215,7 +215,9 @@ class _QueueReader(threading.Thread):
 
         self._broker: Broker = parent.app._celeriac.make_broker()
         self._unsettled: set[Receipt] = set()
+        """The claimed messages that have no verdict yet. Their leases are renewed."""
         self._uncommitted: deque[Settlement] = deque()
+        """The verdicts that the broker has failed to store, which this thread sends again."""
         self._is_idle = threading.Event()
         """Set while no claimed message waits for its callbacks."""
         self._has_settled = threading.Event()
@@ -250,6 +252,7 @@ class _QueueReader(threading.Thread):
                 if not self._is_declared:
                     self._declare()
                 if time.monotonic() >= renew_at:
+                    # `extend` returns the receipts whose lease is lost, and these messages are forgotten.
                     self._unsettled.difference_update(self._broker.extend(tuple(self._unsettled), self._lease_s))
                     renew_at = time.monotonic() + self._lease_s / _RENEWALS_PER_LEASE
 

@@ -73,6 +73,7 @@ class TaskNotifier:
         self._requests: OrderedDict[str, Request] = OrderedDict()
         """The requests with hooks, by `_key_of`."""
         self._terminated_by: OrderedDict[str, str] = OrderedDict()
+        """By task id, the name of the signal with which the task is being terminated."""
 
     def request_of(self, delivery: Delivery, head: Head) -> Request:
         """Return the request of a message. One with hooks is the same object from its arrival to its end."""
@@ -93,6 +94,7 @@ class TaskNotifier:
         return request
 
     def _last_use(self, delivery: Delivery, head: Head) -> Request:
+        """Return the request of a message that has ended, and forget it."""
         request = self.request_of(delivery, head)
         self._requests.pop(_key_of(head), None)
         return request
@@ -128,10 +130,11 @@ class TaskNotifier:
         _remember(self._terminated_by, task_id, signal_name)
 
     def finish(self, delivery: Delivery, head: Head, done: DoneFrame) -> None:
-        """Call the hook for the outcome of a run."""
+        """Call the hook for an outcome that a child has reported. For one that the node has decided, see `end`."""
         request = self._last_use(delivery, head)
         summary = done.summary or OutcomeSummary()
         if done.state == SUCCESS:
+            # Celery passes this hook the tuple (failed, text of the result, run time).
             request.on_success((False, summary.text, done.runtime_s))
         elif done.state == RETRY:
             request.on_retry(_exception_info(summary))
@@ -139,7 +142,11 @@ class TaskNotifier:
             request.on_failure(_exception_info(summary), return_ok=True)
 
     def end(self, delivery: Delivery, head: Head, final: FinalState) -> None:
-        """Send `task_revoked` or call `Request.on_failure`, for a final state that the node has decided."""
+        """Send `task_revoked` or call `Request.on_failure`, for a final state that the node has decided.
+
+        The node decides if a task is revoked, expires, meets its hard time limit or loses its process. For an outcome
+        that the task itself has produced, see `finish`.
+        """
         request = self._last_use(delivery, head)
         if final.state != REVOKED:
             error = exception_of(final)

@@ -76,6 +76,7 @@ class ProcessEnv:
         self.deferred: DeferredParts | None = None
         """The results of chord members that this child has left to its node to count, or None if it leaves none."""
         self.header_values: dict[str, object] | None = None
+        """In eager mode, the results of a chord's header tasks if they are passed on unserialized, and else None."""
 
         self.propagates: tuple[type[BaseException], ...] = ()
         """`Run.propagates` of every run."""
@@ -186,12 +187,17 @@ class ExecutionSlot:
         """
         run = self.run
         if run is None:
+            # The job is still being decoded. Its run takes the error over.
             self.early = error
         elif not run.in_body:
+            # The error is raised when the body starts, and is not looked at again if the body has ended.
             run.broken_by = error
         elif delay_s := postponement_s(run, error):
+            # A step with a limit of its own is running.
             self._break_in_later(run, error, delay_s)
         else:
+            # The body is running. A critical section raises the error at its end, a coroutine gets it through its
+            # runner, and a plain function gets it from this signal handler.
             _record_interrupt(error, run)
             if shield.mine.inside:
                 shield.mine.pending_interrupt = error
@@ -233,6 +239,7 @@ class ExecutionSlot:
 
 
 def _record_interrupt(error: BaseException, run: Run) -> None:
+    """Note an interrupt of the body. All but a soft time limit, which a task may handle, also set `Run.ended_by`."""
     run.interrupted_by = error
     if isinstance(error, TimeLimitExit) and not error.args and run.context.time_limit is not None:
         error.args = (run.context.time_limit,)  # interrupt frames do not carry the limit

@@ -275,6 +275,7 @@ def _warn_of_changed_arguments(message: Message, builder: OutcomeBuilder) -> Non
 
 
 def _finalize_late(builder: OutcomeBuilder, ended: Outcome | BaseException) -> Outcome:
+    """Encode the outcome of a body that `_execute_quietly` has run, or raise again what `execute` raised there."""
     if isinstance(ended, BaseException):
         raise ended
     token = enter_run(builder.run)
@@ -428,8 +429,13 @@ class JobSlot(ExecutionSlot):
         super().__init__(env, guard, waiting)
         self._tasks = tasks
         self._at_start = copy_context()
+        """The context before the first job, to whose values the variables in `TASK_SCOPED` return after each job."""
         self._plain_policies: dict[str, TaskPolicy] = {}
-        """The policies that have passed the allow-list here. This process may change a task's options at any time."""
+        """By task name, the policy that `is_plain_task` has last accepted.
+
+        The node has checked its own copy, but this process may change a task's options at any time. A change replaces
+        the policy object, so an identical one needs no new check.
+        """
 
     def perform(self, job: JobFrame) -> JobResult:
         """Run one job. Raises only exceptions that must end the process."""
@@ -508,6 +514,11 @@ class JobSlot(ExecutionSlot):
         return self._series_performer(task, policy)
 
     def _series_performer(self, task: Runnable, policy: TaskPolicy) -> SeriesPerformer:
+        """Return the function that runs the plain jobs of one task, which has no hooks and stores no STARTED state.
+
+        A job is *quiet* if its result is ignored and nothing logs or observes its outcome. If such a job succeeds, the
+        function normally returns only its run time. In all other cases it returns a `JobResult`.
+        """
         env = self.env
         is_observed = bool(RUN_WRAPPERS) or log_tasks.logger.isEnabledFor(logging.INFO)
         collects = True
@@ -722,7 +733,11 @@ def _attempt_number(policy: TaskPolicy, history: int) -> int:
 
 
 def _prepare_run(delivery: DeliveredCall, final_state: FinalState | None) -> _AdmittedRun | JobResult:
-    """Ask the guards, give a run its signals and workflow, and report its start. Return the job result if it has no body."""
+    """Ask the guards, give a run its signals and workflow, and report its start.
+
+    The job's result is returned instead if the body is not to run: a guard has ended the job, the workflow cannot be
+    read, or the node or a guard has decided a final state. Each guard is given the final state of the one before it.
+    """
     builder = delivery.builder
     guards = cast("GuardSource", builder.run.task._celeriac).run_guards(delivery, final_state)
     for guard in guards:
@@ -791,7 +806,11 @@ def _open_workflow(
     slot: ExecutionSlot,
     final_state: FinalState | None,
 ) -> JobResult | None:
-    """Read what follows a linked task. Return the job's result instead if that fails and the task must not run."""
+    """Read what follows a linked task. Return the job's result instead if that fails and the task must not run.
+
+    If a store is unavailable and the message can still be requeued, the job is postponed. After any other error, the
+    task fails without running. A job that only records a final state goes on, with the fallback workflow.
+    """
     env = builder.env
     can_postpone = final_state is None and builder.policy.acks_late is not False
 
@@ -868,7 +887,7 @@ def _postpone(
 ) -> JobResult:
     """Requeue a message whose blob store or state store is unavailable, or fail it if it is already acknowledged.
 
-    For a run that is only being concluded, the node knows whether it is acknowledged.
+    A job with a final state always asks to be requeued, because only the node knows whether it is acknowledged.
     """
     task = tasks.get(message.task)
     is_acknowledged = final_state is None and task is not None and task._celeriac.policy.acks_late is False

@@ -38,12 +38,19 @@ def start_inspector(
 def _stack_of(env: ProcessEnv, seq: int) -> TaskStack:
     slot = next((slot for slot in tuple(env.slots) if slot.log.seq == seq), None)
     stacks = () if slot is None else tuple(islice(_stacks(env, slot), STACKS_MAX))
+    # The job goes on meanwhile. If the slot has moved on to another job, the stacks may be that job's.
     if slot is None or slot.log.seq != seq or not stacks:
         return TaskStack((), "The task has just ended.")
     return TaskStack(stacks)
 
 
 def _stacks(env: ProcessEnv, slot: ExecutionSlot) -> Iterator[Stack]:
+    """Yield the stack of a slot's job, then those of its calls on other threads and of tasks that hold up its thread.
+
+    The job is looked for in a batch, in a coroutine, on a thread and in a waiting greenlet, in this order. `threads`
+    has the frames of every thread. `performing` maps the `id()` of each slot or thread call that is running on one of
+    them to its frames.
+    """
     threads = [_callers(frame) for frame in sys._current_frames().values()]  # noqa: SLF001 - documented
     performing = dict(filter(None, map(_performer, threads)))
     run = slot.run

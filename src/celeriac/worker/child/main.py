@@ -172,7 +172,8 @@ def run_child(
             _serve_slots(sockets, slot_ref, tasks, env, limits=limits, policy=policy)
 
     if env.has_blocked_thread:
-        # Its executor would wait for it. After this exit code, the supervisor kills the process group.
+        # At a normal exit, the executor of the blocked thread would wait for that thread. After this exit code, the
+        # supervisor kills the process group.
         raise SystemExit(EXIT_SOFTWARE)
     end_helper_processes()  # the node kills a child that takes too long, with its process group
 
@@ -202,6 +203,7 @@ def serve_in_main(
     host.plan_series = slot.plan_series
     env.on_started = host.keep
 
+    # The node sends the same signal for every interrupt, and leaves the one that it means in the slot table.
     def on_signal(_signum: int, _frame: FrameType | None) -> None:
         signum = slot_ref.slot_table.take_signal(slot_ref.record)
         if not signum:

@@ -244,9 +244,10 @@ class OutcomeBuilder(Struct, eq=False):
             self.follow_ups[:] = outcome.raised.messages  # the continuation takes the workflow over
             return outcome
 
+        # Each retry that is already encoded has one message in `follow_ups`, so any further calls come from hooks.
         if len(self.run.retry_calls) > len(self.follow_ups):
             refused = self._encode_retries(outcome)
-            if refused is not outcome:
+            if refused is not outcome:  # a retry could not be encoded
                 self.store_error(refused, states.FAILURE)
                 outcome = refused
 
@@ -284,8 +285,12 @@ class OutcomeBuilder(Struct, eq=False):
     def _end_all(self, workflow: Workflow, outcome: Outcome) -> Outcome:
         """Propagate a failure to the task's successors, and count the task in its chord.
 
-        If the store is unavailable, requeue the message and commit nothing. A permanent error fails a chain step
-        whose next chord could not be registered. Any other outcome is kept.
+        An error of the store has one of three effects:
+
+        - If the store is unavailable and the message is not yet acknowledged, it is requeued and nothing is committed.
+        - If the error is permanent and the task has succeeded outside a chord, then the chord that follows it could not
+          be registered. The task fails, and that failure is propagated instead.
+        - Otherwise the error is only logged, and the outcome is kept.
         """
         try:
             passed_on = self._earlier_success(workflow, outcome) if outcome.state == states.IGNORED else outcome
@@ -341,6 +346,7 @@ class OutcomeBuilder(Struct, eq=False):
         return bool(self.fields.chain) or workflow.calls_in_place()
 
     def _is_final_reject(self, outcome: Outcome) -> bool:
+        """Return whether a REJECTED outcome ends the task as a failure, because its message will not run again."""
         if isinstance(outcome.raised, UnfitCall):
             return False
         if self.policy.acks_late is False:  # the message is already acknowledged, so it cannot be requeued
@@ -454,6 +460,7 @@ class OutcomeBuilder(Struct, eq=False):
             verdict: Verdict = ACK
             is_reported = self.wants_summary or log_tasks.logger.isEnabledFor(logging.INFO)
             summary = self._report(outcome) if is_reported else None
+            # The usual success has only its own record, so the general steps at the end are skipped.
             has_more = self.workflow or self.follow_ups or self.policy.stats_by
             if not has_more and self.env.results.blob_bytes_min is None:
                 record = self.run.record
@@ -714,6 +721,8 @@ def _split_of(stats_by: tuple[KeyArgument, ...], fields: RequestFields) -> str |
     if hides_all(fields):
         return None
 
+    # The statistics must not reveal what the sender has hidden by replacing the texts of the arguments. So a value
+    # has to appear in those texts, unless they are missing or cut off, or the value is the default.
     arguments_text = fields.argsrepr + fields.kwargsrepr
     is_complete = 0 < max(len(fields.argsrepr), len(fields.kwargsrepr)) < _REPR_CUT_CHARS
     try:

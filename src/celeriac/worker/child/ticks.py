@@ -59,7 +59,16 @@ def overlap_lock(job: JobFrame) -> OverlapLock | None:
 
 
 class TickGuard:
-    """The checks around one run of a periodic task. Call `admit` before the run, and `release` after it in any case."""
+    """The checks around one run of a periodic task. Call `admit` before the run, and `release` after it in any case.
+
+    A run may be sent more than once, and each sending is a *copy*. The checks use four keys in the state store:
+
+    - The *started key* of a run names the copy that came first. Any other copy is dropped.
+    - The *overlap lock* of the periodic task is held while a job of one of its runs is in a child.
+    - The *waiting key* has the id of a run that is between two jobs, as before a retry. It expires by itself.
+    - The *continued key* names a run that has gone on in a retry or a replacement. The next run looks up whether that
+      has finished.
+    """
 
     def __init__(self, tasks: Mapping[str, Runnable], job: JobFrame, clock: Clock) -> None:
         self._clock = clock
@@ -100,6 +109,7 @@ class TickGuard:
         if may_run or final_state is not None:
             return final_state
 
+        # Another run is in the way. A run that has begun or must run waits for it, and any other is skipped.
         has_begun = self._was_started or self._headers.retries or not is_first
         must_not_be_dropped = has_begun or mark.must_run
         if must_not_be_dropped and can_wait:
@@ -128,7 +138,8 @@ class TickGuard:
                 return False
             kv.compare_and_set(continued_key(lock.key), continued, None, None)
 
-        # From here on the lock counts, which does not outlast a kill.
+        # The retry that the waiting key stood for has started, and the lock now keeps other runs out. The key is
+        # removed because, unlike the lock, it would stay for long if this process were killed.
         if waiting_id is not None and not task._celeriac.policy.is_durable:
             kv.compare_and_set(waiting_key(lock.key), run_id, None, None)
         return True
@@ -155,6 +166,7 @@ class TickGuard:
             # After an error, runs may overlap, or the key expires.
             with suppress(BackendError, ImproperlyConfigured), best_effort_writes():
                 if wait_s > 0:
+                    # The run goes on in a retry or a durable continuation, and keeps others out until then.
                     kv = self._task._celeriac.open_state_store("periodic tasks")
                     _claim(kv, waiting_key(lock.key), mark.id.encode(), wait_s)
                     if not self._task._celeriac.policy.is_durable:
@@ -197,7 +209,10 @@ def _time_to_start_s(message: Message, now: float) -> float:
 
 
 def _claim(kv: AtomicKvStore, key: str, value: bytes, ttl_s: float) -> bool:
-    """Set a key unless its value begins with another word, and return whether it has this value now."""
+    """Set a key unless it has another owner, and return whether it has this value now.
+
+    The first word of a value names its owner. A later attempt at a run can so take over the lock of an earlier one.
+    """
     if kv.add_if_absent(key, value, ttl_s):
         return True
     (old_value,) = kv.get_many([key])

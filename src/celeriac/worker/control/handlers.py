@@ -306,8 +306,13 @@ class CommandHandlers:
     # Commands that change state.
 
     def _revoke(self, arguments: Arguments, snapshot: NodeSnapshot) -> dict[str, str]:
+        """Revoke tasks. How much is left to do depends on the sender.
+
+        With ``stored``, the sender has already recorded the revocation in the store, and the listener has passed it to
+        the engine (`celeriac.worker.node.threads.cancelled_by`). Without it, this node does both on its behalf.
+        """
         ids: list[str] = arguments["task_id"]
-        # It raises for an unknown signal, before anything is changed.
+        # The result is not needed. The call raises for an unknown signal, before anything is changed.
         signal_number(arguments["signal"])
 
         revoke_journals = partial(self._revoke_journals, terminate=arguments["terminate"], snapshot=snapshot)
@@ -451,6 +456,7 @@ class CommandHandlers:
         if not queue or len(queue) > _QUEUE_CHARS_MAX or not queue.isprintable():
             raise BadArguments(f"add_consumer: queue={queue[:80]!r} is not a valid queue name")
 
+        # The command asks for a binding only if it names an exchange or a routing key other than the queue itself.
         bound = any(
             arguments[name] not in {None, "", queue, arguments["queue"]} for name in ("exchange", "routing_key")
         )
@@ -524,7 +530,8 @@ class CommandHandlers:
         if not ids:
             return True
 
-        # Celery counts an expired call as revoked, so one late tick would stop all later ones.
+        # A periodic task with a `task_id` option has the same id in every run. Celery counts an expired call as
+        # revoked, so adopting that id after one late run would stop all later ones.
         periodic_ids = self._worker_app._celeriac.periodic_task_ids()
         ids = [task_id for task_id in ids if task_id not in periodic_ids]
 
@@ -560,7 +567,11 @@ class CommandHandlers:
             return set()
 
     def _cancel_in_store(self, ids: Sequence[str], begun: Collection[str], snapshot: NodeSnapshot) -> None:
-        """Record a revocation in the store. Celeriac clients do this before they broadcast; other clients do not."""
+        """Record a revocation in the store. Celeriac clients do this before they broadcast; other clients do not.
+
+        If the broker can revoke waiting tasks, their delayed messages are also made due, and REVOKED is stored for the
+        unfinished tasks that no worker holds. Both steps leave out the durable tasks that have `begun`.
+        """
         admin = self._broker.admin
         if admin is None:
             return

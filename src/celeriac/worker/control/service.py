@@ -87,7 +87,8 @@ class ControlService:
             return
 
         answers = [reply.answer for reply in replies if isinstance(reply.answer, dict)]
-        # To store an id again at every start would keep it from ever expiring.
+        # A node that replies with "stored" has its ids in the store already, so they are only adopted. To store an id
+        # again at every start would keep it from ever expiring.
         self._commands.adopt_revoked(_revoked_in([answer for answer in answers if answer.get("stored")]))
         unstored = _revoked_in([answer for answer in answers if not answer.get("stored")])
         self._commands.store_revoked(unstored)

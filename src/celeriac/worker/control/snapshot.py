@@ -86,6 +86,7 @@ class NodeSnapshot(Struct, frozen=True):
 
 def take_snapshot(state: EngineState, pids: Mapping[int, int], totals: Mapping[str, int], now: Now) -> NodeSnapshot:
     """Copy the engine's state. Runs on the node's thread, so it must be fast."""
+    # The counts are complete, but the lists have at most `SHOWN_MAX` tasks each.
     running: list[HeldTask] = []
     waiting: list[HeldTask] = []
     running_count = 0

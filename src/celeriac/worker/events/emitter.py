@@ -92,6 +92,7 @@ class EventEmitter:
         self._software = {"sw_ident": "celeriac", "sw_ver": options.version, "sw_sys": SYSTEM_NAME}
 
         self._notes: deque[PendingEvent] = deque()
+        """The task events that the node has queued. The thread encodes them into `_outbox`."""
         self._outbox: deque[tuple[str, bytes, int]] = deque()
         """The (topic, payload, event count) of messages that are not yet published."""
         self._wakeup = threading.Event()
@@ -165,6 +166,7 @@ class EventEmitter:
         if beat_s:
             self._on_heartbeat()
 
+        # `skipped` counts the intervals since the last heartbeat while nobody subscribes. One is sent when it is 0.
         beat_at = time.monotonic() + beat_s
         skipped = 0
         while not self._stopping.is_set():

@@ -142,7 +142,18 @@ class WakeupAdapter(Wakeups):
     def _wanted(self) -> tuple[str, ...]:
         """Block until there is demand and the buffer is empty, then return the queues to claim from.
 
-        Return no queues if the buffered messages have been held too long, or on close.
+        Return no queues if the buffered messages have been held too long, or on close. The cases are:
+
+        | demand | buffer | action |
+        |---|---|---|
+        | yes | empty | Return the queues, or wait until `listen` names some. |
+        | yes | filled | Wait until the node takes the message or its demand ends. |
+        | no | empty | Wait for demand. |
+        | no | filled | Wait until `kept_until`. Then return no queues, so that the caller releases the message. |
+
+        `kept_until` is set before each untimed wait, not after it. The time in the buffer therefore counts from when
+        this thread last saw demand, and a message that has already waited that long is released as soon as the demand
+        ends. Only this thread fills the buffer, so an empty one stays empty during the wait.
         """
         with self._state:
             kept_until = time.monotonic() + _BUFFER_S
@@ -161,6 +172,7 @@ class WakeupAdapter(Wakeups):
             return ()
 
     def _hand_back(self) -> None:
+        """Release the buffered messages to their queues. If the broker is unavailable, they return to the buffer."""
         with self._state:
             unwanted = self._buffer
             self._buffer = []

@@ -194,7 +194,11 @@ def _assemble(
     stores: ExitStack,
     user_code: ExitStack,
 ) -> Node:
-    """Create the node and start what runs beside it. `stores` and then `user_code` undo this."""
+    """Create the node and start what runs beside it.
+
+    Each part registers its cleanup with one of two stacks. `stores` has the connections and what uses them, and is
+    closed first. `user_code` stops the bootsteps afterwards, so that a slow step keeps no message from other workers.
+    """
     app = worker.app
     config = context.config
     broker = context.broker

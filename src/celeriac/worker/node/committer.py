@@ -192,7 +192,11 @@ class Committer:
         self.tasks_with_backend: Mapping[str, Runnable] = {}
         """By name, the tasks whose records go to a backend of their own before a commit."""
         self._published: dict[int, tuple[Settlement, list[Message]]] = {}
-        """By `id()`, uncommitted settlements with follow-ups, and those of them that have yet to be published."""
+        """By the `id()` of an uncommitted settlement, that settlement and its follow-ups that are not yet published.
+
+        The entry holds the settlement itself so that no other object can get the same `id()`. A settlement without an
+        entry has published nothing.
+        """
 
     def commit(self, settlements: Sequence[Settlement], claim: Claim | None) -> Commit:
         """Commit the settlements, then delete the failures that no longer fit.
@@ -213,6 +217,7 @@ class Committer:
                 raise
             if any(map(self._unpublished, settlements)):
                 return self._commit_around_full_queues(settlements, claim, exc)
+            # No follow-up is waiting to be published, so it is a verdict that needs the full queue.
             return self._commit_around_refusal(settlements, claim, exc)
 
         if settled.stale:
@@ -244,7 +249,10 @@ class Committer:
     ) -> Commit:
         """Commit the settlements that need no full queue, and leave the others for a retry.
 
-        It is not an outage: the node must go on taking messages, as it may be the one that has to make room.
+        A full queue is not an outage: the node must go on taking messages, as it may be the one that has to make room.
+
+        To find out which settlements have to wait, the follow-ups of each are published separately. A settlement is
+        not tried if all its queues are in `full`, which collects the queues of the follow-ups that were left over.
         """
         full: set[str] = set()
         waiting: list[Settlement] = []
@@ -256,7 +264,7 @@ class Committer:
                 try:
                     self._publish_follow_ups([settlement])
                 except BrokerRejected:
-                    pass  # `commit` deals with it
+                    pass  # it counts as ready, and `commit` below meets the same refusal and fails the task
                 except BrokerUnavailable as exc:
                     if not exc.is_queue_full:
                         raise
@@ -306,7 +314,11 @@ class Committer:
         return Commit(SettleResult(tuple(stale), deliveries), tuple(refused), error, other_errors=tuple(errors))
 
     def _in_order(self, settlements: Sequence[Settlement], claim: Claim | None) -> SettleResult:
-        """Commit in several steps, of which the acknowledgement is the last."""
+        """Commit in several steps, of which the acknowledgement is the last.
+
+        The steps are: leave out the settlements whose lease is lost, publish the follow-ups unless they go with the
+        acknowledgement, keep the messages of failed tasks, write the records, and send the verdicts.
+        """
         if _are_bare_acks(settlements):
             return self._broker.settle(settlements, claim)
 
@@ -375,7 +387,10 @@ class Committer:
     def _commit_rejected(self, settlement: Settlement, exc: OperationalError) -> Commit:
         """Commit the acceptable parts of an individually rejected settlement, and fail the tasks of the others.
 
-        The message becomes a dead letter. If the store rejects that too, the verdict is returned for a retry.
+        The *payload* of a settlement is its records and follow-ups. They are stored one by one, and the verdict is
+        then committed alone. If a part is refused, or the settlement has no payload and so its verdict was refused,
+        `_fail_task` chooses the verdict, which is normally a dead letter. If the store rejects that too, the verdict is
+        returned for a retry.
         """
         has_payload = bool(settlement.records or settlement.follow_ups)
         if has_payload:
@@ -455,7 +470,9 @@ class Committer:
 
         for position, message in enumerate(messages):
             try:
-                # The refused attempt may have stored it. Alone, it would pass for a copy of another with the same id.
+                # The refused attempt may already have stored this message, so `publish_follow_ups` is preferred, which
+                # can recognize a copy. If several follow-ups have the same id, though, it would take one that is sent
+                # alone for a copy of another.
                 if settlement.receipt is not None and count_by_id[message.id] == 1:
                     self._broker.publish_follow_ups([(settlement.receipt, [message])])
                 else:
@@ -491,7 +508,7 @@ class Committer:
             return False
 
         verdict = failure_of(ErrorSummary("BrokerRejected", reason))
-        with suppress(BrokerRejected):  # the lookup shows it
+        with suppress(BrokerRejected):  # the lookup below shows whether all of them were stored
             self._broker.settle([Settlement(None, replace(verdict, message=step)) for step in steps])
         ids = {step.id for step in steps}
         return ids == {letter.message.id for letter in failures.find(list(ids))}

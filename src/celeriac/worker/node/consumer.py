@@ -182,6 +182,7 @@ class BrokerConsumer:
         self._rejected: Sequence[Settlement] = ()
         """Settlements that the store rejects, or whose follow-ups wait for room in a queue. Their messages stay leased."""
         self._rejected_retry_at = inf
+        """The monotonic time at which `_rejected` is moved back to `_pending`."""
         self._optional_state = broker.optional_state()
         self._deferred = DeferredOutcomes(broker.facts, report)
         self._is_deferring = False
@@ -210,6 +211,7 @@ class BrokerConsumer:
 
         # Waiting.
         self._poll_at = 0.0
+        """The monotonic time of the next poll. It does not apply while the queues are `BUSY`."""
         self._offer_at = inf
         """The monotonic time at which this node, being full, offers the due messages to others."""
         self._offered_at = -inf
@@ -218,6 +220,7 @@ class BrokerConsumer:
         self._is_pushed = broker.facts.lease == "connection"
         """Whether the server pushes messages to a listener, instead of waiting for a claim."""
         self._must_listen_first = self._is_pushed
+        """Whether the next take has to be preceded by `_listen`. That is so only for the first from such a server."""
         self._warns_of_polling = not broker.facts.may_poll
 
         # Outages.
@@ -361,7 +364,15 @@ class BrokerConsumer:
                 self.wakeups.wake_listener(queue)
 
     def prepare_wait(self) -> None:
-        """Renew the broker's wait, and bring `due_at` up to date with its timers. The node calls this before it sleeps."""
+        """Renew the broker's wait, and bring `due_at` up to date with its timers. The node calls this before it sleeps.
+
+        The second part applies only to a broker that knows when it next has to be checked, and has two cases:
+
+        - A node without demand makes no polls. If it keeps the timers, it has to wake when the next delayed message is
+          due, to offer that message to other nodes.
+        - A node that waits only for its next poll moves that poll to the end of the broker's idle time, or to the due
+          time of the next delayed message if that is earlier.
+        """
         self.wakeups.rearm(has_demand=self._open_request > 0)
         if not self.wakeups.knows_next_check:
             return
@@ -417,6 +428,8 @@ class BrokerConsumer:
             else:
                 self._back_off(now, exc)
 
+        # `_usable_queues` returns `_all_queues` itself if it leaves nothing out. So in the usual case, in which no
+        # outcome is held back and no queue is left out, the queues need not be worked out again.
         may_be_restricted = self._rejected or self._is_deferring or self._queues is not self._all_queues
         if may_be_restricted:
             usable = self._usable_queues()
@@ -573,7 +586,7 @@ class BrokerConsumer:
         follow_ups = (message.queue for settlement in self._pending for message in settlement.follow_ups)
         likely = {*self._recent_queues, *follow_ups}
         queues = tuple(filter(likely.__contains__, self._queues))
-        return queues or self._queues[:1]
+        return queues or self._queues[:1]  # a claim names at least one queue
 
     def _take(self, claim: Claim) -> Sequence[Delivery]:
         """Claim in a request of its own."""
@@ -600,8 +613,10 @@ class BrokerConsumer:
             self._listen()
 
     def _size_next_take(self, deliveries: Sequence[Delivery]) -> None:
+        """Set `_take_max` from the average size of these bodies, or to `sys.maxsize` for no limit if they are small."""
         if self._is_pushed:  # such messages have already been transferred
             return
+        # While there is no limit, the last body serves as a sample, so that small messages are not all measured.
         if self._take_max == sys.maxsize and len(deliveries[-1].message.body) <= _SMALL_BODY_BYTES:
             return
         body_bytes = sum([len(delivery.message.body) for delivery in deliveries], 1)
@@ -626,6 +641,7 @@ class BrokerConsumer:
         return inf if due_at is None else due_at - self._clock.wall()
 
     def _offer_due(self, now: float) -> None:
+        """Tell the other nodes that delayed messages are due, because this node has no room for them."""
         self._offer_at = inf
         self._offered_at = now
         self._state = QueueState.BUSY  # no other node may have had room either

@@ -96,6 +96,7 @@ class NodeContext:
         )
 
     def _holdings(self) -> dict[str, Holding]:
+        """Return, by queue, the counts of the tasks that only this node knows of. `Holding` defines each count."""
         state = self.state
         now = self.clock.monotonic()
         claimed = Counter(delivery.message.queue for delivery in list(self.claimed_deliveries.values()))
@@ -109,6 +110,7 @@ class NodeContext:
         deferrals = (deferral for limiter in limiters for deferral in list(limiter.deferred.values()))
         deferred = Counter(deferral.queue for deferral in deferrals if deferral.due_at > now)
 
+        # The skipped messages are counted separately, so those that the node holds just now do not count as claimed.
         skipped = skipped_counts(state, now)
         waiting = (job.arrival.delivery.message.queue for pool in state.pools.values() for job in list(pool.backlog))
         claimed -= Counter(queue for queue in waiting if queue in skipped)

@@ -61,7 +61,7 @@ class KeptPlaceService:
         self._thread: threading.Thread | None = None
         self._store: StateBackend | None = None
         self._overdue: _Request | None = None
-        """The last request for which the loop has waited in vain. It waits for no other until that is done."""
+        """The last request that did not finish in time. Until it has finished, the loop waits for no later request."""
         self._unfreed: dict[str, FreePlaces] = {}
         """The places that could not be freed yet, by holder. Only the thread uses this."""
 
@@ -75,7 +75,8 @@ class KeptPlaceService:
             is_done = request.done.wait(_WRITE_WAIT_S)
             self._overdue = None if is_done else request
 
-        # The task may come back before its places are written, and would then wait for them like any other call.
+        # The loop now goes on without the write, so the task's next run may begin before its places are stored. That
+        # run would then wait for its own places like any other call, so they are freed again right after the write.
         if self._overdue is not None and isinstance(effect, KeepPlaces) and effect.is_new:
             self._overdue = self._queue(FreePlaces(effect.holder))
 

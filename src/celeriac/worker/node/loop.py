@@ -153,6 +153,7 @@ class Node:
         """The seconds between the last two waits."""
 
         self._records: list[Record] = []
+        """The intermediate states, such as STARTED, that children have sent and that are not yet written."""
         self._stops = _StopSignals(context.config.grace_s, context.config.soft_grace_s)
         self._start_failures = _StartFailures()
         self._on_pools_ready = on_pools_ready
@@ -176,7 +177,12 @@ class Node:
         return NodeStatus(self._state, self._consumer.status(), overdue_s)
 
     def run(self, drive: Callable[[Iterator[bool]], object] = all) -> int:
-        """Run until told to stop, and return the exit code. `drive` exhausts the turns, on one thread at a time."""
+        """Run until told to stop, and return the exit code.
+
+        Args:
+            drive: Is given an iterator that makes one turn for each item, and must exhaust it, on one thread at a time.
+                Every item is True, so the default, `all`, makes all turns on this thread.
+        """
         context = self._context
         services = self._services
         selector = self._pool.selector
@@ -385,6 +391,8 @@ class Node:
         return [*successes, *(ev.JobStarted(child, seq, started_at) for child, seq, started_at in starts)]
 
     def _gather(self, ready: Sequence[tuple[selectors.SelectorKey, int]], events: list[ev.Event]) -> None:
+        # `uncommitted` keeps finished jobs in case a store refuses their outcomes. Once the consumer has none pending,
+        # these jobs are no longer needed.
         uncommitted = self._services.refusals.uncommitted
         if uncommitted and not self._consumer.has_outcomes:
             uncommitted.clear()
@@ -404,6 +412,12 @@ class Node:
                 self._from_spawner(events)
 
     def _from_mailbox(self, events: list[ev.Event]) -> None:
+        """Handle what other threads have posted.
+
+        A request for a snapshot (a `Future`), `SchemaTooNew` and `SetQueues` end here. A remote command is kept until
+        the end of the turn, and only the revocation that it carries, if any, goes to the engine. Everything else is
+        an event for the engine.
+        """
         for event in self._context.mailbox.collect():
             if isinstance(event, ev.LeaseLost):
                 for receipt in event.receipts:
@@ -482,6 +496,7 @@ class Node:
         elif isinstance(frame, OverMemoryFrame):
             self._warn_of_memory(frame, in_flight.get(frame.seq))
         else:
+            # The only frame that remains is `ReadyFrame`: the child has started.
             self._start_failures.is_settled = True
             self._pool.on_ready(child)
             events.append(ev.ChildReady(child, self._pool.slots(child)))
@@ -724,6 +739,7 @@ class Node:
                 claimed_deliveries.pop(item.receipt, None)
                 if item.confirm:
                     confirm.append(item.receipt)
+            # A final state that the engine has decided, and a burial, need more work before they can be committed.
             is_complete = item.ended is None and type(item.verdict) is not Bury
             if is_complete:
                 settlements.append(item)
@@ -842,7 +858,10 @@ class _StartFailures:
         """Whether a child has started, or the node has given up."""
 
     def on_died(self, state: EngineState, child_id: int, status: str) -> list[StopRequested]:
-        """Return a stop request if this death was the child's last attempt. SIGKILL comes from outside, and never is."""
+        """Return a stop request if this was the child's last attempt to start, and all children have failed before.
+
+        A death by SIGKILL is never the last attempt, because that signal comes from outside.
+        """
         child = state.children.get(child_id)
         if self.is_settled or child is None:
             return []
@@ -850,7 +869,7 @@ class _StartFailures:
         was_last_attempt = child.failures + 1 >= _START_ATTEMPTS_MAX and "SIGKILL" not in status
         if not was_last_attempt:
             return []
-        if any(not sibling.failures for sibling in state.children.values()):  # it may be loading a model
+        if any(not sibling.failures for sibling in state.children.values()):  # that one may just start slowly
             return []
 
         self.is_settled = True

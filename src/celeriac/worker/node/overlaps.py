@@ -26,12 +26,16 @@ _JOIN_S = 5.0
 
 
 class _Hold(Struct):
+    """The job for which a key is renewed, and what is known about that key."""
+
     child: int
     seq: int
     due_at: float
     """The monotonic time of the next request."""
     is_owner: bool = False
+    """Whether the key belonged to this job at the last renewal. Only the child takes it in the first place."""
     may_have_lapsed: bool = False
+    """Whether a renewal has failed while the job owned the key. Only then may the node take a missing key again."""
 
 
 class OverlapRenewer:
@@ -42,6 +46,7 @@ class OverlapRenewer:
         self._state = state
         self._store: StateBackend | None = None
         self._holds: dict[tuple[str, bytes], _Hold] = {}
+        """The jobs by the key and the value of their `OverlapLock`. Only the thread uses this."""
         self._changes: SimpleQueue[tuple[tuple[str, bytes], _Hold] | None] = SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="overlap-keys", daemon=True)
 
@@ -67,6 +72,7 @@ class OverlapRenewer:
                 if change is not None:
                     self._holds.update([change])
 
+            # Take in all new jobs before going through the keys.
             if not is_closing and not self._changes.empty():
                 continue
 

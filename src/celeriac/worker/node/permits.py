@@ -65,7 +65,7 @@ class PermitStore:
         self._places: Counter[str] = Counter()
         """The number of places that this node holds, by bucket."""
         self._unwritten: set[str] = set()
-        """The buckets for which the store may have another count than `_held`."""
+        """The buckets for which the store may have another count than `_places`."""
         self._gather_until: dict[str, float] = {}
         """For each bucket that has just granted a reserve, the monotonic time until which `flush` does not write it."""
 
@@ -73,14 +73,18 @@ class PermitStore:
         """The buckets that need no search for dead nodes before `_recheck_at`, unless their places are short."""
         self._recheck_at = -inf
         self._renew_at = -inf
+        """The monotonic time at which this node's lease is renewed next, or -inf if it has never had one."""
         self._grace_until = -inf
+        """The monotonic time until which, after an outage, a node without a lease keeps its places."""
 
         self._asked_at = -inf
+        """The monotonic time at which the current attempt at a request began."""
         self._was_slow = False
         self._latency_s = 0.0
         """The time that the last request took."""
 
         self._changes_seen: int | None = None
+        """The store's count of changed overrides when it was last read, or None before the first request."""
         self._watch_until = -inf
         """The monotonic time until which the engine may wait for a bucket without asking for it."""
 
@@ -112,7 +116,12 @@ class PermitStore:
         return refusal(request, self._clock.wall() + rules.POLL_MIN_S)
 
     def _try_request(self, request: RequestPermits, bucket_requests: Sequence[BucketRequest]) -> PermitsAnswered | None:
-        """Return the answer, or None if another node has changed a bucket meanwhile."""
+        """Make one attempt at a request: read its buckets, decide, and write them back by compare-and-set.
+
+        Return the answer, or None if another node has changed a bucket meanwhile. A bucket has three versions here:
+        `stored` as it was read, `before` with the places corrected by `_current_bucket`, and `decision.records` after
+        the grant.
+        """
         stored = self._table.read_buckets(
             [(bucket_request.limit, bucket_request.key.digest) for bucket_request in bucket_requests]
         )
@@ -132,6 +141,7 @@ class PermitStore:
             costs={bucket.limit.name: bucket.costs for bucket in bucket_requests if bucket.costs},
         )
 
+        # The reserve is granted only from the places that every bucket can spare beyond the requested count.
         spare = min(rules.spare_places(limit, record, asker.now) for limit, record in zip(limits, before, strict=True))
         reserve = int(max(0, min(request.reserve, spare - request.count)))
         decision = rules.decide(
@@ -189,7 +199,10 @@ class PermitStore:
         return replace(bucket, record=record)
 
     def _should_check_nodes(self, bucket: str, request: RequestPermits) -> bool:
-        """Return whether to look for dead nodes although places are free. Theirs would prevent a reserve for ever."""
+        """Return whether to look for dead nodes although places are free.
+
+        The places of a dead node could otherwise prevent a reserve for ever. Each bucket is checked once in `lease_s`.
+        """
         if not request.reserve:
             return False
         now = self._clock.monotonic()
@@ -251,7 +264,7 @@ class PermitStore:
         if not missed:
             return None
         if not 0 < missed <= len(changes.latest):
-            return OverridesChanged(None)
+            return OverridesChanged(None)  # the list does not have all of them, so any override may have changed
         return OverridesChanged(frozenset(bucket_id(name, digest) for name, digest in changes.latest[-missed:]))
 
     def close(self) -> None:
@@ -354,6 +367,11 @@ class PermitService:
             self._thread.join(_JOIN_S)
 
     def _run(self) -> None:
+        """Carry out the effects, and flush whenever none is waiting.
+
+        `wait_s` is the time until the next flush, or None if there is nothing to flush. While effects keep arriving,
+        a flush is put off for one of them at most: that sets `wait_s` to 0, which makes it due in the next turn.
+        """
         wait_s: float | None = None
         while True:
             with suppress(queue.Empty):

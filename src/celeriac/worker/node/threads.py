@@ -217,7 +217,7 @@ class LeaseRenewer(threading.Thread):
             if now >= self._unpark_at:
                 if count := self._unpark():
                     self._unpark_at = now + min(_UNPARK_PAUSE_S + count / _UNPARKS_PER_S, _UNPARK_PAUSE_MAX_S)
-                elif self._broker.facts.run_tracking != "slot_table":  # only a local store has one
+                elif self._broker.facts.run_tracking != "slot_table":  # a remote store; a local one has a slot table
                     # A new worker checks at once. Older ones back off to spare a remote server.
                     self._unpark_at = now + self._unpark_backoff.next_delay()
         except SchemaTooNew as exc:
@@ -327,7 +327,11 @@ class ControlListener(threading.Thread):
             self._mailbox.post(ControlRequest(timely, cancelled, refused))
 
     def _unless_expired(self, request: Request) -> Request | None:
-        """Return the request with its expiry on this machine's clock, or None if its sender has given up on it."""
+        """Return the request with its expiry on this machine's clock, or None if its sender has given up on it.
+
+        An expiry on the broker's clock can be converted exactly. One on the sender's clock cannot, so such a request
+        may only seem late because the clocks differ (`may_be_skew`). It is then still answered if it changes nothing.
+        """
         bus_clock = self._channel.bus.clock
         if bus_clock is not None:
             with contextlib.suppress(*UNAVAILABLE_ERRORS):  # the last offset stays

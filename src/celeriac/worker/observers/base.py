@@ -206,7 +206,12 @@ class Observers:
             self.tell(self.watching, "on_interrupting", job, interrupt)
 
     def finished(self, child: int, job: InFlightJob, done: DoneFrame) -> None:
-        """Report what a child has sent for a job."""
+        """Report what a child has sent for a job.
+
+        Nothing is reported if the job has no outcome that counts. A failure path and a superseded call did not run the
+        body, and are reported by `on_ended`. A real run is reported by `on_finished`, or by `on_interrupted` if the
+        node has interrupted it and decides its state. Its start is reported first, if that has not been done.
+        """
         was_reported = job.seq in self._started
         self._started.discard(job.seq)
 

@@ -99,10 +99,12 @@ class HistoryRecorder(NodeObserver):
         self._events: deque[StepEvent] = deque(maxlen=_WAITING_MAX)
         self._places = KnownPlaces()
         self._has_unmerged = False
+        """Whether the store may have step events that are not yet merged into their workflows."""
 
         self._started: dict[str, _Start] = {}
         """The runs that are not recorded yet, by task id."""
         self._is_flushed = True
+        """False while the writer holds a batch that it has not stored, as after an error."""
         self._trim_at = 0.0
 
         self._log_once = LogOnce(log_server_error)
@@ -273,6 +275,10 @@ class HistoryRecorder(NodeObserver):
             self._store.close()
 
     def _read_workflows(self) -> None:
+        """Find the places in their workflows of the tasks in `_held` and the runs in `_linked`, and queue their events.
+
+        That needs the decoded message, unless a successful run has a place that `_places` already knows.
+        """
         for task_id in list(self._held):
             held = self._held.pop(task_id, None)
             if held is not None:
@@ -316,6 +322,7 @@ class HistoryRecorder(NodeObserver):
         return ()
 
     def _write(self) -> None:
+        """Write the runs and events that are waiting now, in batches. A batch that has failed before comes first."""
         left = len(self._runs)
         events_left = len(self._events)
         while left or events_left or not self._is_flushed:
@@ -355,7 +362,11 @@ class HistoryRecorder(NodeObserver):
 def _steps(
     run: TaskRun, request: RequestFields | None, sent: Sequence[Message], planned: Sequence[WorkflowStep]
 ) -> tuple[WorkflowStep, ...]:
-    """Return the later tasks of a run's workflow: those that it has sent, and those that are planned."""
+    """Return the later tasks of a run's workflow: those that it has sent, and those that are planned.
+
+    A sent task follows this run. The exception is the body of a chord, which one member sends but which follows the
+    whole group. So what a successful member has sent, other than its own callbacks, is taken to follow its group.
+    """
     after = (run.id,)
     callbacks: Sequence[object] = ()
     if request is not None and run.group_id:

@@ -40,6 +40,7 @@ class PresenceWriter(NodeObserver):
         self._seeks_predecessor = True
         self._compare_at = 0.0
         self._mixed_since_at: dict[str, float] = {}
+        """For each of its queues that workers of several releases consume, the POSIX time since when they do."""
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="presence", daemon=True)
 
@@ -89,6 +90,7 @@ class PresenceWriter(NodeObserver):
         ]
         if lost:
             self._registry.remove(lost[:1])
+        # A predecessor counts as lost only after `LOST_S`, so the search goes on until this worker is that old.
         self._seeks_predecessor = not lost and own.seen_at <= self._started_at + LOST_S
 
 

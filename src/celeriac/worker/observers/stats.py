@@ -40,12 +40,14 @@ _WAIT_SAMPLE_RUNS = 64
 
 
 class _Runs(Struct):
-    """The runs of one task with one value since the last write."""
+    """The runs of one task with one value of its `stats_by`, since the last write."""
 
     summary: Summary = field(default_factory=Summary)
     run_times_s: list[float] = []
     waits_s: list[float] = []
+    """The waits of the first `_EXACT_WAITS_MAX` runs."""
     sampled_waits_s: list[float] = []
+    """A sample of the later waits, each of which stands for `_WAIT_SAMPLE_RUNS` runs."""
 
     def add_usage(self, usage: Usage) -> None:
         summary = self.summary
