@@ -238,15 +238,15 @@ def _requeue(conn: sa.Connection, condition: sa.ColumnElement[bool]) -> Sequence
     found = sa.select(m.id, m.state, m.queue, m.task_id, m.lane_rank, m.due_at).where(condition)
     rows = lock_matching(conn, found, m.id)
     # These are the dead letters of ordered lanes, by id. All other messages are requeued in place.
-    last = {row.id: row for row in rows if row.state != PARKED and row.lane_rank not in {None, UNORDERED}}
+    ordered = {row.id: row for row in rows if row.state != PARKED and row.lane_rank not in {None, UNORDERED}}
 
-    for keys in batched([row.id for row in rows if row.id not in last], BATCH_ROWS):
+    for keys in batched([row.id for row in rows if row.id not in ordered], BATCH_ROWS):
         conn.execute(_REQUEUE.where(m.id.in_(keys)))
 
     # A dead letter goes last in an ordered lane, so it needs a new id.
     kept = [m.queue, m.precedence, m.attempt, m.history, m.task_id, m.task, m.data, m.lane]
     copies = sa.select(*kept, sa.literal(IN_LANE), sa.literal(ORDERED)).order_by(m.due_at, m.id)
-    for keys in batched(sorted(last, key=lambda key: (last[key].due_at, key)), BATCH_ROWS):
+    for keys in batched(sorted(ordered, key=lambda key: (ordered[key].due_at, key)), BATCH_ROWS):
         conn.execute(message.insert().from_select([*kept, m.state, m.lane_rank], copies.where(m.id.in_(keys))))
         delete_rows(conn, m.id, keys)
 

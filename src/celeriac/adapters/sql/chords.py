@@ -274,24 +274,24 @@ def add_result(conn: sa.Connection, part: HeaderResult) -> bool | CompletedHeade
         return state.completed_by == task_id
 
     # Each task is counted once. The exception is a success after a failure of the same task, which replaces that.
-    # `is_new` says that this is the task's first result, and `is_added` that the result is stored now.
     row = {"chord_id": group_id, "task_id": task_id}
     result = {**row, "kind": _RESULT, "header_index": part.index, "entry": part.entry}
-    is_added = is_new = _add_part(conn, **result)
-    is_later_success = not is_new and not part.is_failure
+    is_first_result = _add_part(conn, **result)
+    is_stored = is_first_result
+    is_later_success = not is_first_result and not part.is_failure
     if is_later_success and conn.scalar(_HAS_PART, {**row, "kind": _FAILED}):
         state = _withdraw(conn, group_id, state, [task_id])
-        is_added = _add_part(conn, **result)
+        is_stored = _add_part(conn, **result)
 
     # A failure that is counted for the first time is marked as such. It also extends the life of a held chord.
-    if is_new and part.is_failure:
+    if is_first_result and part.is_failure:
         _add_part(conn, **row, kind=_FAILED, keep_s=keep_s_of(part))
         # Only a chord with an added task can have a hold.
         if state.added and conn.scalar(sa.select(1).where(_IS_HOLD), {"group_id": group_id}):
             part = replace(part, expires_s=max(part.expires_s or 0, keep_s_of(part)))
 
-    counted = state.counted + is_added
-    has_begun_hold = not is_new and bool(conn.scalar(_HAS_PART, {**row, "kind": _HELD}))
+    counted = state.counted + is_stored
+    has_begun_hold = not is_first_result and bool(conn.scalar(_HAS_PART, {**row, "kind": _HELD}))
     keep_s = _keep_s(conn, group_id) if is_full(state.size, counted) else 0.0
     outcome = chord_outcome(state.size, counted, keep_s=keep_s, has_begun_hold=has_begun_hold)
 
@@ -382,10 +382,11 @@ def _hold(conn: sa.Connection, part: HeaderResult, state: _Chord) -> CompletedHe
     for old_offset, entry in conn.execute(oldest.order_by(columns.task_id).limit(DROPS_MAX), log).all():
         old_chord = {"group_id": entry.decode()}
         conn.execute(chord_part.delete().where(_OF_CHORD, columns.task_id == old_offset), log)
-        if (
-            conn.execute(_LOCK, old_chord).first()
-            and conn.scalar(sa.select(columns.entry).where(_IS_HOLD), old_chord) == old_offset.encode()
-        ):
+        if conn.execute(_LOCK, old_chord).first() is None:
+            continue
+
+        current_offset = conn.scalar(sa.select(columns.entry).where(_IS_HOLD), old_chord)
+        if current_offset == old_offset.encode():
             conn.execute(_UPDATE, {**old_chord, "expires_at": 0.0})
             _expire(conn, [old_chord["group_id"]])
             dropped += 1

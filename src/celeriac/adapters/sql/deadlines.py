@@ -69,8 +69,10 @@ class WatchedCall:
         # A late check counts as a short one: this process was suspended, which says nothing about the server.
         self.silent_s = self.limit_s - self.left_s
         self.seen_at = time.monotonic()
+
         # The call has no socket yet, or the driver has closed it and the descriptor may now belong to another file.
-        if (known := self.socket) is None or identity(known.descriptor) != known.identity:
+        known = self.socket
+        if known is None or identity(known.descriptor) != known.identity:
             return
         before = self.seen_bytes
         self.seen_bytes = transferred_bytes(known.descriptor)
@@ -150,4 +152,7 @@ def socket_of(connection: Any) -> SocketId | None:
     """Return the socket of a driver's idle connection, or None if the driver does not tell."""
     # pg8000 and PyMySQL have no fileno of their own.
     owner: Any = getattr(connection, "_usock", None) or getattr(connection, "_sock", connection)
-    return SocketId(descriptor := owner.fileno(), identity(descriptor)) if hasattr(owner, "fileno") else None
+    if not hasattr(owner, "fileno"):
+        return None
+    descriptor = owner.fileno()
+    return SocketId(descriptor, identity(descriptor))

@@ -68,6 +68,8 @@ _PAGE_GROWTH = 8
 _UNION_MAX = 200
 _AFTER_ALL = "\x7f"
 """Sorts after every character in the name of a lane."""
+_HELD_UP = 0
+"""What `_PAGE` returns as the ``first_id`` of an ordered lane from which no message can be claimed now."""
 
 _LEVEL = """(SELECT precedence FROM {{table}} {{by_order}} WHERE state = {state} AND queue = :source AND precedence {range}
     ORDER BY precedence {order} LIMIT 1) AS {name}"""
@@ -136,7 +138,7 @@ class _Head(NamedTuple):
 
     name: str
     first_id: int | None
-    """For an ordered lane, the id of the message that can be claimed, or 0 if the lane is held up. Otherwise None."""
+    """For an ordered lane, the id of the message that can be claimed, or `_HELD_UP`. Otherwise None."""
 
 
 class _PageStart(NamedTuple):
@@ -175,9 +177,10 @@ class _Walk:
         """The lanes seen that are not held up, including skipped ones. They would make up a shortlist."""
 
     def _offers(self, head: _Head) -> bool:
-        if head.first_id != 0:
+        is_held_up = head.first_id == _HELD_UP
+        if not is_held_up:
             self.not_held.add(head.name)
-        offers = head.first_id != 0 and head.name not in self._skipped
+        offers = not is_held_up and head.name not in self._skipped
         self._offering += offers
         self.passed += not offers
         return offers
@@ -519,7 +522,7 @@ class LaneClaims:
         for some in batched(names, max(values["limit"], _LISTED_MIN)):
             page = fetch(conn, self._named, values | {"after": start, "names": list(some)})
             heads = dict(_heads(_in_turn_order(page, start)))
-            shortlist.names.difference_update([name for name in some if heads.get(name, 0) == 0])
+            shortlist.names.difference_update([name for name in some if heads.get(name, _HELD_UP) == _HELD_UP])
             yield from starmap(_Head, heads.items())
 
     def _take(

@@ -135,7 +135,8 @@ class TaskNotifier:
         summary = done.summary or OutcomeSummary()
         if done.state == SUCCESS:
             # Celery passes this hook the tuple (failed, text of the result, run time).
-            request.on_success((False, summary.text, done.runtime_s))
+            has_failed = False
+            request.on_success((has_failed, summary.text, done.runtime_s))
         elif done.state == RETRY:
             request.on_retry(_exception_info(summary))
         elif done.state == FAILURE:

@@ -457,20 +457,20 @@ class CommandHandlers:
             raise BadArguments(f"add_consumer: queue={queue[:80]!r} is not a valid queue name")
 
         # The command asks for a binding only if it names an exchange or a routing key other than the queue itself.
-        bound = any(
+        asks_for_binding = any(
             arguments[name] not in {None, "", queue, arguments["queue"]} for name in ("exchange", "routing_key")
         )
-        if queue in self.queues and not bound:
+        if queue in self.queues and not asks_for_binding:
             return {"ok": f"already consuming from {queue}"}
 
         topology = self._broker.topology
-        if bound and topology is None:
+        if asks_for_binding and topology is None:
             given = arguments["exchange"] or arguments["routing_key"]
             return {"error": f"{_CANNOT}its broker does not support exchange bindings; leave out {given[:80]!r}"}
         if queue not in self.queues and len(self.queues) >= _QUEUES_MAX:
             return {"error": f"{_CANNOT}it consumes from {_QUEUES_MAX} queues already"}
 
-        if bound and topology is not None:
+        if asks_for_binding and topology is not None:
             exchange = Exchange(arguments["exchange"] or queue, arguments["exchange_type"] or "direct")
             topology.bind_queue(queue, exchange, arguments["routing_key"] or queue)
         if queue not in self.queues:

@@ -119,7 +119,7 @@ class WakeupAdapter(Wakeups):
 
     def _run(self) -> None:
         while True:
-            queues = self._wanted()
+            queues = self._wait_for_demand()
             if self._closed:
                 self._hand_back()
                 return
@@ -139,7 +139,7 @@ class WakeupAdapter(Wakeups):
                     self._buffer += deliveries
                 self._wakeup.notify()
 
-    def _wanted(self) -> tuple[str, ...]:
+    def _wait_for_demand(self) -> tuple[str, ...]:
         """Block until there is demand and the buffer is empty, then return the queues to claim from.
 
         Return no queues if the buffered messages have been held too long, or on close. The cases are:
@@ -161,14 +161,15 @@ class WakeupAdapter(Wakeups):
                 if self._queues and self._has_demand and not self._buffer:
                     return self._queues
 
-                left_s = kept_until - time.monotonic()
-                if self._has_demand or not self._buffer:
-                    kept_until = time.monotonic() + _BUFFER_S
-                    self._state.wait()
-                elif left_s > 0:
+                has_unwanted_message = self._buffer and not self._has_demand
+                if has_unwanted_message:
+                    left_s = kept_until - time.monotonic()
+                    if left_s <= 0:
+                        break
                     self._state.wait(left_s)
                 else:
-                    break
+                    kept_until = time.monotonic() + _BUFFER_S
+                    self._state.wait()
             return ()
 
     def _hand_back(self) -> None:
