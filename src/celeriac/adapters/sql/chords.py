@@ -1,6 +1,10 @@
 """Chord counting in SQL tables. The functions run in the transaction that `SqlChords` gives them.
 
 Every change locks the chord's row first, so exactly one header task sees the count become complete.
+
+A chord that has failed may be kept with its results, so that its failed tasks can be retried. That is called a *hold*.
+To bound that storage, each hold is entered in the *log of holds*, which is stored like a chord with the id
+`HOLD_LOG_ID`. An entry's *offset* is the running total of the bytes of all holds. See `celeriac.adapters.base.chords`.
 """
 
 from __future__ import annotations
@@ -51,8 +55,12 @@ _ADDED, _RESULT, _FAILED, _HELD = range(4)
 
 
 class _Chord(NamedTuple):
+    """A row of `_LOCK`: the counts of a chord, and the server's time."""
+
     expected: int | None
+    """The registered size of the header, or None if the chord is not registered yet."""
     added: int
+    """The number of tasks that were added to the header. A hold counts as one, which keeps the chord incomplete."""
     counted: int
     completed_by: str | None
     expires_at: float
@@ -265,22 +273,25 @@ def add_result(conn: sa.Connection, part: HeaderResult) -> bool | CompletedHeade
     if state.completed_by is not None:
         return state.completed_by == task_id
 
+    # Each task is counted once. The exception is a success after a failure of the same task, which replaces that.
     row = {"chord_id": group_id, "task_id": task_id}
     result = {**row, "kind": _RESULT, "header_index": part.index, "entry": part.entry}
-    is_added = is_new = _add_part(conn, **result)
-    is_later_success = not is_new and not part.is_failure
+    is_first_result = _add_part(conn, **result)
+    is_stored = is_first_result
+    is_later_success = not is_first_result and not part.is_failure
     if is_later_success and conn.scalar(_HAS_PART, {**row, "kind": _FAILED}):
         state = _withdraw(conn, group_id, state, [task_id])
-        is_added = _add_part(conn, **result)
+        is_stored = _add_part(conn, **result)
 
-    if is_new and part.is_failure:
+    # A failure that is counted for the first time is marked as such. It also extends the life of a held chord.
+    if is_first_result and part.is_failure:
         _add_part(conn, **row, kind=_FAILED, keep_s=keep_s_of(part))
         # Only a chord with an added task can have a hold.
         if state.added and conn.scalar(sa.select(1).where(_IS_HOLD), {"group_id": group_id}):
             part = replace(part, expires_s=max(part.expires_s or 0, keep_s_of(part)))
 
-    counted = state.counted + is_added
-    has_begun_hold = not is_new and bool(conn.scalar(_HAS_PART, {**row, "kind": _HELD}))
+    counted = state.counted + is_stored
+    has_begun_hold = not is_first_result and bool(conn.scalar(_HAS_PART, {**row, "kind": _HELD}))
     keep_s = _keep_s(conn, group_id) if is_full(state.size, counted) else 0.0
     outcome = chord_outcome(state.size, counted, keep_s=keep_s, has_begun_hold=has_begun_hold)
 
@@ -308,6 +319,7 @@ def add_results(conn: sa.Connection, parts: Sequence[HeaderResult]) -> list[str]
         return [state.completed_by] if state.completed_by in by_id else []
 
     kinds = _rows_of(conn, group_id, [*by_id])
+    # As in `add_result`, a success replaces an earlier failure of the same task.
     if failed := [task_id for task_id, kind in kinds if kind == _FAILED]:
         state = _withdraw(conn, group_id, state, failed)
         kinds = _rows_of(conn, group_id, [*by_id])
@@ -364,14 +376,17 @@ def _hold(conn: sa.Connection, part: HeaderResult, state: _Chord) -> CompletedHe
     _add_part(conn, chord_id=HOLD_LOG_ID, task_id=offset, kind=_ADDED, entry=group_id.encode())
     _add_part(conn, chord_id=group_id, task_id=part.task_id, kind=_HELD, entry=offset.encode())
 
+    # The entries up to the offset `displaced` no longer fit. The chord of such an entry is deleted only if that entry
+    # is still its hold, because the chord may have been retried, or held again, since.
     oldest = sa.select(columns.task_id, columns.entry).where(_OF_CHORD, columns.task_id <= displaced)
     for old_offset, entry in conn.execute(oldest.order_by(columns.task_id).limit(DROPS_MAX), log).all():
         old_chord = {"group_id": entry.decode()}
         conn.execute(chord_part.delete().where(_OF_CHORD, columns.task_id == old_offset), log)
-        if (
-            conn.execute(_LOCK, old_chord).first()
-            and conn.scalar(sa.select(columns.entry).where(_IS_HOLD), old_chord) == old_offset.encode()
-        ):
+        if conn.execute(_LOCK, old_chord).first() is None:
+            continue
+
+        current_offset = conn.scalar(sa.select(columns.entry).where(_IS_HOLD), old_chord)
+        if current_offset == old_offset.encode():
             conn.execute(_UPDATE, {**old_chord, "expires_at": 0.0})
             _expire(conn, [old_chord["group_id"]])
             dropped += 1
@@ -400,7 +415,7 @@ def withdraw_failures(
     if failed and not dry_run:
         if reopens(failures):
             _update(conn, group_id, state, REOPENED_CHORD_TTL_S)
-        if held_by in failed:  # its next run is no repetition
+        if held_by in failed:  # the hold must forget it, or its retry would count as a repeated run
             conn.execute(chord_part.update().where(_IS_HOLD).values(task_id=""), chord_id)
         _withdraw(conn, group_id, state, [*failed])
     return failures
