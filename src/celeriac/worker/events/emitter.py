@@ -172,9 +172,6 @@ class EventEmitter:
         while not self._stopping.is_set():
             self._wakeup.wait(self._next_wait_s(beat_at if beat_s else None))
 
-            while self._immediate:
-                self._enqueue_single(*self._immediate.popleft())
-
             if beat_s and time.monotonic() >= beat_at:
                 beat_at = max(beat_at + beat_s, time.monotonic())
                 skipped = 0 if self._has_subscribers else (skipped + 1) % _IDLE_HEARTBEAT_STRIDE
@@ -185,7 +182,11 @@ class EventEmitter:
 
             if self._notes and not self._stopping.is_set():
                 self._stopping.wait(_GATHER_S)
+
+            # The flag is cleared before the events are taken, so that one that arrives later ends the next wait.
             self._wakeup.clear()
+            while self._immediate:
+                self._enqueue_single(*self._immediate.popleft())
             self._send_pending()
 
         self._send_pending()

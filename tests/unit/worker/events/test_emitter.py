@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import threading
+import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -19,7 +20,7 @@ from support.waiting import eventually
 
 
 class Air:
-    """A bus that only carries; while `offload_messages` it fails."""
+    """A bus that only carries; while `away` is set, it fails."""
 
     def __init__(self) -> None:
         self.letters: list[tuple[str, bytes]] = []
@@ -110,6 +111,18 @@ def test_a_requested_heartbeat_is_sent_at_once(air: Air, make: Callable[..., Eve
     (event,) = eventually(lambda: air.of("worker-heartbeat"))
     assert event["freq"] == 5
     assert not {"active", "processed", "loadavg"} & set(event)
+
+
+def test_a_heartbeat_requested_while_task_events_are_gathered_is_sent(air: Air, make: Callable[..., EventEmitter]):
+    emitter = make(heartbeat_s=None)
+    emitter.start()
+
+    emitter.note("task-started", 1.0, {"uuid": "1"})
+    emitter.flush()
+    time.sleep(0.005)  # the emitter now waits for further events of tasks
+    emitter.beat()
+
+    eventually(lambda: air.of("worker-heartbeat"))
 
 
 def test_events_buffered_during_an_outage_are_sent_in_order_afterwards(air: Air, make: Callable[..., EventEmitter]):
