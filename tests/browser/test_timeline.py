@@ -67,6 +67,10 @@ def test_the_first_screen_of_a_failed_import_has_the_cause_and_one_action(jobs, 
     page.emulate_media(color_scheme="dark")
     look(page, f"import-open-{request.node.callspec.id}")
 
+    # An import that was undone is sent again instead, so its page has no retry to follow.
+    if undo:
+        return
+
     jobs.release("repaired")
     action.first.click()
     confirm(page, "Retry")
