@@ -14,6 +14,10 @@ that do, and sends each call in the first of these ways that applies:
 The sender takes the third way only if the message is published at once, and not in a batch or a transaction,
 and if nothing depends on this particular message, as a chain or a given task id does. Otherwise it sends the call as
 usual, and a worker compares it with the equal ones.
+
+A *stamp* is a property of a message that says when the call was sent. The calls of durable, unique and debounced tasks
+have one (`is_stamped`). For the last two kinds (`compares_calls`), it is a `SendStamp`, by which workers put equal
+calls in order (`celeriac._features.equal_calls.stamps`). `make_call` adds the stamp of a durable call by itself.
 """
 
 from __future__ import annotations
@@ -80,6 +84,8 @@ def publish_call(
         _refuse_if_futile(task, options)
 
     # The branches are the four ways of the module's docstring. Only the third sets `first_id`.
+    # The second and the third both depend on `compares_calls`, which implies `is_stamped`. Testing that field first
+    # does not change the outcome: it only spares an ordinary call the evaluation of the property.
     first_id = None
     if is_in_task and is_in_dry_run():
         encoded = make_call(app, resolved, args, kwargs, options, task, is_sent=False)
@@ -177,9 +183,11 @@ def _send_compared(
     order.look_up(args, kwargs)
 
     takes_shortcut = not any(map(options.get, _NEEDS_OWN_MESSAGE)) and producer.publishes_at_once()
+    # A call may be sent by a hook or signal receiver for the final state of a run, whose id is then in the stamp. The
+    # state store does not show the end of that run yet, so the sender could drop the call as a duplicate of it.
     is_unique_until_finished = uniqueness is not None and uniqueness.until_finished
     if is_unique_until_finished and order.stamp.finished_run_id:
-        takes_shortcut = False  # the state store does not show yet that the run of this hook has finished
+        takes_shortcut = False
     if takes_shortcut:
         options = order.delay_until_due()
 

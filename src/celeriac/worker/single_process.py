@@ -2,6 +2,10 @@
 
 That child cannot be replaced. If it ends or is abandoned, the node shuts down, with threads as children for the failure
 hooks that remain, and the process runs its command line again.
+
+The node has a thread too, but only one of the two threads runs the node's loop at a time (`InlineSelector`). The main
+thread runs it while it waits for a job, so that a short task wakes no other thread. If a task keeps the main thread
+busy, the node's thread runs the loop until the main thread waits again.
 """
 
 from __future__ import annotations
@@ -193,6 +197,8 @@ class SingleProcessWorker(ThreadSpawner):
             self._on_signal(warm_stop_signal())
 
     def _on_signal(self, signum: int) -> None:
+        # SIGHUP asks for a restart. It does not count, because `_request_stop` must still be able to cancel that
+        # restart, and the first stop signal after SIGHUP leaves the shutdown warm.
         self._was_signalled |= signum != Signals.SIGHUP
         if name := self._signals.translate(signum):
             self.signalled(name)
@@ -217,6 +223,11 @@ class SingleProcessWorker(ThreadSpawner):
             exit_with_handlers(code)
 
     def _finish(self) -> int:
+        """Send `worker_shutdown` and return the exit code. Only one thread calls this.
+
+        If the child has ended cleanly by the time the node stops, the main thread calls it after joining the node's
+        thread. Otherwise the node's thread calls it and then ends or replaces the process, so that join never returns.
+        """
         try:
             worker_shutdown.send(self._worker)
         except SystemExit as request:

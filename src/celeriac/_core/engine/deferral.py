@@ -13,6 +13,10 @@ only the limited jobs that its searches find.
 
 Lanes take turns, so one round through them reaches the first message of each. If the backlog is in lanes that hold only
 the tasks of one pool, a search therefore goes no further.
+
+A *search* is a request for messages past those of a full pool. Two kinds of job are released in their own way. A
+*suspect* may have crashed a child, and so waits for a process of its own (`EngineState.is_suspect`). A *failure path*
+is a job that only ends its task in a final state, without running the body.
 """
 
 from __future__ import annotations
@@ -44,7 +48,11 @@ _SKIPPED_PERIOD_S = 2.5
 _REST_S = 0.2
 """The minimum pause between setting a message aside and the next search, so that other nodes can take it."""
 _PINNED_COST = 0.5
-"""What a message costs of the budget under a fixed prefetch. Holding it has taken half of the second between two searches."""
+"""The budget that setting one message aside uses, instead of 1, if the user has fixed the prefetch (`state.pinned`).
+
+Full searches are about a second apart, because the budget takes that long to refill. Under a fixed prefetch, a message
+is held for half a second before it is set aside. At half the cost, the refill takes only the other half of the second.
+"""
 _LANE_REST_S = 1.0
 """Like `_REST_S`, for a search through lanes, which is too small for the budget to space it out."""
 _NEW_LANES = 4
@@ -59,7 +67,8 @@ _ALONE_AFTER_MAX_S = 10.0
 def refill_budget(state: EngineState, now: Now) -> float:
     """Refill and return the number of messages that may be set aside now.
 
-    The budget covers half a second, so that no full second exceeds `deferrals_per_s_max`.
+    The budget holds at most half of `deferrals_per_s_max`, and takes one second to refill from empty. Within any second
+    the node can spend a full budget and one refill, which together do not exceed that limit.
     """
     budget_max = state.policy.deferrals_per_s_max / 2
     elapsed_s = max(0.0, now.monotonic - state.deferral_budget_at)
@@ -167,6 +176,8 @@ def postpone_search(state: EngineState, now: Now, taken_count: float) -> None:
     if state.lane_search is not None:  # its size does not depend on how far the lanes have advanced
         return
     saved_s = taken_count / (state.policy.deferrals_per_s_max / 2)
+    # Postponements add up, to at most `_POSTPONE_MAX_S` from now. If the last one is long over, the sum starts
+    # `_POSTPONE_MIN_S` in the past, so that a smaller `saved_s` delays nothing.
     state.rest_at = min(max(state.rest_at, now.monotonic - _POSTPONE_MIN_S) + saved_s, now.monotonic + _POSTPONE_MAX_S)
 
 
@@ -270,8 +281,13 @@ def _is_recent(skipped: Skipped, now_s: float) -> bool:
 def _release(state: EngineState, job: InFlightJob, now: Now, out: StepOutput, *, alone: bool) -> None:
     """Hand back one job or settle its failure path, and record what that means for the next requests.
 
-    `alone` is True for a suspect. Any other job of a worker with several pools blocks its queue or is delayed if the
-    broker cannot be searched, and uses up a part of the budget if the node is searching.
+    The first case that applies decides what else happens:
+
+    - The job is a suspect (`alone`). Its next delivery is delayed.
+    - The worker has several pools (`mixed`), but its broker does not allow searches (`policy.searches`). The job blocks
+      its queue or is delayed (`celeriac._core.engine.blocked_queues`).
+    - The broker allows searches, and several pools are in use (`may_search`). The job uses up a part of the budget, and
+      postpones the next search.
     """
     pause_s = 0.0
     if alone:

@@ -6,6 +6,20 @@ jobs are held. The first call of a key may be prefetched, and its key then waits
 a job that is only under concurrency limits, once it has its places (`celeriac._core.engine.reserve`).
 
 A job under cluster-wide limits also needs a permit from the state store (`RequestPermits`), which covers all of them.
+
+These terms are used:
+
+- A *limiter* is the waiting line of one task's jobs with equal keys. A *ticket* is a job's number in that line.
+- A *bucket* is the record in the state store that enforces one cluster-wide limit for one key.
+- A *turn* is the right to one start under a rate limit. A *rare turn* closes its bucket for at least `RARE_S`, and so
+  is given back if no job uses it.
+- A *place* is the right to one run under a concurrency limit. It is held until the job leaves the node. A *slot*, in
+  contrast, is the room for one running job in a child of this node.
+- A *permit* lets one job start. It consists of the turns and places that the job needs from all its buckets.
+- A *reserve* consists of further places, beyond those for the idle slots, which are requested for jobs to prefetch.
+- A *holder* is a job that needs no permit, because its durable task has kept its places from an earlier run.
+- A bucket is *scarce* if it has recently allowed no further start. Its *crowd* is the number of limiters that hold jobs
+  which wait for it.
 """
 
 from __future__ import annotations
@@ -109,11 +123,13 @@ def apply_limits(state: EngineState, now: Now, out: StepOutput) -> None:
         if bucket := limiter.awaited_bucket(now.monotonic):
             state.limits.crowds[bucket] += 1
 
-    # So far `limited_ready` counts only the jobs that have found no idle slot. The kept slots are added after that.
+    # `limited_ready` is summed in two stages. So far it counts only the jobs that have found no idle slot, which is
+    # what `awaits_slot` needs. The second loop adds the jobs for which room is kept until their permits arrive.
     for pool in state.pools.values():
         pool.awaits_slot = pool.limited_ready > 0
     for pool, count in kept_slots.items():
         pool.limited_ready += count + kept_prefetch[pool]
+        # A backlog that does not fit into the other idle slots would take the kept ones, so it is not dispatched.
         pool.is_reserved = count > 0 and len(pool.backlog) > _idle_slots(pool) - count
 
     _finish_step(state, now, out)
@@ -304,6 +320,9 @@ def _try_start(state: EngineState, job: InFlightJob, limiter: Limiter, runs: Run
         limiter.started_at = due_at
     else:
         limiter.started_at = now_s
+
+    # The line has moved up by one ticket. Admission subtracts `front` from the ticket of a job that comes back from the
+    # broker, to estimate how many jobs are still ahead of it.
     limiter.front += 1
     return True
 
@@ -373,16 +392,20 @@ def _request_permits(
     pool = state.pool_of(first_job.task)
     idle_slots = _idle_slots(pool) - kept_slots
 
-    # Usually the node asks only with an idle slot, and keeps that free for the answer. After a refusal it asks
-    # without one, unless the turns of the rate are too rare to risk losing one.
+    # A permit expires without a slot, so the node usually asks only with an idle slot, and keeps that free for the
+    # answer. If the last request was refused (`is_contended`), this one may be too, so it needs and keeps no slot. The
+    # exception is a rate with rare turns, where an expired permit would cost too much.
     if not limiter.is_contended or limiter.shared_interval_s >= RARE_S:
         if idle_slots <= 0:
+            # The jobs now wait for a slot and not for the store, so `_holds_longer` must not go by the last refusal.
             limiter.is_contended = False
             _await_slot(state, pool, wanted_count, now, out)
             return
         limiter.keeps_slots_until = now_s + _ANSWER_WAIT_S + _LATE_ANSWER_FACTOR * state.limits.late_answer_s
 
-    # A place that waits for a slot is lost to other nodes. The turns of a rate come one by one, and may share a slot.
+    # Under rates alone, the permits are due one after another, so one slot may serve several and all are requested.
+    # Under a concurrency limit, a job that waited for a slot would hold a place that another node could use. The node
+    # therefore requests one permit for each idle slot, but at least one, and further ones only as a reserve.
     if limiter.concurrency_max == inf:
         limiter.asked = wanted_count
     else:
@@ -464,6 +487,13 @@ def on_permits(state: EngineState, event: PermitsAnswered, now: Now, out: StepOu
 
 
 def _note_answer(bucket: Bucket, answer: BucketAnswer, now: Now) -> None:
+    """Record the store's answer for one bucket, and set `ask_at`, the earliest time of the next request.
+
+    The answer has two wall-clock times. `retry_at` is when to ask again, or None if the bucket allows further starts
+    now. `due_at` considers only the rate, and so is when to ask if a place comes free. If this node has released a
+    place since it sent the request (`has_released`), the answer may not reflect that, so `due_at` applies. The bucket
+    also keeps `due_at` for a later release (`Bucket.note_release`).
+    """
     now_s = now.monotonic
     bucket.asked = max(0, bucket.asked - 1)
     bucket.limit = answer.limit

@@ -10,7 +10,7 @@ runner therefore prefers loops that stay open between tasks. There are two of th
 
 - The *shared loop* (`loop_of_tasks`) is the loop on which a worker's process has run its start-up code. Outside a
   worker, the loop of async preloads takes its place. Start-up code has *kept* the loop if it has left something that
-  refers to the loop, such as a connection.
+  refers to the loop, such as a connection. `ProcessLoop.is_shared` is then true.
 - A runner's *own loop* is created on first use, and closed with the runner. A forked process creates a new one.
 
 The first row that applies decides:
@@ -26,8 +26,8 @@ The first row that applies decides:
 
 1. If async preloads are loaded, and the caller does not block their loop, the new thread goes through the later rows
    instead, so that the coroutine can use their connections.
-2. This row no longer applies once the loop has been given a thread of its own. In a sandbox, any thread may run the
-   idle loop.
+2. This row no longer applies once the loop has been given a thread of its own. A *sandbox*, which runs tasks inside a
+   test, lets any thread run the idle loop. `ProcessLoop.is_lent` is then true.
 3. This row does not apply in a sandbox, with green threads, or to a task whose class has a plain `__call__`.
 
 A time limit or a termination must also reach a coroutine that is suspended in an ``await``. The runner therefore wraps
@@ -115,7 +115,10 @@ class CoroutineRunner:
             return call_on_new_thread(partial(_with_locals, run_there, coroutine))
 
         run = get_worker_run()
-        # Outside a green pool, a loop in a greenlet would count as running in all greenlets.
+        # A coroutine is movable if another thread may run it. It is not while a plain `__call__` of its task is in
+        # progress (`custom_call`): that method may have set up state of this thread, such as a transaction, for the
+        # body. Nor is it with green threads: outside a green pool, a loop in a greenlet would count as running in all
+        # greenlets.
         is_movable = (run is None or run.custom_call is None) and not has_green_threads()
         shared = loop_of_tasks()
         if shared.is_idle_here():
@@ -204,7 +207,10 @@ class CoroutineRunner:
         outcome: Future[Any] = Future()
 
         async def report() -> None:
-            if self._guard is not None:  # other callers may be inside asgiref, whose own locals name their thread
+            # Django keeps state such as the time zone in `asgiref.Local` objects, whose values the loop's thread sees
+            # only after adopting them. That is done only for a runner with a guard. Any other caller may itself be
+            # inside a call of asgiref, whose own locals name the caller's thread and would be adopted too.
+            if self._guard is not None:
                 adopt_locals()
             self.interruptible = interruptible
             loop.call_soon(self._deliver, interruptible)  # an interrupt that arrived before this step

@@ -10,6 +10,10 @@ A cluster-wide limit is stored as a *bucket*, which has the time of the next tur
   steps, the queue only spreads the times at which they ask again.
 - The exception is a step whose fair lane has had the latest turn. It gives way to the steps of other lanes that are
   ahead of it, so that one lane cannot take all turns.
+
+Steps use the same types as nodes, so two fields have another meaning for them. `node` in `Asker` and `Waiter`
+identifies the step, by a digest of its task's id. `line`, there and in `BucketRecord`, is a digest of its *fair lane*,
+which is the group of calls, such as those of one customer, that takes turns with other groups.
 """
 
 from __future__ import annotations
@@ -32,7 +36,10 @@ _ABSENT_S = 2.0
 _ABSENT_MAX_S = 60.0
 """Bounds on how late a step may be without losing its position. Its timer passes through the broker and the queue."""
 _GROWTH_SHARE = 1 / 8
-"""That time, and the scatter, grow by this share of the time for which it has waited."""
+"""The share of a step's wait so far that is added to `_ABSENT_S`, the time by which it may be late.
+
+For a step that finds the queue full, the same amount widens the range over which its next request is scattered.
+"""
 _RECHECK_SHARE = 1 / 3
 """A step asks again after this share of its expected wait, which a refund or a higher rate may shorten."""
 _RECHECK_MIN_S = 60.0
@@ -52,7 +59,13 @@ class StepTurn(NamedTuple):
 def decide_step(
     limits: Sequence[SharedLimit], records: Sequence[BucketRecord], asker: Asker, waited_s: float
 ) -> StepTurn:
-    """Grant one start from all the buckets, or queue the step up in the one that it has to wait for longest."""
+    """Grant one start from all the buckets, or queue the step up in the one that it has to wait for longest.
+
+    `records` are the stored records, and `changed` are those to store after a refusal. `buckets` pairs each limit with
+    a working copy of its record. There, a step that is new to the queue gets a placeholder with ``until=inf``, which
+    shows where it would wait. No placeholder is stored: `changed` starts from `records`, and in the one working copy
+    that it takes over, `rules.queued` replaces the placeholder with the real waiter at the same position.
+    """
     buckets = [
         (limit, rules.at_interval(record, limit.interval_s)) for limit, record in zip(limits, records, strict=True)
     ]

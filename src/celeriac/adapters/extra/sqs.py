@@ -1,8 +1,11 @@
 """The Amazon SQS broker: ``sqs://`` or ``sqs://KEY:SECRET@[host:port]``, on boto3.
 
 The body of an SQS message is Celery's JSON envelope. Celery encodes it with base64 once more, and reads both forms.
-SQS counts every receive towards a queue's redrive policy. A message is therefore replaced by a copy, or on a FIFO queue
-kept by its worker, unless its own task has failed.
+
+A queue's *redrive policy* moves a message to a dead-letter queue after a number of receives. SQS counts every receive,
+also if the worker gives the message back although its task has not failed, for example because it has not started it.
+In that case the worker sends a copy, whose count starts anew, and deletes the original. On a FIFO queue a copy would
+lose its place in the order, so the worker keeps the message where it can. `SqsBroker._return` lists the cases.
 """
 
 from __future__ import annotations
@@ -357,6 +360,12 @@ class SqsBroker(LongPollBroker):
         super()._hand_back([claim for claim in claims if not _is_in_order(claim)])
 
     def _is_overdue(self, claim: HeldMessage, unwanted_s: float) -> bool:
+        """Return whether a message that this process holds, and has not delivered, should go back to its queue.
+
+        It usually goes back once it has been held and due for `unwanted_s` seconds without the worker taking it.
+        A message in a FIFO group goes back without a copy, so a redrive policy would count its next receive as if its
+        task had failed. Under such a policy it is therefore kept for the longest time allowed, `HOLD_S_MAX`.
+        """
         if not _is_in_order(claim):
             return super()._is_overdue(claim, unwanted_s)
         policy = self._policies.get(claim.source)
@@ -372,7 +381,10 @@ class SqsBroker(LongPollBroker):
 
     def _leave(self, claim: HeldMessage, after_s: float) -> bool:
         """Let SQS deliver the stored message again, or redrive it, after `after_s` seconds."""
-        if claim.receipt.key in self._running:  # or the next delivery would count a crash
+        # For each message, the state store counts the runs that have not ended: the earlier ones whose workers were
+        # lost (`lost_runs`), plus one while it runs here. The next delivery takes each of them for a crash, so the
+        # count is set back to exclude this run.
+        if claim.receipt.key in self._running:
             self._store_runs(claim, claim.lost_runs)
         return not self._renew(claim.source, [claim.received.handle], after_s)
 
@@ -414,8 +426,11 @@ class SqsBroker(LongPollBroker):
         got: list[Received] = []
         for each in reply.get("Messages", ()):
             count = int(each["Attributes"]["ApproximateReceiveCount"])
+            # The base class takes each earlier receive for a delivery that a worker has lost. Under a redrive policy,
+            # they may have been failures of the task instead, which the policy limits by itself. A count of 2 still
+            # marks the message as redelivered, but reports only one lost delivery.
             if count > 2 and self._policy(queue).redrives:
-                count = 2  # the earlier receives may have been failures, and the policy limits them
+                count = 2
             handle = _Handle(each["ReceiptHandle"])
             handle.group = each["Attributes"].get("MessageGroupId", "")
             got.append(Received(handle, _data_of(each["Body"]), count))

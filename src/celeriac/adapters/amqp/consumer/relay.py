@@ -5,6 +5,12 @@ died with one. A relay solves both: a copy goes to a durable queue that only thi
 acknowledged once the copy arrives. The hold queue has a short time to live and forwards expired messages to the task
 queue. A dead node's work is therefore available again within that time, and each copy's marks records whether it was
 running.
+
+A crash between the copy and the acknowledgement leaves both messages in the broker. A delivery that may be such a
+duplicate is therefore *claimed* before it runs: the state store records which copy of the message was taken last. That
+copy *supersedes* the others of the same or an earlier *generation* (the number of times that the message was copied),
+which are discarded (`celeriac.adapters.amqp.dedupe`). In this module, "claim" always has that meaning. `HoldRelay` also
+makes these claims for the dispatcher, along with its other pending work that needs a server.
 """
 
 from __future__ import annotations
@@ -209,8 +215,10 @@ class HoldRelay:
         """Copy suspects to the hold queue, marked as running, and wait for the copies where possible. Raises
         a store error.
 
-        Each is then claimed again, now as that copy. It is discarded if another copy has been taken meanwhile, and
-        otherwise supersedes a copy that its lost consumer may have left behind.
+        A *suspect* is a delivery that came back from a lost consumer. That consumer may have copied it without
+        acknowledging it, and the claim on the suspect does not supersede such a copy, which is one generation later.
+        The copy made here has that generation too, so each suspect is claimed again, now as its new copy. If the other
+        copy was taken first, the suspect is discarded. Otherwise the other copy is discarded when it is delivered.
         """
         for one in suspects:
             one.is_start_recorded = True
@@ -286,8 +294,12 @@ class HoldRelay:
             # The wait for a hold queue can take seconds.
             held = [one for one in movable if table.held.get(one.key) is one]
             for one in held:
+                # A delivery that is not claimed yet may be a duplicate. With a later generation, its copy would
+                # supersede the one that has already run, and run again. An alias is a new name for the same generation.
                 one.copy = alias_of(one.copy_id) if one.needs_claim else next_copy(one.copy_id)
                 table.copies[one.copy] = one.key
+                # If the copy arrives before the server confirms it, `DeliveryDispatcher._adopt_relayed_copy` replaces
+                # None with the original's channel and tag. `_stored` or `_undo_copies` removes the entry.
                 table.unconfirmed[one.copy] = None
             names = [one.copy for one in held]
             moves = [
@@ -365,7 +377,8 @@ class HoldRelay:
 
         A copy that has arrived nevertheless has already replaced its original, which is now acknowledged. For any
         other, the original stays valid. If the server may have stored such a copy (`is_maybe_there`), it becomes an
-        orphan whose task has not ended.
+        *orphan*: a copy that may still arrive although no delivery waits for it. `is_orphan_needless` then decides
+        whether it is discarded.
         """
         table = self._table
         for name in sent:
@@ -375,7 +388,7 @@ class HoldRelay:
             elif name in table.copies:
                 del table.copies[name]
                 if is_maybe_there:
-                    table.orphans[name] = False
+                    table.orphans[name] = False  # the value says whether the task has ended
         for one in held:
             if one.copy in sent:
                 one.copy = ""
