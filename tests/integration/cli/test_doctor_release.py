@@ -1,5 +1,6 @@
 """``celeriac doctor`` compares stored work with the code that is about to be deployed."""
 
+import os
 import sqlite3
 from contextlib import closing
 
@@ -7,6 +8,7 @@ import pytest
 
 from celeriac import chord
 from support.doctor import doctor, messages, write
+from support.processes import run_on_terminal
 from support.waiting import eventually
 from support.workers import Site
 
@@ -158,7 +160,10 @@ def test_doctor_and_failures_show_a_mismatch_with_its_whole_remedy_on_lines_of_i
     eventually(lambda: site.app.operations.durable.list(awaits="week").tasks)
     assert worker.stop() == 0
     write(site.folder, jobs=CODE.replace("charge", "pay"))
-    foreseen = site.cli("doctor", "--replay").stdout
+    command = ["-m", "celeriac", "-A", "jobs", "doctor", "--replay"]
+    foreseen = run_on_terminal(command, cwd=site.folder, env=os.environ | site.environment)[1].decode()
+    (piped,) = [line for line in site.cli("doctor", "--replay").stdout.splitlines() if "error:" in line]
+    assert "deploy the code that" in piped
 
     site.start_worker("-c", "1")
     result.revoke()  # this wakes the task

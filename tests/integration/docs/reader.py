@@ -42,6 +42,8 @@ _MOVE = re.compile(r"celeriac .*\bmigrate\b")
 _READY = re.compile(r"ready for tasks|Uvicorn running")
 _ESCAPE = re.compile(r"\x1b\[[\d;?]*\w")
 _ID = r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}"
+_PORT = re.compile(r"\b8000\b(?!-)")
+"""The port that the pages use. The same digits are also a part of many task ids."""
 _VARYING = {
     r"\.\.\.": r"(?s:.*?)",
     _ID: f"({_ID})",
@@ -110,7 +112,7 @@ class Reader(ExitStack):
             elif language == "python":
                 self._paste(text)
             elif language == "console":
-                for step in re.split(r"(?m)^\$ ", re.sub(r"\b8000\b", self._port, text))[1:]:
+                for step in re.split(r"(?m)^\$ ", _PORT.sub(self._port, text))[1:]:
                     self._type(*step.split("\n", 1))
 
     def _paste(self, code: str) -> None:

@@ -117,7 +117,8 @@ def doctor(
         for one in map(_as_data, found):
             if not (invocation.quiet and one["level"] == "note"):
                 where = f"{one['file']}:{one['line']}" if one["file"] else one["check"]
-                message = in_clauses(one["message"], indent="    ")
+                # In a pipe, a finding stays on one line, so that a filter such as grep passes all of it.
+                message = in_clauses(one["message"], indent="    ") if sys.stdout.isatty() else one["message"]
                 click.echo(f"{where}: {click.style(one['level'], bold=True)}: {message}")
         click.echo(", ".join(counted(count, level) for level, count in counts.items()))
     return 0 if is_ok else EXIT_FAILED
