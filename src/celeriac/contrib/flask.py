@@ -15,6 +15,7 @@ from celeriac._client.integration import Integration
 from celeriac._core.model.errors import ImproperlyConfigured
 from celeriac._core.model.runs.context import Context
 from celeriac._core.system.fork import WORKER_FORK_HOOKS
+from celeriac._core.system.interpreter import all_objects
 from celeriac._settings.sources import read_source
 from celeriac.app.base import Celeriac
 
@@ -59,7 +60,9 @@ def _close_pooled_connections() -> None:
     """Close the idle connections of every SQLAlchemy engine, so that no two processes share a socket."""
     if (module := sys.modules.get("sqlalchemy.pool")) is not None:
         # SQLAlchemy keeps no list of its engines. Its other pools are empty, asynchronous, or hold an in-memory database.
-        _pools.update(each for each in gc.get_objects() if type(each) is module.QueuePool)
+        # The worker may have frozen the app's objects already. Reading those is slow, so that stops once a pool is known.
+        candidates = gc.get_objects() if _pools else all_objects()
+        _pools.update(each for each in candidates if type(each) is module.QueuePool)
         for pool in _pools:
             pool.dispose()
 

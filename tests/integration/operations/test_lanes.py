@@ -76,7 +76,7 @@ def test_why_names_the_lane_of_a_fair_or_limited_task(app):
 @pytest.mark.parametrize(
     ("verdict", "kind", "text"),
     [
-        (None, "in_order", "is running, or reserved"),
+        (None, "in_order", "is running, or claimed by a worker"),
         (Release(3600, crashed=True), "in_order", "is delayed until"),
         (Bury("unknown task", parked=True), "unknown_task", "is parked"),
     ],

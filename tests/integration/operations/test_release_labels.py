@@ -85,7 +85,7 @@ def test_the_history_filters_by_release_and_by_worker(app, capsys):
                 assert [run["release"] for run in runs] == releases
 
 
-@pytest.mark.parametrize(("command", "text"), [("history", "old@box, release v1"), ("task", "Release:     v1")])
+@pytest.mark.parametrize(("command", "text"), [("history", "old@box, release v1"), ("task", ", release v1, ")])
 def test_a_run_is_shown_with_its_release(app, capsys, command, text):
     assert main([command, "old"], app=app) == 0
     assert text in capsys.readouterr().out

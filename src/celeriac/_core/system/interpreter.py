@@ -22,6 +22,18 @@ set_gc_threshold: Callable[[int], None] = getattr(gc, "set_threshold", lambda _:
 _kept: list[object] = []
 
 
+def all_objects() -> list[object]:
+    """Return the objects that the collector tracks, including the frozen ones. If any were frozen, all are afterwards."""
+    if IS_PYPY or not gc.get_freeze_count():
+        return gc.get_objects()
+
+    gc.unfreeze()
+    try:
+        return gc.get_objects()
+    finally:
+        gc.freeze()
+
+
 def reference_count(value: object) -> int:
     """Return a number that grows with the references to `value`. On PyPy this walks the heap."""
     if HAS_REFERENCE_COUNTS:

@@ -179,7 +179,8 @@ def _lacks_scheduler(app: Celeriac) -> bool:
     from celeriac.beat.catalog import needing_scheduler  # only the probe's process needs it
 
     with suppress(CeleriacError), closing(app._celeriac.state_store):  # a remark must not keep the worker from starting
-        return app.schedules.has_scheduler() is False and bool(needing_scheduler(app.schedules.list()))
+        schedules = app._celeriac.schedules  # a subclass may use the public name for something else
+        return schedules.has_scheduler() is False and bool(needing_scheduler(schedules.list()))
     return False
 
 
