@@ -466,6 +466,7 @@ class TaskInternals:
             self._argument_names = ArgumentNames(
                 body,
                 [call for call in calls if call is not self._base.__call__],
+                is_defined_with_wrapper=self.hides_signature,
                 has_changing_hook="before_start" in self.own_hooks and not self._wants_check(),
                 is_batch=self.batching is not None,
             )

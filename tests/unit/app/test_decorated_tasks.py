@@ -89,6 +89,45 @@ def test_a_decorator_that_passes_arguments_on_keeps_positions_and_types(app, way
         assert WAYS[way](task, *args) == [True, args[1]]
 
 
+class WithHook(Task):
+    typing = False
+
+    def before_start(self, task_id, args, kwargs):
+        pass
+
+
+KEYS = {
+    "order": {"ordered_by": "url"},
+    "limit": {"max_concurrency": 1, "limit_by": "url"},
+    "unique": {"unique_for": 60, "unique_by": "url"},
+}
+
+
+@pytest.mark.parametrize("key", KEYS)
+@pytest.mark.parametrize("base", [Task, WithHook])
+def test_a_wrapper_that_an_agent_adds_later_leaves_keys_as_they_are(app, base, key):
+    task = app.task(export, base=base, **KEYS[key])
+    app.finalize()
+    task.run = supplying(task.run)
+
+    first = task.delay(FOLDER, URL)
+    second = task.delay(FOLDER, URL)
+
+    assert (first.id == second.id) == (key == "unique")
+    assert first.get() == second.get() == [True, URL]
+
+
+def test_a_wrapper_that_an_agent_adds_later_masks_all_positional_values(app, sandbox):
+    task = app.task(lambda user, password: None, name="login")
+    app.conf.task_hidden_arguments = ["password"]
+    app.finalize()
+    task.run = supplying(task.run)
+
+    task.delay("ann", "hunter2")
+
+    assert b"hunter2" not in sandbox.sent[0].message.headers
+
+
 def test_a_decorated_task_is_still_checked(app):
     task = app.task(supplying(export))
     with pytest.raises(TypeError, match="missing a required argument"):

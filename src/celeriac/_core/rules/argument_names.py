@@ -7,7 +7,8 @@ the arguments** (see `celeriac._core.model.calls.forwarding`).
 
 If they are not known, a search takes no positional value for a parameter, and all of them are masked if one parameter
 is hidden. Keys and annotations cannot be as strict, because they would refuse calls that work. They refuse only a call
-that leaves room for a shift (`ArgumentNames.left_open`).
+that leaves room for a shift (`ArgumentNames.left_open`), and they ignore a wrapper that was put on a task after its
+definition. A monitoring agent does that to every task, and installing one must not change which calls are accepted.
 """
 
 from __future__ import annotations
@@ -40,6 +41,7 @@ class ArgumentNames:
     Args:
         function: The function, with its decorators.
         calls: The `__call__` methods that the task's classes define.
+        is_defined_with_wrapper: False if the task had neither such a decorator nor a `__call__` when it was defined.
         has_changing_hook: Whether a hook may change a call that does not fit the function.
         is_batch: Whether the function takes one item of a batch. Decorators and `calls` then get the whole batch.
     """
@@ -49,11 +51,13 @@ class ArgumentNames:
         function: Callable[..., Any],
         calls: Sequence[Callable[..., Any]] = (),
         *,
+        is_defined_with_wrapper: bool = True,
         has_changing_hook: bool = False,
         is_batch: bool = False,
     ) -> None:
         self._function = function
         self._calls = calls
+        self._is_defined_with_wrapper = is_defined_with_wrapper
         self._has_changing_hook = has_changing_hook
         self._is_batch = is_batch
 
@@ -129,9 +133,11 @@ class ArgumentNames:
         """
         if not args or self.are_known:
             return []
-        if self._has_changing_wrapper:
+        if self._is_defined_with_wrapper and self._has_changing_wrapper:
             return [*self.consumed, *self.left_out(args, kwargs)]
-        return self.missing(args, kwargs)
+        if self._has_changing_hook:
+            return self.missing(args, kwargs)
+        return []
 
     def may_shift_keys(self, keys: Sequence[KeyArgument], args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
         """Return whether one of these keys may be elsewhere in a call than at the position of its parameter."""
