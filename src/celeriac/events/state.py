@@ -203,8 +203,15 @@ class State:
             task.parent.children.discard(task)
         for child in task.children:
             child.parent = None
-        for waiting in (task.parent_id, task.uuid):
-            self._orphans.pop(waiting or "", None)
+
+        # Other children of the same parent go on waiting for it.
+        if task.parent_id in self._orphans:
+            siblings = self._orphans[task.parent_id]
+            siblings.discard(str(task.uuid))
+            if not siblings:
+                del self._orphans[task.parent_id]
+        self._orphans.pop(str(task.uuid), None)
+
         task.root = None
         task.parent = None
         task.children = set()

@@ -170,6 +170,17 @@ def test_tasks_and_workers_beyond_the_limits_are_evicted_and_not_kept_by_referen
     assert state.tasks["t7"].root is None
 
 
+def test_a_child_finds_its_late_parent_although_a_sibling_was_evicted():
+    state = State(max_tasks_in_memory=2)
+    for child in ("evicted", "kept"):
+        told(state, "task-received", child, parent_id="parent")
+
+    told(state, "task-succeeded", "parent")
+
+    assert list(state.tasks) == ["kept", "parent"]
+    assert state.tasks["kept"].parent is state.tasks["parent"]
+
+
 def test_tasks_come_in_the_order_of_the_logical_clock_first():
     state = State()
     told(state, "task-received", "late", at=1.0, clock=9)
