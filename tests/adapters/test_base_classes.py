@@ -4,6 +4,7 @@ import socket
 import time
 from urllib.request import ProxyHandler, build_opener
 
+import msgspec
 import pytest
 
 from adapters import harness
@@ -137,3 +138,25 @@ def test_a_send_that_failed_may_be_repeated_only_if_it_never_reached_the_server(
                 broker.publish([Message("a", "t", "q", b"{}", b"")])
             assert caught.value.maybe_sent is maybe_sent
             proxy.refuse()
+
+
+def test_a_broadcast_that_is_being_written_is_awaited_after_the_state_store_was_emptied(tmp_path):
+    with opened(FileBroker(f"filesystem://{tmp_path}", {"state": f"sqlite:///{tmp_path}/state.db"})) as broker:
+        store = broker.bus._store
+        counter = store.key("bus", "events")
+        subscription = broker.bus.subscribe(["news/all"])
+
+        # Publishers have died between taking their numbers and writing, so the subscriber skips those after a wait.
+        with store.session() as kv:
+            kv.incr(counter, 5, None)
+        broker.bus.publish_topic("news/all", b"old")
+        assert subscription.receive(harness.WAIT_S) == [("news/all", b"old")]
+
+        # The log starts again. The subscriber looks when the first publisher has its number, but has not written yet.
+        with store.session() as kv:
+            kv.incr(counter, -5, None)
+        assert not subscription.receive(0)
+        with store.session() as kv:
+            kv.set(store.key("events", "1"), msgspec.msgpack.encode((1, "news/all", b"new")), 60)
+
+        assert subscription.receive(0) == [("news/all", b"new")]

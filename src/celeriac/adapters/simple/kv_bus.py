@@ -113,6 +113,7 @@ class KvSubscription:
         if head < last_read:
             # The counter went back, so the store was emptied and the log starts again.
             last_read = 0
+            self._gaps.pop(log, None)
         if head - last_read > _SLOTS:
             # This subscriber is so far behind that the slots of its next messages were reused, so it skips those.
             last_read = head - _SLOTS
