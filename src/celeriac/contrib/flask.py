@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import sys
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
@@ -15,14 +14,15 @@ from celeriac._client.integration import Integration
 from celeriac._core.model.errors import ImproperlyConfigured
 from celeriac._core.model.runs.context import Context
 from celeriac._core.system.fork import WORKER_FORK_HOOKS
-from celeriac._core.system.interpreter import all_objects
+from celeriac._core.system.interpreter import ObjectScanner
 from celeriac._settings.sources import read_source
 from celeriac.app.base import Celeriac
 
 __all__ = ["init_app"]
 
 _pools: WeakSet[Any] = WeakSet()
-"""The pools found so far. The garbage collector stops listing them once the worker has frozen its objects."""
+"""The pools found so far. Each is found once, because `_objects` may leave out those that it has listed before."""
+_objects = ObjectScanner()
 
 
 def init_app(flask_app: Flask, app: Celeriac | None = None) -> Celeriac:
@@ -60,9 +60,7 @@ def _close_pooled_connections() -> None:
     """Close the idle connections of every SQLAlchemy engine, so that no two processes share a socket."""
     if (module := sys.modules.get("sqlalchemy.pool")) is not None:
         # SQLAlchemy keeps no list of its engines. Its other pools are empty, asynchronous, or hold an in-memory database.
-        # The worker may have frozen the app's objects already. Reading those is slow, so that stops once a pool is known.
-        candidates = gc.get_objects() if _pools else all_objects()
-        _pools.update(each for each in candidates if type(each) is module.QueuePool)
+        _pools.update(each for each in _objects.scan() if type(each) is module.QueuePool)
         for pool in _pools:
             pool.dispose()
 

@@ -22,16 +22,29 @@ set_gc_threshold: Callable[[int], None] = getattr(gc, "set_threshold", lambda _:
 _kept: list[object] = []
 
 
-def all_objects() -> list[object]:
-    """Return the objects that the collector tracks, including the frozen ones. If any were frozen, all are afterwards."""
-    if IS_PYPY or not gc.get_freeze_count():
-        return gc.get_objects()
+class ObjectScanner:
+    """Lists the objects that the collector tracks, for code that searches them again and again.
 
-    gc.unfreeze()
-    try:
-        return gc.get_objects()
-    finally:
-        gc.freeze()
+    The collector does not list frozen objects. Reading those is slow, and copies the memory that this process shares
+    with its children. They are therefore listed only if more have been frozen since the previous scan.
+    """
+
+    def __init__(self) -> None:
+        self._frozen_count = 0
+
+    def scan(self) -> list[object]:
+        """Return at least the objects that no earlier scan has returned. Objects that were frozen stay frozen."""
+        frozen_count = 0 if IS_PYPY else gc.get_freeze_count()
+        if frozen_count <= self._frozen_count:
+            self._frozen_count = frozen_count
+            return gc.get_objects()
+
+        gc.unfreeze()
+        try:
+            return gc.get_objects()
+        finally:
+            gc.freeze()
+            self._frozen_count = gc.get_freeze_count()
 
 
 def reference_count(value: object) -> int:
