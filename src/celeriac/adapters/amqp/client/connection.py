@@ -178,10 +178,10 @@ class AmqpConnection:
     def _drain(self) -> bool:
         dispatched = False
         for _ in range(_READS_MAX):
-            more = self._read(0.0)
-            if more is None:
+            if not self._receive(0.0):
                 break
-            dispatched = dispatched or more
+            if self._dispatch():
+                dispatched = True
         return dispatched
 
     def _drain_for_reader(self) -> bool:
@@ -190,27 +190,29 @@ class AmqpConnection:
         This saves a lone message a second system call. If more has arrived after all, the descriptor stays readable, so
         the caller's next wait returns at once.
         """
-        dispatched = self._read(0.0)
-        if dispatched is None:
+        if not self._receive(0.0):
             return False
+        dispatched = self._dispatch()
 
         has_read_all = self._sock is not None and self._sock.was_emptied and not self._events
         if has_read_all:
             return dispatched
         return self._drain() or dispatched
 
-    def _read(self, wait_s: float) -> bool | None:
-        """Read and dispatch input, waiting up to `wait_s`.
+    def _read(self, wait_s: float) -> None:
+        """Receive and dispatch input, waiting up to `wait_s`."""
+        if self._receive(wait_s):
+            self._dispatch()
 
-        Returns:
-            None if nothing came, and otherwise whether a channel owner received an event.
+    def _receive(self, wait_s: float) -> bool:
+        """Parse input into `_events`, waiting up to `wait_s`, and return whether there was any.
 
         Raises:
             StoreUnavailable: The connection is lost. All channels have been notified.
         """
         # An earlier read may have left events, which come before any new input.
         if self._events:
-            return self._dispatch()
+            return True
 
         sock = self._sock
         if sock is None:
@@ -222,7 +224,7 @@ class AmqpConnection:
                 # The connection was marked as failed, and a wait has brought nothing more, so it is torn down.
                 if self._fatal_error is not None and sock is self._sock and wait_s > 0:
                     raise EOFError
-                return None
+                return False
             self._events.extend(self._parser.feed(data))
             if self._parser.made_progress:
                 self._received_at = time.monotonic()
@@ -233,7 +235,7 @@ class AmqpConnection:
         except (EOFError, OSError) as exc:
             self._tear_down(self._io_error(exc))
             raise self._not_open_error() from exc
-        return self._dispatch()
+        return True
 
     def _dispatch(self) -> bool:
         """Pass the parsed events to the connection or their channels. Return whether a channel owner received one."""

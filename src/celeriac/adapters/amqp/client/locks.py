@@ -29,7 +29,7 @@ class ReadCoordinator:
     leader calls `read` with the longest time to wait, and only the leader receives its exceptions.
     """
 
-    def __init__(self, read: Callable[[float], bool | None], writing: ConnectionLock) -> None:
+    def __init__(self, read: Callable[[float], None], writing: ConnectionLock) -> None:
         self._read = read
         self._writing = writing
         # Held only briefly. Reentrant, because a signal handler may enter on the same thread.
