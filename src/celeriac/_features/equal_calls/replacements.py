@@ -37,7 +37,7 @@ from celeriac._core.model.ports import AtomicKvStore, Broker
 from celeriac._core.model.states import REVOKED, SUCCESS
 from celeriac._features.durable.stopping import are_idle
 from celeriac._features.equal_calls.rules import BACKLOG_S, decode
-from celeriac._features.equal_calls.search import has_message, has_ready_messages
+from celeriac._features.equal_calls.search import SearchResult, has_ready_messages, search_broker
 from celeriac._features.equal_calls.unique import (
     CALL_KEY,
     REPLACEMENT_KEY,
@@ -207,12 +207,11 @@ class WatchedReplacement:
 
         is_lost = False
         with suppress(CeleriacError):  # without the broker nothing is known, and a later reader searches again
-            is_found = has_message(self._app, partial(self._may_start, record), record.purges)
-            if is_found:
+            result = search_broker(self._app, partial(self._may_start, record), record.purges)
+            if result is SearchResult.FOUND:
                 self.record_sent(record.sent_at, ())
             else:
-                # None means that the search could not tell.
-                is_lost = is_found is False or self._is_presumed_lost(record)
+                is_lost = result is SearchResult.ABSENT or self._is_presumed_lost(record)
 
         # One of its tasks may have started during the search.
         return is_lost and self._store.get_many([self._active_key])[0] == searching
@@ -270,5 +269,5 @@ def is_unfinished(app: AppLike, run: ContinuedRun) -> bool:
         return mark is not None and mark.id == run.id and mark.belongs_to(message.id)
 
     with suppress(CeleriacError):  # without the broker nothing is known, and the next run searches again
-        return bool(has_message(app, is_retry, ()))
+        return search_broker(app, is_retry, ()) is SearchResult.FOUND
     return True

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterator, Sequence
+from enum import Enum, auto
 
 from celeriac._client.protocols import AppLike
 from celeriac._core.model.message import CountLimits, Message, PeekedMessage
@@ -16,26 +17,35 @@ _PASSES = 2
 """One pass can miss a message that a worker returns to its queue meanwhile."""
 
 
-def has_message(app: AppLike, is_wanted: Callable[[Message], bool], likely_queues: Container[str]) -> bool | None:
-    """Return whether a wanted message is waiting, claimed or parked, or None if the broker cannot show all of those.
+class SearchResult(Enum):
+    """What a search of the broker has shown."""
+
+    FOUND = auto()
+    ABSENT = auto()
+    UNKNOWN = auto()
+    """The broker cannot show all its messages, or has more than `SEARCHED_MAX`."""
+
+
+def search_broker(app: AppLike, is_wanted: Callable[[Message], bool], likely_queues: Container[str]) -> SearchResult:
+    """Search for a wanted message that is waiting, claimed or parked.
 
     Raises:
         BrokerUnavailable: The broker cannot be reached.
     """
     broker = app._celeriac.producer.broker()
     if broker.admin is None or broker.backlog is None or not broker.facts.admin_sees_all:
-        return None
+        return SearchResult.UNKNOWN
 
     for _ in range(_PASSES):
         read_count = 0
         for views in _pages(broker.admin, broker.backlog, likely_queues):
             wanted = [view for view in views if is_wanted(view.message)]
             if wanted and app._celeriac.without_spent_timers(wanted):
-                return True
+                return SearchResult.FOUND
             read_count += len(views)
             if read_count >= SEARCHED_MAX:
-                return None
-    return False
+                return SearchResult.UNKNOWN
+    return SearchResult.ABSENT
 
 
 def _pages(admin: BrokerAdmin, backlog: Backlog, likely_queues: Container[str]) -> Iterator[Sequence[PeekedMessage]]:
