@@ -6,7 +6,7 @@ import difflib
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any, ClassVar, TypeVar
 
 import click
 from msgspec import Struct
@@ -15,6 +15,7 @@ from celeriac._core.model.errors import CeleriacError
 from celeriac._settings.pools import UnknownPool
 from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, import_app, notice
+from celeriac.cli.typed_options import ignore_undeclared
 from celeriac.cli.user_options import load_options, loaded_options, take_values
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
@@ -50,7 +51,20 @@ def _names_app(ctx: click.Context) -> bool:
 
 
 class GlobalOptionHint(click.Command):
-    """A command that takes the app's own options, and explains a global option that follows the command name."""
+    """A command that takes the app's own options, and explains a global option that follows the command name.
+
+    A program that is built on this command line may append an option to a command's `params`. It reads the value itself,
+    in the option's callback or in a wrapper of the command's. The command's function has no parameter for it, and so
+    receives only the values of the options with which it was defined.
+    """
+
+    takes_appended_options: ClassVar[bool] = False
+    """Whether the function receives the values of appended options too."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        if self.callback is not None and not self.takes_appended_options:
+            self.callback = ignore_undeclared(self.callback, {param.name for param in self.params})
 
     def get_params(self, ctx: click.Context) -> list[click.Parameter]:
         """Return the command's parameters, and the app's own options once they are loaded."""

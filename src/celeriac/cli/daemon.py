@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
+from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac._core.logs.setup import file_name_of
@@ -26,7 +27,6 @@ from celeriac.cli.failure import (
 from celeriac.cli.invocation import Invocation, load_app, notice
 from celeriac.cli.node_name import node_name
 from celeriac.cli.pidfile import create_pidfile
-from celeriac.cli.typed_options import CommandOptions
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
@@ -40,7 +40,7 @@ _EXECUTED = "CELERIAC_EXECUTABLE"
 _UMASK_MAX = 0o777
 
 
-class DaemonOptions(CommandOptions, frozen=True):
+class DaemonOptions(Struct, frozen=True):
     """The options that `daemonize` reads. Those that may come from settings can also be numbers."""
 
     detach: bool = False

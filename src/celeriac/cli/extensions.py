@@ -44,6 +44,8 @@ class ExtensionContext(Invocation, frozen=True):
 class ExtensionCommand(CliCommand):
     """A class for another package's command that makes it accept the options in ``app.user_options``."""
 
+    takes_appended_options = True
+
     def invoke(self, ctx: click.Context) -> Any:
         """Apply the app's options, and run the command."""
         if isinstance(ctx.obj, Invocation):
@@ -56,6 +58,8 @@ class StandaloneCommand(CliCommand):
 
     Its ``ctx.obj`` is an `Invocation`, and the app is imported only if the command calls `load_app`.
     """
+
+    takes_appended_options = True
 
 
 def extension_context(invocation: Invocation) -> ExtensionContext:

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
 import click
+from msgspec import Struct
 
 from celeriac import __version__
 from celeriac._core.model.advice.extras import pip_command
@@ -32,7 +33,7 @@ from celeriac.cli.command_table import (
 from celeriac.cli.extensions import StandaloneCommand, extension_context
 from celeriac.cli.failure import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, CommandError, to_command_error
 from celeriac.cli.invocation import Invocation
-from celeriac.cli.typed_options import CommandOptions, pass_options
+from celeriac.cli.typed_options import pass_group
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
@@ -57,7 +58,7 @@ Global options go before the command. For a command's own options, see celeriac 
 _commands = CommandTable()
 
 
-class _GlobalOptions(CommandOptions, frozen=True):
+class _GlobalOptions(Struct, frozen=True):
     """The options before the name of the command."""
 
     app: str | None = None
@@ -199,7 +200,7 @@ def _disable_color(ctx: click.Context, _param: click.Parameter, value: bool) -> 
 @click.option(
     "--version", is_flag=True, expose_value=False, is_eager=True, callback=_show_version, help="Print the version."
 )
-@pass_options(_GlobalOptions)
+@pass_group("options", _GlobalOptions)
 @click.pass_context
 def program(ctx: click.Context, /, options: _GlobalOptions) -> None:
     """Send tasks, run workers and manage queues.

@@ -59,9 +59,15 @@ class GivenRemoteOptions(Struct, frozen=True):
 class RemoteOptions(Struct, frozen=True):
     """The timeout, destination and output format of a remote command."""
 
-    timeout_s: float = DEFAULT_TIMEOUT_S
+    given_timeout_s: float | None = None
+    """The value of ``--timeout``, if there is one."""
     destination: tuple[str, ...] | None = None
     wants_json: bool = False
+
+    @property
+    def timeout_s(self) -> float:
+        """The longest wait for replies, for a command that has no default of its own."""
+        return DEFAULT_TIMEOUT_S if self.given_timeout_s is None else self.given_timeout_s
 
 
 class NodeReplies(Struct, frozen=True):
@@ -114,7 +120,7 @@ def merge_remote_options(*given: GivenRemoteOptions) -> RemoteOptions:
     timeouts_s = [some.timeout_s for some in given if some.timeout_s is not None]
     nodes = [node for some in given for node in some.destination or ()]
     return RemoteOptions(
-        timeout_s=timeouts_s[-1] if timeouts_s else DEFAULT_TIMEOUT_S,
+        given_timeout_s=timeouts_s[-1] if timeouts_s else None,
         destination=tuple(dict.fromkeys(nodes)) or None,
         wants_json=any(some.wants_json for some in given),
     )

@@ -1,29 +1,21 @@
 """Decorators that pass the values of a command's options as typed objects.
 
 Click passes each value as a keyword argument, and most commands simply name them as parameters. Options that belong
-together become one object with `pass_group`. With `pass_options`, a command takes all of its options as one object, and
-also accepts those that another program has appended to it. Either way the command's callback takes click's keywords, so
-``ctx.invoke`` and direct calls work as for any other command.
+together, or all options of a command that has dozens, become one object with `pass_group`. The command's callback still
+takes click's keywords, so ``ctx.invoke`` and direct calls work as for any other command.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from functools import wraps
 from typing import Any, TypeVar
 
-from msgspec import Struct, field
+from msgspec import Struct
 
 _Group = TypeVar("_Group", bound=Struct)
 
 Callback = Callable[..., Any]
-
-
-class CommandOptions(Struct, frozen=True):
-    """The base of an object that has all options of a command. Each field is named after an option, and has a default."""
-
-    added: Mapping[str, object] = field(default_factory=dict)
-    """The values of the options that another program has appended to the click command."""
 
 
 def read_group(kind: type[_Group], values: Mapping[str, object]) -> _Group:
@@ -45,17 +37,11 @@ def pass_group(parameter: str, kind: type[Struct]) -> Callable[[Callback], Callb
     return decorate
 
 
-def pass_options(kind: type[CommandOptions]) -> Callable[[Callback], Callback]:
-    """Return a decorator that passes all options as the argument `options`. Those without a field go into `added`."""
-    declared = set(kind.__struct_fields__) - {"added"}
+def ignore_undeclared(command: Callback, declared: Container[str | None]) -> Callback:
+    """Return a callback that passes on only the values whose names are `declared`."""
 
-    def decorate(command: Callback) -> Callback:
-        @wraps(command)
-        def callback(*args: object, **values: Any) -> Any:
-            own = {name: value for name, value in values.items() if name in declared}
-            added = {name: value for name, value in values.items() if name not in declared}
-            return command(*args, options=kind(added=added, **own))
+    @wraps(command)
+    def callback(*args: object, **values: object) -> Any:
+        return command(*args, **{name: value for name, value in values.items() if name in declared})
 
-        return callback
-
-    return decorate
+    return callback

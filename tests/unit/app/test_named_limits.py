@@ -221,6 +221,8 @@ def test_the_command_shows_and_changes_limits(app, capsys):
     assert app.operations.limits.use("pair", ("acme", 7)).max_concurrency == 3
     assert '["acme","7"]' in run("show", "pair")[1]
     assert [status["name"] for status in json.loads(run("--json")[1])] == ["pair", "provider"]
+    assert run("--json", "list") == run("--json")
+    assert json.loads(run("--json", "show", "pair")[1])["name"] == "pair"
     assert "Single keys keep their own changes" in run("reset", "pair")[1]
     assert "changed" not in run("reset", "pair", "--key", "acme", "--key", "7")[1]
     code, text = run("set", "pair", "--key", "tenant=acme", "--key", "7", "--rate", "1/m")

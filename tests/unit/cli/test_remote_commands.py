@@ -141,7 +141,7 @@ def test_missing_replies_and_duplicate_node_names_give_a_warning(capsys: pytest.
     fine = NodeReplies({"a": {"ok": "pong"}, "b": {"ok": "pong"}}, 2, 2)
     warn_missing_replies(Invocation(), fine, RemoteOptions())
     assert capsys.readouterr().err == ""
-    warn_missing_replies(Invocation(), NodeReplies({"a": 1}, 1, 3), RemoteOptions(timeout_s=2.5))
+    warn_missing_replies(Invocation(), NodeReplies({"a": 1}, 1, 3), RemoteOptions(given_timeout_s=2.5))
     assert "2 nodes did not answer within 2.5 s" in capsys.readouterr().err
     warn_missing_replies(Invocation(), NodeReplies({"a": 1}, 2, 2), RemoteOptions())
     assert "same name" in capsys.readouterr().err

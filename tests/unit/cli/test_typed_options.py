@@ -8,17 +8,14 @@ from msgspec import Struct
 
 from celeriac import Celeriac
 from celeriac.cli import main
+from celeriac.cli.command_table import CommandTable
 from celeriac.cli.commands.beat import beat
-from celeriac.cli.typed_options import CommandOptions, pass_group, pass_options
+from celeriac.cli.typed_options import pass_group
 
 
 class Paging(Struct, frozen=True):
     limit: int
     cursor: str | None
-
-
-class Options(CommandOptions, frozen=True):
-    limit: int = 0
 
 
 def test_an_invoked_command_gets_its_group_with_the_defaults_of_the_options():
@@ -33,10 +30,37 @@ def test_an_invoked_command_gets_its_group_with_the_defaults_of_the_options():
     assert click.Context(search).invoke(search, queue="mail", cursor="7") == ("mail", Paging(20, "7"))
 
 
-def test_values_without_a_field_are_kept_apart():
-    callback = pass_options(Options)(lambda options: options)
+@pytest.mark.parametrize(
+    "line",
+    [
+        "call shop.pay",
+        "result 7",
+        "status --warnings",
+        "report",
+        "purge -f",
+        "inspect --list",
+        "control --list",
+        "limits",
+    ],
+)
+def test_a_program_can_append_an_option_and_read_it_in_a_wrapper(line, monkeypatch: pytest.MonkeyPatch, tmp_path):
+    name, *words = line.split()
+    command = CommandTable()[name]
+    original = command.callback
+    regions = []
 
-    assert callback(limit=3, region="eu", added=1) == Options(limit=3, added={"region": "eu", "added": 1})
+    def wrapper(**values):
+        regions.append(values["region"])
+        return original(**values)
+
+    with Celeriac(broker=f"sqlite:///{tmp_path}/queue.db", set_as_current=False) as app:
+        app.send_task("shop.pay")  # creates the file
+        usual_code = main([name, *words], app=app)
+        monkeypatch.setattr(command, "params", [*command.params, click.Option(["--region"])])
+        monkeypatch.setattr(command, "callback", wrapper)
+
+        assert main([name, "--region", "eu", *words], app=app) == usual_code
+    assert regions == ["eu"]
 
 
 def test_an_option_that_a_program_appends_to_beat_reaches_the_scheduler(monkeypatch: pytest.MonkeyPatch):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 import click
@@ -16,7 +16,7 @@ from celeriac.cli.extra_settings import read_settings
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_tasks
 from celeriac.cli.node_name import node_name
-from celeriac.cli.typed_options import pass_options
+from celeriac.cli.typed_options import pass_group
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
@@ -43,7 +43,11 @@ class _BeatOptions(DaemonOptions, frozen=True):
     settings: Sequence[str] = ()
 
 
-@click.command(cls=OverridableCommand, epilog=_EPILOG)
+class _BeatCommand(OverridableCommand):
+    takes_appended_options = True  # they go to ``app.Beat``, whose class the program may have replaced
+
+
+@click.command(cls=_BeatCommand, epilog=_EPILOG)
 @click.option("-S", "--scheduler", metavar="CLASS", help="Scheduler class, as module:Class or an alias.")
 @click.option(
     "-s", "--schedule", metavar="FILE", help="State file, if there is no state store. [default: celerybeat-schedule]"
@@ -67,24 +71,23 @@ class _BeatOptions(DaemonOptions, frozen=True):
 @click.option("-f", "--logfile", metavar="FILE", help="Log file.")
 @daemon_options
 @click.argument("settings", nargs=-1, type=click.UNPROCESSED, metavar="[-- SETTING=VALUE ...]")
-@pass_options(_BeatOptions)
+@pass_group("options", _BeatOptions)
 @click.pass_obj
-def beat(invocation: Invocation, /, options: _BeatOptions) -> DeferredRun:
+def beat(invocation: Invocation, /, options: _BeatOptions, **appended: object) -> DeferredRun:
     """Start a scheduler that sends periodic tasks."""
     extra = read_settings(options.settings)
     options = replace(options, hostname=node_name(options.hostname, socket.gethostname(), default_name="celerybeat"))
     app, options = daemonize("beat", invocation, options, keeps_terminal=True)
     app.conf.update(extra)
-    return DeferredRun(lambda: _run(invocation, app, options))
+    return DeferredRun(lambda: _run(invocation, app, options, appended))
 
 
-def _run(invocation: Invocation, app: Celeriac, options: _BeatOptions) -> int:
+def _run(invocation: Invocation, app: Celeriac, options: _BeatOptions, appended: Mapping[str, object]) -> int:
     from celeriac.beat.service import scheduler_class
 
     with cwd_in_path():
         load_tasks(app)
-        arguments = asdict(options)
-        arguments.update(arguments.pop("added"))
+        arguments = {**asdict(options), **appended}
         arguments["scheduler"] = scheduler_class(options.scheduler or app.conf["beat_scheduler"])
         with app._celeriac.monitor_warnings():
             release_terminal()

@@ -15,7 +15,6 @@ from celeriac.cli.failure import EXIT_CONFIG, EXIT_FAILED, CommandError
 from celeriac.cli.invocation import Invocation, load_app
 from celeriac.cli.output import as_data
 from celeriac.cli.remote import (
-    DEFAULT_TIMEOUT_S,
     NodeReplies,
     RemoteOptions,
     broadcast_command,
@@ -85,10 +84,8 @@ def _stack(app: Celeriac, task_id: str, remote: RemoteOptions) -> int:
     from celeriac.cli.output.task import echo_lines, stack_lines
 
     check_reachable(app, remote)
-    # The default timeout of remote commands is not passed on, so that `stack` applies its own.
-    timeout_s = None if remote.timeout_s == DEFAULT_TIMEOUT_S else remote.timeout_s
     try:
-        found = app._celeriac.operations.tasks.stack(task_id, timeout_s=timeout_s)
+        found = app._celeriac.operations.tasks.stack(task_id, timeout_s=remote.given_timeout_s)
     except NotFound as exc:
         raise CommandError(f"{exc.message}.", "`celeriac -A APP inspect active` lists the running tasks.") from exc
     except NotImplementedError as exc:

@@ -71,6 +71,9 @@ def limits(ctx: click.Context, /, wants_json: bool) -> None:
     """Show and change the limits that hold for all workers."""
     if ctx.invoked_subcommand is None:
         ctx.invoke(list_limits, wants_json=wants_json)
+    else:
+        # A --json before the name of the subcommand also applies to it.
+        ctx.default_map = {ctx.invoked_subcommand: {"wants_json": wants_json}}
 
 
 @limits.command("list", cls=CliCommand)

@@ -8,6 +8,7 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 
 import click
+from msgspec import Struct
 
 from celeriac._core.model.errors import CeleriacError
 from celeriac.app.base import Celeriac
@@ -19,7 +20,7 @@ from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.filters import names_option
 from celeriac.cli.invocation import Invocation, load_app
 from celeriac.cli.output.text import counted, one_line
-from celeriac.cli.typed_options import CommandOptions, pass_options
+from celeriac.cli.typed_options import pass_group
 from celeriac.operations.deployment.clearing import StoreClearing
 from celeriac.operations.waiting.durable_messages import may_have_waiting_tasks
 
@@ -42,7 +43,7 @@ exit code is 1.
 """
 
 
-class _PurgeOptions(CommandOptions, frozen=True):
+class _PurgeOptions(Struct, frozen=True):
     """The options of ``purge``."""
 
     force: bool = False
@@ -62,7 +63,7 @@ class _PurgeOptions(CommandOptions, frozen=True):
 @click.option(
     "--confirm", multiple=True, metavar="STORE", help="With --everything: a store's name, instead of typing it."
 )
-@pass_options(_PurgeOptions)
+@pass_group("options", _PurgeOptions)
 @click.pass_obj
 def purge(invocation: Invocation, /, options: _PurgeOptions) -> int:
     """Delete all ready and delayed messages from the queues. This cannot be undone."""

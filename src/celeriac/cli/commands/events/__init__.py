@@ -18,7 +18,7 @@ from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation
 from celeriac.cli.params import LEVEL
-from celeriac.cli.typed_options import pass_options
+from celeriac.cli.typed_options import pass_group
 from celeriac.events.messages import Event
 
 if TYPE_CHECKING:
@@ -70,7 +70,7 @@ class _EventsOptions(DaemonOptions, frozen=True):
 @click.option("-l", "--loglevel", type=LEVEL, default="WARNING", metavar="LEVEL", help="Log level, with --logfile.")
 @click.option("-f", "--logfile", metavar="FILE", help="Log file for a camera's output.")
 @daemon_options
-@pass_options(_EventsOptions)
+@pass_group("options", _EventsOptions)
 @click.pass_obj
 def events(invocation: Invocation, /, options: _EventsOptions) -> DeferredRun:
     """Monitor worker and task events."""

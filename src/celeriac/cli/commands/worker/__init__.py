@@ -41,7 +41,7 @@ from celeriac.cli.invocation import Invocation, is_app_imported, load_app, load_
 from celeriac.cli.node_name import node_name
 from celeriac.cli.output.banner import BannerFacts, format_banner
 from celeriac.cli.pidfile import remove_pidfiles
-from celeriac.cli.typed_options import pass_options
+from celeriac.cli.typed_options import pass_group
 from celeriac.cli.user_options import user_values
 from celeriac.worker.config import UNREACHABLE, UNREACHABLE_HINT, WorkerConfig, with_pools_of
 from celeriac.worker.launcher import fork_launcher
@@ -200,7 +200,7 @@ class WorkerOptions(DaemonOptions, frozen=True):
 @ignored_option("-O", "--optimization", is_flag=False, why="tasks always go to a free process")
 @ignored_option("--disable-prefetch", why="tasks waiting behind a long task move to a free process automatically")
 @click.argument("settings", nargs=-1, type=click.UNPROCESSED, metavar="[-- SETTING=VALUE ...]")
-@pass_options(WorkerOptions)
+@pass_group("options", WorkerOptions)
 @click.pass_obj
 def worker(invocation: Invocation, /, options: WorkerOptions) -> DeferredRun:
     """Start a worker that runs tasks from the queues."""
