@@ -368,7 +368,8 @@ def error_classes(task: TaskLike, name: str) -> tuple[type[BaseException], ...]:
     value = explicit_option(task, name)
     if value is None and not hasattr(task, name):
         return ()
-    classes = tuple(value) if isinstance(value, (list, tuple, set, frozenset)) else (value,)
+
+    classes: tuple[Any, ...] = tuple(value) if isinstance(value, (list, tuple, set, frozenset)) else (value,)
     for cls in classes:
         if not (isinstance(cls, type) and issubclass(cls, BaseException)):
             raise TypeError(f"task {task.name}: {name}={value!r} is not an exception class or a tuple of them")

@@ -480,7 +480,7 @@ class Celeriac(MissingAttributeHints):
         Raises:
             UnknownOption: An option name is misspelled.
         """
-        instance: T = task() if isinstance(task, type) else without_proxy(task)
+        instance = cast("T", task() if isinstance(task, type) else without_proxy(task))
         check_task_options({"base": type(instance), **options})
 
         for option, value in options.items():

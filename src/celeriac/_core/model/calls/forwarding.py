@@ -23,7 +23,8 @@ _CHANGING_METHODS = frozenset({"clear", "popitem", "setdefault", "update"})
 
 def wrapper_forwards(wrapper: Callable[..., Any]) -> bool:
     """Return whether a wrapper forwards its calls to its ``__wrapped__``."""
-    function = wrapper.__func__ if type(wrapper) is MethodType else wrapper
+    # `isinstance` would take a proxy, such as those of wrapt, for the function or method that it encloses.
+    function = wrapper.__func__ if type(wrapper) is MethodType else wrapper  # pyright: ignore[reportFunctionMemberAccess]
     if type(function) is not FunctionType:
         return False
 
