@@ -1,6 +1,10 @@
 """The current app, the current task, and the callbacks that add shared tasks to every app.
 
 `current_app` and `current_task` are proxies that are resolved on each use.
+
+The current app is kept in two places. The *context app* is a context variable, so each thread and each coroutine may
+have its own. The *default app* is one for the whole process, and applies where no context app is set. If there is
+neither, `get_current_app` creates a fallback app and makes it the default.
 """
 
 from __future__ import annotations
@@ -122,7 +126,11 @@ def get_current_worker_task() -> Task[Any, Any] | None:
 
 
 class Forwarded(str):  # noqa: SLOT000 - it has the attribute `name`
-    """A proxy class's ``__doc__`` or ``__module__``, which an instance reads from its target."""
+    """A proxy class's ``__doc__`` or ``__module__``, which an instance reads from its target.
+
+    Every class has these two attributes, so `Proxy.__getattr__` is never asked for them. This descriptor forwards them
+    instead. It is also a string, which is the value for the proxy class itself.
+    """
 
     def __set_name__(self, owner: type, name: str) -> None:
         self.name = name

@@ -2,8 +2,11 @@
 
 A durable task records each finished step and gives up its slot while it waits. When it starts again, its body runs from
 the top, and recorded steps return their values instead of running. Each call has a name. If a name is used again, its
-uses are told apart by their order, so concurrent branches need different names. A task fails with RuntimeError if it
-makes a call such as `astep`, and then makes another or returns without having awaited it or started it as an asyncio task.
+uses are told apart by their order, so concurrent branches need different names. A *branch* is a thread or an asyncio
+task in which the body makes such calls. The records of one task are its *journal*.
+
+A call such as `astep` must be awaited, or started as an asyncio task, before the body makes another call or returns.
+Otherwise the task fails with RuntimeError.
 
 A wrong call, such as one with an invalid name, fails the task with the error that is documented for it. The body cannot
 catch that error.
@@ -129,6 +132,7 @@ def loop(
 ) -> None:
     """Run a generator to its end, and continue after its last cursor if the task starts again.
 
+    A *cursor* is a value that the generator yields to say how far it has got, such as the id of the last finished item.
     The cursor is saved at most once a second, and when the generator raises or the task is suspended. After a kill, the
     items since then are repeated. A revocation stops the loop after its current item. Raises like `step`.
 
@@ -160,7 +164,7 @@ def sleep(name: str, until: When, /) -> None:
     """Suspend the task for some seconds or a timedelta, or until a datetime. A naive datetime is in UTC.
 
     The deadline is fixed when the task first gets here. Raises like `step`, and ValueError for a negative or infinite
-    duration. If the journal is long, a sleep of under a second may stay in its run instead.
+    duration. If the journal is long, a sleep of under a second may wait in place instead of suspending the task.
     """
     run_blocking(SleepCall(_current(name, "sleep"), BLOCKING, name, {}, until).perform())
 
@@ -273,6 +277,9 @@ def shielded() -> ShieldedBlock:
 
 def changed(name: str, /) -> bool:
     """Return whether to take the new path of a change to the code: False while recorded calls lie ahead.
+
+    A task that began with the old code may have passed this place already. Its journal then has calls that this run has
+    not reached yet, and the task has to take the old path again.
 
     The answer is recorded at each use. So in a loop it is False for the cycles that are over, and True from then on.
 

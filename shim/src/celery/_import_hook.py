@@ -1,7 +1,11 @@
 """The import hook, and the ``__getattr__`` that it gives to this package's modules and classes.
 
-Together they turn the rules of `celery._refused` into errors that say what to use instead. The hook also applies the
-changes that must wait until another module is imported.
+This package does not provide every name of Celery. A *rule* in `celery._refused` lists some missing names, the modules
+or classes that lack them, and advice on what to use instead. When a program imports or reads such a name, the code here
+adds the advice to the error.
+
+The hook also applies the changes that must wait until another module is imported. To *prepare* a module is to apply
+those changes and to add the ``__getattr__`` functions.
 """
 
 from __future__ import annotations
@@ -67,9 +71,14 @@ def _prepare(module: ModuleType) -> None:
 
 
 def _module_getattr(module: ModuleType, own: Any, name: str) -> Any:
-    """Return a name from the module's own ``__getattr__`` or a submodule, or one that Celery's module imports.
+    """Look up a name that a module of this package does not define, or raise an error with the advice of its rule.
 
-    Any other name is refused.
+    Three places are tried in order:
+
+    1. `own`, which is the ``__getattr__`` that the module defines itself, or None.
+    2. The submodule with that name.
+    3. The name's *home*. If Celery's version of the module imports the name, the home is where it imports it from, such
+       as ``datetime:timedelta`` for ``celery.schedules.timedelta``.
     """
     if own is not None:
         try:
@@ -127,7 +136,7 @@ def _explain_attributes(cls: Any) -> None:
 
 @lru_cache(maxsize=1024)
 def _rule_of_class(cls: type, name: str) -> Rule | None:
-    """Return what `rule_for` does, without importing the classes of all rules."""
+    """Return the rule for an attribute that a class lacks. Unlike `rule_for`, this imports no class to compare it."""
     return first_rule(name, lambda path: _imported_classes.get(path) in cls.__mro__)
 
 
@@ -136,7 +145,11 @@ def _message(error: str, rule: Rule | None) -> str:
 
 
 class _Finder:
-    """A finder that refuses modules by the rules, and has the others prepared once they are imported."""
+    """The import hook. It finds no modules itself, but asks the other finders.
+
+    If they find a watched module, its loader is wrapped so that the module is prepared after it has been executed. If
+    they do not, and a rule covers the module, the import fails with the rule's advice.
+    """
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None

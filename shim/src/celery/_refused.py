@@ -1,7 +1,11 @@
 """The names of Celery that this package does not provide, and what to use instead.
 
-A rule applies only to what is absent, so a pattern may also match names that are provided. `tests/shim/test_surface.py`
-compares the rules with an installed Celery. This module imports only the standard library.
+Such a name is called *refused*. Each `Rule` lists some refused names, their *owners* (the modules or classes in which
+Celery has them), and the advice that is added to the error when a program uses one.
+
+A rule is consulted only after a lookup has failed, so it does no harm if its pattern also matches a name that is
+provided. `tests/shim/test_surface.py` compares the rules with an installed Celery. This module imports only the
+standard library.
 """
 
 from __future__ import annotations
@@ -22,12 +26,21 @@ PROVIDED_BY_INSTANCES = ""
 
 
 class Rule(NamedTuple):
-    """Refused names. Both lists are separated by white space."""
+    """Some refused names, and the advice for them.
+
+    `owners` and `names` are lists that are separated by white space. Their patterns have the wildcards of `fnmatch`.
+    """
 
     owners: str
-    """Patterns for modules, or classes as ``module:Class``, which stand for their subclasses too."""
+    """Patterns for modules, and classes as ``module:Class``.
+
+    A class stands for its subclasses too, so ``builtins:object`` means every class.
+    """
     names: str
-    """Patterns for their submodules, names or attributes. ``method(name)`` is a parameter."""
+    """Patterns for the submodules, names or attributes of the owners.
+
+    ``method(name)`` means the parameter ``name`` of that method, and ``(name)`` a parameter of the constructor.
+    """
     advice: str
 
 
@@ -37,10 +50,12 @@ list_bindings message_to_python no_ack_consumers prepare_* *_priority qos queue_
 _OF_KOMBU_CONSUMER = """ContentDisallowed auto_declare cancel close connection declare flow purge qos recover
 register_callback revive"""
 
-# The first rule that matches gives the advice. A class that programs are handed without importing it has its path in
-# Celeriac here, so that its errors have the advice too.
+# The first rule that matches gives the advice. A class gets the advice in its errors once the module that a rule names
+# for it is imported. Programs receive some objects, such as the worker, without importing their module from `celery`.
+# The rules therefore name such a class by its path in `celeriac`.
 RULES = (
-    # Private names. The classes are named so that their errors have the advice; other rules name the rest.
+    # Private names. `builtins:object` already matches every class, but only a class that some rule names gets the
+    # advice in its errors. So this rule also lists classes that need the advice and may appear in no other rule.
     Rule(
         """celery celery.* builtins:object
         celeriac:chord celeriac._core.model.runs.context:Context celery.app.amqp:Queues celery.beat:BeatLazyFunc celery.beat:Scheduler
@@ -348,7 +363,11 @@ RULES = (
 )
 
 IMPORTED = Rule("celery.*", "*", "if Celery's module only imports this name, see whether its own module has it")
-"""The rule for any other name that a module lacks. Imported names resolve, unless their home lacks them too."""
+"""The rule for any other name that a module lacks.
+
+If Celery's module only imports a name from another module, `celery._imported` looks it up there. This advice is shown
+if that fails too.
+"""
 
 
 def advice(dotted_name: str) -> str | None:
@@ -358,7 +377,8 @@ def advice(dotted_name: str) -> str | None:
 
     Args:
         dotted_name: A module, a name in it, an attribute of a class, or a parameter, such as ``celery.worker.loops``,
-            ``celery.Task.Strategy`` or ``celery.beat.Service(hostname)``. What is inside a refused name is refused.
+            ``celery.Task.Strategy`` or ``celery.beat.Service(hostname)``. A name inside a refused module or class gets
+            the advice for that module or class.
     """
     missing = first_missing(dotted_name)
     rule = missing and rule_for(*missing)
@@ -366,7 +386,10 @@ def advice(dotted_name: str) -> str | None:
 
 
 def first_missing(dotted_name: str) -> tuple[Any, str] | None:
-    """Return the module or class that lacks a part of a name, and that part. None means that nothing is known to lack.
+    """Follow a dotted name, and return the module or class that lacks the next part, together with that part.
+
+    For ``celery.Task.Strategy``, this returns ``(Task, "Strategy")``. It returns None if every part exists, or if that
+    cannot be determined.
 
     The name may end with a parameter, as in ``celery.beat.Service.start(embedded_process)``.
     """
@@ -429,6 +452,7 @@ def attributes(cls: type) -> frozenset[str]:
     names = {*vars(cls), *inspect.get_annotations(cls)}
     for value in vars(cls).values():
         if type(value) is FunctionType:
+            # In bytecode, ``self.name = ...`` is an instruction that loads `self`, followed by STORE_ATTR.
             steps = (step for step in dis.get_instructions(inspect.unwrap(value)) if step.opname != "EXTENDED_ARG")
             for before, step in pairwise(steps):
                 # Python 3.13 loads two variables with one instruction.

@@ -1,4 +1,9 @@
-"""The current app, the current task and the workers of this process."""
+"""The current app, the current task and the workers of this process.
+
+Celery keeps the current app in `_tls`, and the running tasks in `_task_stack` and ``task.request_stack``. Programs use
+these objects directly, so they exist here as views of Celeriac's context variables. Celeriac has no such stacks. It has
+one current `Run`, which holds a task and its request, and whose `parent` is the run that it is nested in.
+"""
 
 import os
 from collections.abc import Callable

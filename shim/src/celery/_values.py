@@ -1,7 +1,11 @@
 """Conversion of the forms of settings and options that Celery accepts and Celeriac refuses.
 
-This module is the `Converter` of `celeriac._core.model.advice.tolerance`. A form with one clear meaning, such as ``"3600"``, is converted
-silently. A doubtful one gets a warning. Any other value is returned unchanged, so that the usual check refuses it.
+Importing ``celery`` installs this module as the `Converter` of `celeriac._core.model.advice.tolerance`, so that values
+pass through it before Celeriac checks them. A form with one clear meaning, such as ``"3600"``, is converted silently. A
+doubtful one gets a warning. Any other value is returned unchanged, so that the usual check refuses it.
+
+Each conversion is a function of the name, which is only for warnings, and the value. The tables named ``_BY_...`` say
+which conversion applies to which setting or option.
 """
 
 from __future__ import annotations
@@ -31,9 +35,12 @@ def convert_setting(name: str, value: Any) -> Any:
     setting = SETTINGS[name]
     if value is setting.default:
         return value
-    if not setting.old and setting.status == "used":  # Celeriac's own, which may come from the same ini file
+    # A setting that takes effect and has no old uppercase name counts as Celeriac's own. Celery's forms do not apply to
+    # it. But it may come from the same ini file as Celery's settings, so text is parsed.
+    if not setting.old and setting.status == "used":
         return parse_text(name, value) if isinstance(value, str) and value.strip() else value
-    # A setting that Celery has too. A "?" at the end of its kind means that it may be None.
+    # A setting that Celery has too. Its kind names the type of its values, such as "flag", "secs" or "texts" (a list of
+    # strings), and ends with "?" if None is allowed. A kind that is not a string is a tuple of the allowed values.
     kind = setting.kind if isinstance(setting.kind, str) else "text"
     if _is_empty(value):
         return _empty_setting(setting, kind, value)
@@ -66,7 +73,7 @@ def convert_option(name: str, value: Any) -> Any:
 
 
 def convert_task_options(task: Any) -> None:
-    """Give a task its own, converted value of each option that has another form."""
+    """Convert the options of a task. A changed value is set on the task object, so its classes stay as they are."""
     attributes: dict[str, Any] = {}
     for owner in (*reversed(type(task).__mro__), task):
         attributes.update(vars(owner))
@@ -134,7 +141,7 @@ def _count(name: str, value: Any) -> Any:
 
 
 def _priority(name: str, value: Any) -> Any:
-    """Convert a priority to the widest range. A call narrows it to that of its broker."""
+    """Convert a priority to a whole number from 0 to `PRIORITY_MAX`. A call later limits it to its broker's range."""
     number = _whole(name, _unless_empty(name, value))
     if isinstance(number, int) and not 0 <= number <= PRIORITY_MAX:
         _warn(name, f"{value!r} is out of range", "the nearest is used")
@@ -161,7 +168,7 @@ def _text(_name: str, value: Any) -> str:
 
 
 def _plain_text(_name: str, value: Any) -> Any:
-    """Convert the member of an enum of strings, whose `str` is its name."""
+    """Convert a member of an enum of strings to its value. ``str(value)`` would give the member's name instead."""
     return str.__str__(value) if isinstance(value, str) else value
 
 
@@ -215,6 +222,7 @@ def _table(*rows: tuple[_Conversion, str]) -> dict[str, _Conversion]:
     return {name: convert for convert, names in rows for name in names.split()}
 
 
+# A setting is converted by its name if `_BY_SETTING` has it, and otherwise by its kind.
 _BY_KIND = _table(
     (_count, "count concurrency protocol"),
     (_delivery_mode, "mode"),
@@ -268,7 +276,7 @@ _WORKER_ALIASES = {
 _NEEDLESS_WORKER_OPTIONS = frozenset(
     {"O", "optimization", "pool_putlocks", "quiet", "timer_precision", "use_eventloop", "without_gossip"}
 )
-"""They tune a mechanism that Celeriac lacks, or ask for what it does anyway."""
+"""The worker options that are dropped. They tune a mechanism that Celeriac lacks, or ask for what it does anyway."""
 
 
 def native_worker_options(options: Mapping[str, Any]) -> dict[str, Any]:

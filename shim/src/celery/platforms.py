@@ -38,7 +38,7 @@ C_FORCE_ROOT = os.environ.get("C_FORCE_ROOT", "")
 
 def isatty(fh: Any) -> bool:
     """Return whether a file is a terminal."""
-    return bool(getattr(fh, "isatty", bool)())
+    return bool(getattr(fh, "isatty", bool)())  # without the method, `bool()` gives False
 
 
 def fd_by_path(paths: Iterable[str]) -> list[int]:
@@ -132,6 +132,7 @@ def create_pidlock(pidfile: str) -> Pidfile:
 
 
 def _unheld_pidfile(pidfile: str) -> Pidfile:
+    """Return a `Pidfile` that is ready to be acquired. Remove a stale file, and exit if a running process holds it."""
     lock = Pidfile(pidfile)
     if lock.is_locked() and not lock.remove_if_stale():
         sys.stderr.write(f"{pidfile}: process {lock.read_pid()} is already running.\n")

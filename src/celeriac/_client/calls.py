@@ -124,6 +124,7 @@ def make_call(
 
         now = 0.0  # the clock is read only for a call that may have a start time or an expiry
         placed_options = routed_options
+        # `placed` converts `eta` and `expires` to the app's clock, which differs from the real one only in a sandbox.
         if routed_options:
             now = app._celeriac.times.wall()
             placed_options = app._celeriac.times.placed(routed_options)
@@ -133,6 +134,7 @@ def make_call(
         call = prepare(defaults, args, kwargs, placed_options, parent, now, new_id)
         if "task_id" in options:
             call = _with_watched_mark(_with_send_time(call, now))
+        # A built-in task that works for another task gets the priority and the fair lane of that task.
         if call.task in INTERNAL_TASKS:
             call = scheduled_as_served(call)
 
@@ -161,14 +163,20 @@ def make_call(
 def _with_send_time(call: Call, now: float) -> Call:
     """Give a new call with a chosen id the time of sending.
 
-    Its sender may have used and revoked that id before, and the time tells this call from the earlier one.
+    Its sender may have used and revoked that id before, and the time tells this call from the earlier one. The time
+    goes into `cancel_scope`, the header that decides which revocations apply to a message. A call is not new if it has
+    that header already, is a retry or a replacement, or has an id that was derived for a step of a workflow.
     """
     is_new = not (call.cancel_scope or call.retries or call.replaced_task_nesting or is_derived(call.id))
     return replace(call, cancel_scope=CancelScope(now).encode()) if is_new else call
 
 
 def _with_watched_mark(call: Call) -> Call:
-    """Show nodes that a call is part of a watched replacement, if it is."""
+    """Add a property that tells nodes that a call is part of a watched replacement, if it is.
+
+    A replacement (`Task.replace`) is *watched* if other calls wait for its end, as the next run of a schedule may.
+    The call's `cancel_scope` says so, but a node does not read that header.
+    """
     if names_watched_call(call.cancel_scope):
         return replace(call, properties={**call.properties, WATCHED_PROPERTY: True})
     return call
@@ -181,7 +189,7 @@ def _stamped(app: AppLike, resolved: ResolvedOptions, call: Call, stamp: SendSta
         # For example: "1798958663.31:01a2da4a-c68e-78b7-8e1b-8e45dcd8ed16"
         call = replace(call, properties={**call.properties, SENT_PROPERTY: f"{time.time()!r}:{new_id()}"})
 
-    if not policy.compares_calls:
+    if not policy.compares_calls:  # the task is neither unique nor debounced
         return call
     is_stamped_retry = call.retries and STAMP_PROPERTY in call.properties
     if is_stamped_retry:
@@ -196,6 +204,8 @@ def _stamped(app: AppLike, resolved: ResolvedOptions, call: Call, stamp: SendSta
     )
 
     properties: dict[str, Any] = {**call.properties, STAMP_PROPERTY: stamp.encode()}
+    # At its first delivery a debounced call is only compared with equal ones. This property keeps that delivery from
+    # counting against the task's limits.
     if policy.debounce is not None:
         properties[WAITING_PROPERTY] = True
     return replace(call, properties=properties)
@@ -219,7 +229,9 @@ def _calling_request() -> Context | None:
 
 def _for_serializer(app: AppLike, resolved: ResolvedOptions, call: Call) -> tuple[Call, Serializer]:
     """Check what a call embeds, choose its serializer, convert its models, and mask the arguments that are hidden."""
-    if call.errbacks:  # only signatures: nodes belong to a workflow, which its sender has checked
+    # Only error callbacks that are given as signatures are checked here. A bare workflow node, which has no attribute
+    # `node`, belongs to a workflow that its sender has already checked.
+    if call.errbacks:
         check_errbacks(app, (getattr(errback, "node", None) for errback in call.errbacks))
 
     is_map = call.task in MAP_TASKS

@@ -2,6 +2,10 @@
 
 The decorator, `register_task`, `task_annotations` and assignments all set attributes of the task or of its class.
 `explicit_option` is the one function that reads them.
+
+An *added* option is one that Celeriac has and Celery lacks, such as `limit_by`. A program that was written for Celery
+may already use such a name for an attribute of its own. While the compatibility package is in use (`follows_celery`),
+an attribute therefore counts as an added option only if its value is valid for that option.
 """
 
 from __future__ import annotations
@@ -57,7 +61,10 @@ def check_added_options(task: TaskLike) -> None:
 
 
 def _passed_value(task: TaskLike, name: str) -> Any:
-    """Return the plain value that the decorator was given for an option, or None if the instance has replaced it."""
+    """Return the value that the decorator was given for an option, which it keeps in ``__task_options__``.
+
+    Return None if that value is not plain data, or if the attribute has since been assigned on the task's instance.
+    """
     value = vars(type(task)).get("__task_options__", {}).get(name)
     if name not in vars(task) and is_plain_data(value):
         return value

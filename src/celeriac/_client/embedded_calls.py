@@ -1,6 +1,15 @@
 """Dumping of the arguments of a call, and of the calls embedded in its message: later steps, callbacks, map items.
 
-A worker receives them as plain data and cannot know their original types, so the first sender has to dump them.
+To *dump* an argument is to convert it to plain data, such as dicts and lists, according to the annotation of its
+parameter. The worker converts it back. This matters most for a *model*: an instance of a dataclass, an attrs class, a
+msgspec struct or a pydantic model. In names such as `with_models`, a task's "models" are its `TaskModels`, the object
+that does these conversions for the task.
+
+A call is normally dumped when it is sent. An embedded call, however, is sent later by a worker, which has received it
+as plain data and cannot know the original types. So the first sender has to dump the embedded calls too.
+
+A workflow is a tree of nodes. A `Leaf` is one task, with its callbacks in `links` and its error callbacks in
+`errlinks`. A *map* is a call of a built-in task such as ``celery.map``, which applies another task to a list of items.
 """
 
 from __future__ import annotations
@@ -44,7 +53,12 @@ def dump_workflow(app: AppLike, workflow: Node) -> Node:
 
 
 def with_models(app: AppLike, resolved: ResolvedOptions, call: Call) -> Call:
-    """Return a call in the form that is sent. Raises like `TaskModels.plain`."""
+    """Return a call with its own arguments dumped, and those of its callbacks and map items.
+
+    Raises:
+        TypeError: An argument does not fit its annotation, or it is unclear which parameter it is for.
+        EncodeError: An argument has no plain form, or would not arrive equal.
+    """
     if resolved.check_positions is not None:
         resolved.check_positions(call.args, call.kwargs)
     if call.callbacks or call.errbacks:
@@ -53,30 +67,44 @@ def with_models(app: AppLike, resolved: ResolvedOptions, call: Call) -> Call:
         return replace(call, kwargs=_dump_map(app, call.task, call.kwargs, call.serializer))
     if resolved.models is None:
         return call
+    # Both methods dump the arguments, but only `plain` also checks plain data against the annotations. For a call that
+    # is sent by the task's name (`by_name`), as with `send_task`, that check is left to the worker.
     dump = resolved.models.dump_arguments if resolved.by_name else resolved.models.plain
     args, kwargs = dump(call.args, call.kwargs, call.serializer)
     return replace(call, args=args, kwargs=kwargs)
 
 
 def passed_argument(result: PassedResult, resolved: ResolvedOptions, options: Mapping[str, Any]) -> Any:
-    """Return the form in which a step with these options gets the result before it. Raises EncodeError."""
+    """Return the result of a task in the form in which the next step gets it as its first argument.
+
+    `resolved` and `options` are those of that next step. Raises EncodeError.
+    """
     serializer = serializer_named(options.get("serializer") or resolved.serializer.name)
     builds_models = resolved.models is not None and resolved.models.takes_models_first
     if is_pickle(serializer) or (builds_models and holds_model(result.value)):
         return result.value  # the step's own codec checks the classes
     data = result.dump(result.value, serializer)
+    # The dumped data of a pydantic model may have *marks*: extra keys that list the fields which were never set. A step
+    # that builds the model again needs them, and a relay passes them on. Any other step must not see the extra keys.
     if builds_models or resolved.send.task in _RELAYS:
         return data
     return without_marks(data)
 
 
 def _models_of(app: AppLike, name: str) -> TaskModels | None:
+    """Return the `TaskModels` of a task, or None if it is not registered or none of its parameters needs dumping."""
     task = app.tasks.get(name)
     models = None if task is None else task._celeriac.models()
     return models if models is not None and models.has_parameters else None
 
 
 def _may_shift_keys(app: AppLike, name: str) -> bool:
+    """Return whether the keys of a task could be read from the wrong positional argument.
+
+    A *key* is an argument that an option such as `limit_by` or `ordered_by` names. It is found by the position of its
+    parameter. If a decorator or a `__call__` stands before the function (`hides_signature`), it may add or remove
+    arguments, which *shifts* the others to other parameters. The calls of such a task have to be checked.
+    """
     task = app.tasks.get(name)
     return task is not None and task._celeriac.hides_signature and bool(task._celeriac.policy.key_arguments)
 
@@ -113,7 +141,7 @@ def _with_dumped_links(app: AppLike, call: Call) -> Call:
 
 
 class _Embedded:
-    """The workflows within a message whose serializer is `carrier`."""
+    """Dumps the workflows that are embedded in one message. `carrier` is the name of that message's serializer."""
 
     def __init__(self, app: AppLike, carrier: str) -> None:
         self._app = app
@@ -174,7 +202,11 @@ class _Embedded:
 
 
 def _dump_map(app: AppLike, map_name: str, kwargs: Mapping[str, Any], serializer: str) -> Mapping[str, Any]:
-    """Return the keyword arguments of a map with its items, and the arguments of its signature, dumped."""
+    """Return the keyword arguments of a map with its items, and the arguments of its signature, dumped.
+
+    `kwargs` is ``{"task": signature, "it": items}``. For ``celery.map`` each item is one argument of the signature's
+    task. For ``celery.starmap`` (`is_starred`) each item is a list of arguments.
+    """
     signature = kwargs.get("task")
     items = kwargs.get("it")
     if not (isinstance(signature, Mapping) and isinstance(items, _ARRAYS)):

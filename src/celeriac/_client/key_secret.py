@@ -1,7 +1,14 @@
 """The secret with which the digests of lane, limit and unique keys are keyed (`_core/limits/keys.py`).
 
-It must outlast a rotation of `encryption_keys`, or one tenant would have two lanes. So it is derived from the first key
-that an app ever used, and the state store keeps a copy of it encrypted with each key that has been in the list since.
+Options such as `fair_by`, `limit_by` and `unique_by` name an argument, whose value is the call's key, for example the
+tenant ``acme``. Stores hold only a hash of that value, its *digest*. In an app that encrypts, a secret goes into the
+hash too. These keys are unrelated to the encryption keys, which the parameters `key` and `keys` below stand for.
+
+The secret must stay the same during a *rotation*, in which a new key is added to `encryption_keys` and the old one is
+later removed. Otherwise the digests would change, and one tenant would have two lanes. So the secret is derived from
+the first encryption key that an app ever used, and the state store keeps a copy of it encrypted with each encryption
+key that has been in the list since. If `encryption_digest_key` is set, the secret is derived from that setting instead,
+and nothing is stored.
 """
 
 from __future__ import annotations
@@ -44,7 +51,11 @@ def has_key_secret(conf: Settings) -> bool:
 
 
 def copy_secret_to_new_keys(app: AppLike) -> None:
-    """Store the secret for each key during a rotation, which might end before a call needs it. Workers do so at start."""
+    """During a rotation, store a copy of the secret for each encryption key. A worker calls this when it starts.
+
+    Reading the secret stores the missing copies. If that were left to the first call that needs the secret, the old key
+    might be removed before any such call, and the new key could then decrypt no copy.
+    """
     if len(app.conf["encryption_keys"] or ()) > 1:
         with suppress(BrokerUnavailable):  # the next use or start does it
             key_secret(app.conf)
@@ -75,7 +86,8 @@ def _read_secret(conf: Settings) -> bytes:
     except BackendUnavailable as exc:
         raise BrokerUnavailable(f"cannot read the secret for the digests of keys: {exc}") from exc
     except ImproperlyConfigured as exc:
-        if type(exc) is not ImproperlyConfigured:  # a store is named, but cannot be used
+        # A subclass means that the settings name a store that cannot be used. The class itself means there is none.
+        if type(exc) is not ImproperlyConfigured:
             raise
         return _derived_from(keys[0])  # without a state store, no digest is kept that a rotation could split
     finally:
@@ -100,7 +112,7 @@ def _shared_secret(store: AtomicKvStore, keys: Sequence[str | bytes]) -> bytes:
 
 
 def _derived_from(key: str | bytes, purpose: bytes = b"celeriac digests") -> bytes:
-    """Return a hash of a key, so that what holds the result cannot decrypt."""
+    """Return a hash of a key, so that someone who has the result still cannot decrypt with it."""
     from hashlib import blake2b  # few programs encrypt
 
     return blake2b(key.encode() if isinstance(key, str) else key, digest_size=32, person=purpose).digest()

@@ -1,4 +1,15 @@
-"""The lane of a call: from the task's `fair_by`, `ordered_by` or `limit_by`, or the call's `fair_key` or `order_key`."""
+"""The lane of a call: from the task's `fair_by`, `ordered_by` or `limit_by`, or the call's `fair_key` or `order_key`.
+
+A *lane* is the part of a queue that holds the calls of one key, such as one tenant. Its name begins with its kind, and
+ends with a hash of the key, the *digest*, as in ``fair:tenant:ded3b73d...``. An empty name means no lane.
+
+- Fair lanes (`FAIR`) take turns.
+- The calls of an ordered lane (`ORDER`) run one at a time, in the order of sending.
+- A limit lane holds the calls that have the same keys under their task's limits.
+
+In an app that encrypts, a secret goes into the digests (`celeriac._client.key_secret`). Reading that secret may need
+the state store, so computing a lane can raise BrokerUnavailable.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +38,7 @@ from celeriac._core.model.marks.internal_tasks import ServedTask, served_in
 from celeriac._core.rules.options import check_lane_options, require_lanes
 
 _CLOCK_SKEW = timedelta(seconds=1)
-"""A retry that is due this long after it expires is not run by a worker whose clock is a little behind."""
+"""How long after its expiry a retry is made due, so that even a worker whose clock is behind finds it expired."""
 
 
 def with_lane(app: AppLike, policy: TaskPolicy, call: Call, options: Mapping[str, Any], is_sent: bool) -> Call:
@@ -81,7 +92,8 @@ def with_retry_lane(policy: TaskPolicy, call: Call, lane: str) -> Call:
     - A call that was sent with `fair_key` stays in its lane.
     - Any other call gets the lane of its limits, or else stays where it was.
     """
-    # Only the node moves a message to a kept lane. The header still has the lane that its sender chose.
+    # A *kept lane* is for durable tasks that already hold their places under a concurrency limit, and so must not wait
+    # for it again. Only the node moves a message there. The header still has the lane that the sender chose.
     if is_kept_lane(lane):
         lane = str(call.headers.get(LANE_HEADER, ""))
     call = _with_limit_lane(policy, call)
@@ -92,13 +104,21 @@ def with_retry_lane(policy: TaskPolicy, call: Call, lane: str) -> Call:
         elif not lane.startswith(FAIR):
             lane = call.lane or lane
     elif call.eta is not None and call.expires is not None and call.eta - call.expires > _CLOCK_SKEW:
-        call = replace(call, eta=call.expires + _CLOCK_SKEW)  # it will not run, and must not hold up its lane
+        # This ordered retry expires before it is due, so it will never run. The later calls of its lane wait for it, so
+        # it is made due just after its expiry, when a worker can discard it.
+        call = replace(call, eta=call.expires + _CLOCK_SKEW)
     return _in_lane(call, lane) if lane else call
 
 
 def as_served(policy: TaskPolicy, fields: RequestFields) -> ServedTask:
-    """Describe a running task for the internal messages that work for it."""
-    # A limit may have moved the message out of its lane, and a sender that does not know the task gives it none.
+    """Return the name, priority and fair lane of a running task, as a `ServedTask`.
+
+    Some built-in tasks, such as ``celery.notify``, do work for another task, which is called the *served* task. Their
+    messages carry this description in a header, so that they are scheduled like that task (`scheduled_as_served`).
+    """
+    # The fair lane is looked for in three places. The first is the message's present lane. The second is its header,
+    # because a limit may have moved the message to another lane. The third is its arguments, because a sender that does
+    # not know the task gives the message no lane.
     lanes = (fields.lane, str(fields.headers.get(LANE_HEADER)))
     lane = next((lane for lane in lanes if lane.startswith(FAIR)), "")
     return ServedTask(policy.name, fields.priority, lane or declared_fair_lane(policy, fields.args, fields.kwargs))

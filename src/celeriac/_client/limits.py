@@ -1,4 +1,12 @@
-"""Resolution of a task's options for rate limits, concurrency limits, uniqueness and debounce."""
+"""Resolution of a task's options for rate limits, concurrency limits, uniqueness and debounce.
+
+Each ``make_`` function checks some options and builds the part of the task's policy that they describe. When a
+task is registered, they are called without the settings, only to report mistakes.
+
+Options such as `limit_by` and `fair_by` name parameters, whose values in a call are its *key*. `key_arguments` finds
+those parameters in the function's signature. A *shared* limit is one that holds for all workers together: a named
+`Limit`, the task's `max_concurrency`, or its `rate_limit` with ``rate_scope="global"``.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +44,7 @@ _INSTEAD_OF_SECOND_KEY = {
         "add limits=[Limit('name', max_concurrency=..., by={by!r})]"
     ),
 }
+"""A task may have only one of `ordered_by`, `fair_by` and `limit_by`. This has the advice for the refused option."""
 
 
 def make_limits(
@@ -82,6 +91,7 @@ def make_step_limits(
 
 
 def _with_hidden_keys(limits: TaskLimits, serializer: str | None, conf: Settings) -> TaskLimits:
+    """Note for each limit whether the values of its key must be kept hidden, and add the secret for hashing them."""
     if not limits.key_groups:
         return limits
     hidden = hidden_by_settings(conf, serializer)

@@ -92,6 +92,7 @@ class ResultListener:
 
     def add(self, subscriptions: Sequence[ResultSubscription]) -> None:
         """Register subscriptions without blocking."""
+        # The caller may be a task. The shield defers the exception of its time limit, which could leave the lock held.
         guard = shield.mine
         guard.enter()
         try:

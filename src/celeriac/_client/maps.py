@@ -1,4 +1,16 @@
-"""Calls that are sent on behalf of another task: `map`, `starmap`, `chunks` and the option `route_name`."""
+"""Calls that are sent on behalf of another task: `map`, `starmap`, `chunks` and the option `route_name`.
+
+A *map* is one message for a built-in task such as ``celery.map``, which applies another task, the *mapped* task, to a
+list of items. Its keyword arguments are ``{"task": signature, "it": items}``. The map takes its route and some other
+options from the mapped task.
+
+Normally the worker calls the mapped task as a plain function for each item. But some options, such as a limit or
+`unique_for`, work only for a call that has its own message. The map of such a task is *expanded*: the worker replaces
+it with one call for each item, and collects their results as it does for a chord.
+
+With the compatibility package (`follows_celery`), a map that is not expanded behaves as in Celery, and takes no options
+from the mapped task.
+"""
 
 from __future__ import annotations
 
@@ -68,7 +80,9 @@ def map_options(
     routed = _with_route(app, map_name, kwargs, options, is_expanded=is_expanded)
     if "order_key" in inherited:  # an ordered call ignores the priority of a route, but refuses its own
         routed = {**routed, "priority": options.get("priority")}
-    if is_expanded:  # any other map runs the task's code itself, which needs a slot for plain functions
+    # This header makes the map run in the pool of the mapped task. A map that is not expanded does not get it, because
+    # it runs the task's code itself, and so needs a slot for plain functions.
+    if is_expanded:
         routed = {**routed, "headers": {**(routed.get("headers") or {}), **ServedTask(name).as_headers()}}
 
     return override_route(inherited, routed)
@@ -92,7 +106,8 @@ def inherited_options(app: AppLike, kwargs: Mapping[str, Any]) -> dict[str, Any]
 
     lane = task._celeriac.policy.lane
     if is_expanded and lane is not None and lane.is_ordered:
-        options["order_key"] = f"maps of {task.name}"  # or the items of a later chunk could be sent first
+        # The maps of an ordered task are ordered among themselves. Otherwise a later chunk could send its items first.
+        options["order_key"] = f"maps of {task.name}"
     return options
 
 
@@ -104,7 +119,10 @@ def mapped_name(kwargs: Mapping[str, Any]) -> str:
 
 
 def _routed_as_in_celery(app: AppLike, kwargs: Mapping[str, Any], options: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Apply the routes for `route_name`, which only a map that is sent by itself has. The task's `queue` does not count."""
+    """Route a map by the entry of `task_routes` for the name in its option `route_name`, if it has that option.
+
+    Only a map that is sent by itself has the option. The mapped task's own `queue` does not count.
+    """
     if not options.get("route_name"):
         return options
     return override_route(app._celeriac.router().route(options["route_name"], (), kwargs), options)

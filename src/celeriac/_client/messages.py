@@ -41,7 +41,9 @@ class ProducerBatch:
     def __init__(self, producer: MessageProducer, block: ExitStack) -> None:
         self._producer = producer
         self._block = block
+        """Holds the app's current batch open. Closing this stack publishes the tasks of that batch."""
         self.messages: list[Message] = []
+        """The messages that are not tasks."""
         self.is_open = True
         block.enter_context(BatchBlock(producer))
 

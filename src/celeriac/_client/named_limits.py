@@ -1,4 +1,11 @@
-"""`Limit`, and what a running call can change in its buckets."""
+"""`Limit`, and the methods with which a running task corrects its cost or holds back further starts.
+
+The state of a limit is kept in the state store, in a *bucket*. A limit with `by` has one bucket for each key, which is
+stored under a hash of the key, its *digest*. Before a run starts, it is charged its cost in the bucket.
+
+`Limit.correct` and `Limit.hold` change that bucket. They are not told which call is running, so each run leaves a
+`LimitedCall` in its context, where `_running_calls` finds it.
+"""
 
 from __future__ import annotations
 
@@ -168,7 +175,7 @@ class LimitedCall:
         self.is_eager = is_eager
         self.limits = {limit.name: limit for limit in limits.shared}
         self.costs = dict(limit_costs(limits, args, kwargs))
-        """What it has been charged so far."""
+        """By the name of a limit, what this call has been charged so far."""
         self._read_keys = partial(limit_keys, limits, args, kwargs)
 
     def key(self, name: str) -> Key:
@@ -185,10 +192,11 @@ class LimitedCall:
 
 
 def _running_calls(name: str, method: str) -> list[LimitedCall]:
-    """Return the calls that have taken a turn of a limit for the calling code: a step, a batch's items or a task.
+    """Return the running calls that were counted against the limit `name`. `method` is only for the error message.
 
-    Steps and batches put their calls in `limited_calls`. Without such a call, it is that of the worker's task,
-    except during the replay of a durable task. Eager calls take no turn, and are left out.
+    Inside a durable step this is the step's call, and inside a batch task the calls of its items. Both are found in the
+    context variable `limited_calls`. Otherwise it is the call of the task that the worker is running, or none while a
+    durable task is replaying. Eager calls do not count against limits, and are left out.
     """
     calls: list[LimitedCall] = [call for call in limited_calls.get() or () if name in call.limits]
     run = get_worker_run()
@@ -215,7 +223,7 @@ def _by_key(name: str, calls: Sequence[LimitedCall]) -> Mapping[str, list[Limite
 
 @contextmanager
 def _tolerating_outage(name: str, change: str) -> Generator[None]:
-    """Log an error of the store. Raising it would discard an answer that the caller has paid for."""
+    """Log an error of the store. Raising it would fail the task, and lose the answer to its limited request."""
     try:
         with best_effort_writes():
             yield

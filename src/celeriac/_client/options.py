@@ -282,7 +282,7 @@ _NOT_DURABLE: Mapping[str, str] = {
     "atomic": "the steps commit one by one; call an atomic task with durable.call",
 }
 _DURABLE_DEFAULTS: Mapping[str, Any] = {"acks_late": None, "keep_failures": True}
-"""What a durable task has instead of the settings, with which it could not be resumed."""
+"""The defaults of a durable task. They replace the app's settings, whose values could keep it from being resumed."""
 
 
 def check_task(task: TaskLike) -> None:
@@ -306,9 +306,11 @@ def check_task(task: TaskLike) -> None:
 
 
 def _check_limits(task: TaskLike) -> None:
-    _own_limits(task)
+    _own_limits(task)  # only to raise for an invalid option
     attributes = vars(type(task))
-    if "__wrapped__" not in attributes:  # only the decorator's options are known to be meant as options
+    # Only a class that the decorator has made has `__wrapped__`, and its attributes are the decorator's options. A
+    # class that the user has written may keep a `Limit` in any attribute, so it is not checked.
+    if "__wrapped__" not in attributes:
         return
     for name, value in attributes.items():
         if name != "limits" and has_limit(value):
@@ -532,7 +534,7 @@ def _policy_option(task: TaskLike, app: AppLike, name: str) -> Any:
     if task._celeriac.is_durable and name in _DURABLE_DEFAULTS:
         return _DURABLE_DEFAULTS[name]
     if task._celeriac.is_atomic and name == "acks_late":
-        return None  # the setting could lose the task
+        return None  # None acknowledges after the run; ``task_acks_late=False`` could lose the task
     return app.conf[FROM_SETTINGS[name]]
 
 
@@ -556,7 +558,8 @@ def make_task_policy(task: TaskLike, app: AppLike) -> TaskPolicy:
     acks_late = choose("acks_late")
     is_ordered = lane is not None and lane.is_ordered
     if is_ordered and not acks_late:
-        acks_late = None  # the setting would let the next call start during the run
+        # None acknowledges after the run. With ``task_acks_late=False``, the next call would start during the run.
+        acks_late = None
 
     return TaskPolicy(
         name=task.name,

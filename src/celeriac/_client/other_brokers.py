@@ -66,7 +66,10 @@ def address_of(option: str, value: Any) -> BrokerAddress:
 
 
 def _check_kombu_producer(option: str, producer: Any, base: type) -> None:
-    """Raise TypeError if it matters that tasks do not pass through this `kombu.Producer`."""
+    """Raise TypeError if the caller relies on tasks passing through this `kombu.Producer`, which they never do.
+
+    That is so if the producer overrides `publish` of the class `base`, or has a batch open.
+    """
     classes = type(producer).__mro__
     if any("publish" in vars(owner) for owner in (producer, *classes[: classes.index(base)])):
         raise TypeError(
@@ -100,7 +103,8 @@ def _kombu_address(option: str, connection: Any) -> BrokerAddress:
     urls = connection.alt if is_listed and len(connection.alt) > 1 else [url, *connection.alt]
     virtual_hosts = {unquote(urlsplit(server_url).path[1:]) for server_url in urls}
     is_reassigned = connection.virtual_host not in (None, "/") and str(connection.virtual_host) not in virtual_hosts
-    # The connection has another virtual host than all listed URLs, so those would lead to other queues.
+    # If the connection has another virtual host than all the listed URLs, those URLs would lead to other queues. Only
+    # the connection's own URL is used then.
     if is_reassigned:
         urls = [url]
 

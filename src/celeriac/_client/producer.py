@@ -64,13 +64,17 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _generations = itertools.count(0, 1 << 20)
-"""Spaced so widely that a generation plus a settings version never equals another generation."""
+"""The values of `MessageProducer.generation`.
+
+Cached options are valid for one sum of the generation and the version of the settings. The values are spaced so widely
+that the sum for one generation never reaches the next generation.
+"""
 
 _ADDRESSES_MAX = 64
 """The number of other brokers to which a process stays connected."""
 
 _MARK_INTERVAL_S = 30.0
-"""How long a sender relies on having seen that ``celeriac migrate`` has not moved its broker."""
+"""The time between two checks for the *mark* that ``celeriac migrate`` leaves in a broker that it has moved."""
 
 
 class SendTarget(Enum):
@@ -144,7 +148,7 @@ class Batch:
         self.implicit = implicit if transaction is None else None
         """The implicit transactions that its messages would join, if any."""
         self.savepoint = savepoint
-        """Their `current` value when the batch began."""
+        """The caller's savepoint when the batch began."""
         self.is_open = True
         self.awaits_commit = False
         """Whether it belongs to an atomic body whose transaction has not committed."""
@@ -161,10 +165,14 @@ class Batch:
     def add(
         self, messages: Sequence[Message], retries: PublishRetries, on_published: Sequence[Callable[[], None]] = ()
     ) -> bool:
-        """Add messages, or return False if they go to the broker. Raises BrokerRejected if they are refused."""
+        """Add messages and return True, or return False if the caller has to publish them itself.
+
+        `send_target_of` decides that. Raises BrokerRejected if its answer is REFUSED.
+        """
         savepoint = self.implicit and self.implicit.current()
         with self._lock:
-            # The usual case needs no call, because every member of a group is added here.
+            # An open batch outside a savepoint always takes the messages. That usual case skips `send_target_of` for
+            # speed, because every member of a group is added here.
             if not self.is_open or savepoint is not None:
                 target = send_target_of(self, savepoint)
                 _raise_if_refused(target)
@@ -458,7 +466,8 @@ class MessageProducer:
 
         began_at = time.monotonic()
         # `_attempt` is inlined here because every message takes this path.
-        # The uses of `guard` are the inlined `enter` and `leave`, which defer a time limit until the publish has ended.
+        # The caller may be a task, whose time limit raises an exception at any instruction. This thread's shield defers
+        # that exception until the publish has ended. The uses of `guard` are its `enter` and `leave`, inlined too.
         guard = shield.mine
         guard.inside += 1
         try:
@@ -526,7 +535,10 @@ class MessageProducer:
         """Run `call`, publish its messages together without blocking the event loop, and return its result.
 
         Inside a batch, the messages join that batch. If `call` raises, nothing is sent. Publishing raises as `send`
-        does. If `call` passes the user's override of a method, it runs where that can use the caller's Django connections.
+        does.
+
+        `is_overridden` says that `call` goes through the user's override of `apply_async` or `send_task`. With Django,
+        such a call runs on the thread on which the override can use the caller's database connections.
         """
         if is_overridden and uses_django():
             return await on_query_thread(call)
@@ -564,7 +576,10 @@ class MessageProducer:
         return transactions
 
     def pending_changes(self) -> PendingChanges | None:
-        """Return the changes that wait for the caller's implicit transaction, or None if a change is to be made now."""
+        """Return the changes, such as revocations, that are put off until the caller's implicit transaction commits.
+
+        None means that a change is to be made now.
+        """
         transactions = self.transactions()
         return None if transactions is None else transactions.pending_changes(lambda: self.broker().transactions)
 
@@ -623,7 +638,11 @@ class MessageProducer:
         return batch is not None and batch.holds(task_ids)
 
     def begin_batch(self, transaction: object = None) -> tuple[Batch, Token[Batch | None]] | None:
-        """Start collecting the caller's messages. Return the batch and its context token, or None if one is open."""
+        """Start collecting the caller's messages, and return the new batch and its context token.
+
+        Return None if the messages join a batch that is already open. Otherwise the caller must reset the token, and
+        then send or end the batch.
+        """
         implicit = self.transactions()
         return self._begin_batch(transaction, implicit, implicit and implicit.current())
 

@@ -1,4 +1,11 @@
-"""Protocols for an app and a task, so that the packages below `celeriac.app` import neither class."""
+"""Protocols for an app and a task, so that the packages below `celeriac.app` import neither class.
+
+`celeriac.app.task_internals` and `celeriac.app.internals` implement the protocols for ``_celeriac``.
+
+A task's *keys* are the arguments that options such as `limit_by` name, and its *models* are the conversions of its
+annotated arguments. Both find a positional argument by the task's signature. A decorator that adds or removes
+arguments *shifts* the others to other parameters, and the ``require_`` methods refuse a call for which that may happen.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +46,7 @@ class TaskInternalsLike(RunnableInternals, Protocol):
 
     batching: Batching | None
     hides_signature: bool
+    """Whether a decorator or a `__call__` stands before the function, and may supply some of its arguments."""
 
     @property
     def custom_call(self) -> Callable[..., Any] | None:
@@ -193,7 +201,10 @@ class ResultFeaturesLike(Protocol):
         ...
 
     def describe_timer(self, app: AppLike, continuation: Message) -> str | None:
-        """Like `describe_wait`, for a delayed message of a durable task. Return None if it is not the timer of a wait."""
+        """Like `describe_wait`, for a delayed message that continues a durable task.
+
+        Return None unless it is a *timer*: the message that resumes the task when the time of its wait is over.
+        """
         ...
 
     def is_unfinished(self, app: AppLike, run: ContinuedRun) -> bool:
@@ -237,7 +248,7 @@ class AppInternalsLike(Protocol):
 
     @property
     def follows_celery(self) -> bool:
-        """See `AppInternals`."""
+        """Whether the app's tasks are written for Celery."""
         ...
 
     def signature_of_node(self, node: Node) -> Mapping[str, Any]:
@@ -265,7 +276,7 @@ class AppInternalsLike(Protocol):
         ...
 
     def check_without_state_store(self, broker: Broker | None) -> Sequence[str]:
-        """Return the warning for an app that has no state store, if an earlier one has left state behind."""
+        """Return the warning for an app that has no state store now, but has left state in an earlier state store."""
         ...
 
     def make_state_store(self, needed_by: str) -> StateBackend:

@@ -276,7 +276,7 @@ class ResultConsumer:
     def require_chords(self) -> None:
         """Raise NotImplementedError, naming the setting to change, unless the backend supports chords."""
         if not self.has_chord_store():
-            self.chord_store()
+            self.chord_store()  # only to raise its error
 
     def chord_store(self) -> ChordStore:
         """Return the `chords` of the open backend.
@@ -320,6 +320,7 @@ class ResultConsumer:
         Raises:
             TimeoutError: The store has not answered within `timeout_s`.
         """
+        # A hook or signal receiver that reads its own task gets the outcome, which the worker has not committed yet.
         if peek_run() is not None and (own_record := uncommitted_record(task_id)) is not None:
             return own_record
         if timeout_s is not None and timeout_s < _WAIT_S_MAX:
@@ -398,6 +399,7 @@ class ResultConsumer:
 
         deadline = None if timeout_s is None else self._clock.monotonic() + timeout_s
         step_s = _WAIT_S_MAX if on_interval is None else max(_STEP_S_MIN, interval_s)
+        # `quiet_s` adds up the time without news. A wait with a timeout is never reported as stalled.
         quiet_s = 0.0 if timeout_s is None else _NEVER_STALLS
 
         while True:

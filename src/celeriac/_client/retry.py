@@ -1,4 +1,19 @@
-"""Construction of the call that retries the current run."""
+"""Construction of the call that retries the current run.
+
+`Task.retry` normally publishes nothing. `collect_retry` leaves the new call on the run, and the worker commits it
+together with the run's outcome.
+
+An operator may also retry a task by hand after it has used up its retries. Its message is requeued unchanged, so its
+count of retries is still at the limit. The operator therefore leaves a *grant* for that message in the state store. A
+run that finds its grant begins a new *round*: its retries are counted from the start again, and a header has the number
+of the round (`celeriac._core.model.marks.retry_rounds`).
+
+Three private attributes of the request carry state within one run:
+
+- ``_begins_round`` is whether a grant was found. It is absent until `counted_retries` has looked for one.
+- ``_max_retries`` is the limit that was passed to `retry`, which an automatic retry then uses too.
+- ``_is_store_down`` is set by the worker while it goes on without its state store.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +75,10 @@ def durable_run_of(request: Context) -> DurableControl | None:
 
 
 def retry_terms_of(task: Any, max_retries: int | None) -> RetryTerms:
-    """Return the terms of a retry of the whole task. A given `max_retries` also holds for the run's automatic retry."""
+    """Return the retries so far, their limit and the default delay, for a retry of the whole task and not of a step.
+
+    A given `max_retries` is stored on the request, so that it also holds for the run's automatic retry.
+    """
     request = task.request
     if max_retries is not None:
         request.update(_max_retries=max_retries)
@@ -106,7 +124,10 @@ def _read_grant(task: TaskLike, task_id: str) -> bytes | None:
 
 
 def _with_own_headers(call: Call, fields: RequestFields, *, begins_round: bool) -> Call:
-    """Give a retry its round and the mark of its periodic run, even if the task has replaced the headers."""
+    """Give a retry two headers of the received message, even if the task has replaced the headers.
+
+    These are the number of the round, and `TICK_HEADER`, with which a scheduler identifies one periodic run.
+    """
     own = {name: fields.headers[name] for name in (TICK_HEADER, ROUND_HEADER) if name in fields.headers}
     if begins_round:
         own[ROUND_HEADER] = round_of(fields) + 1
@@ -203,9 +224,10 @@ def _with_id(task: TaskLike, call: Call, fields: RequestFields, task_id: object)
 
 
 def _add_retry(run: Run, call: Call, options: Mapping[str, Any]) -> None:
-    """Add a retry, unless the run has one with equal arguments. Each branch of a task group may ask for it.
+    """Add a retry to the run, unless it already has one with equal arguments.
 
-    The first one counts, because it may already be encoded when a hook asks for another.
+    A run may ask for the same retry several times, for example from each coroutine of an asyncio task group. The first
+    request counts, because it may already be encoded when a hook asks for another.
     """
     for earlier, earlier_options in zip(run.retry_calls, run.retry_options, strict=False):
         if not _is_equal((tuple(earlier.args), earlier.kwargs), (tuple(call.args), call.kwargs)):
@@ -218,6 +240,7 @@ def _add_retry(run: Run, call: Call, options: Mapping[str, Any]) -> None:
             log.warning(text, call.task, call.id, ", ".join(differing), extra={"action": "retry_dropped"})
         return
 
+    # The two sequences are parallel. Other code may have cleared `retry_calls`, so the surplus options are dropped.
     run.retry_options = (*run.retry_options[: len(run.retry_calls)], options)
     run.retry_calls.append(call)
 
@@ -264,7 +287,11 @@ def _send_elsewhere(task: TaskLike, call: Call, fields: RequestFields, options: 
 def _without_repeats(
     task: TaskLike, fields: RequestFields, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None
 ) -> tuple[Sequence[Any] | None, Mapping[str, Any] | None]:
-    """Return the arguments of a retry. A new value replaces an old one, even if only one of them is given by name."""
+    """Return the arguments of a retry such that no parameter is passed twice. None stands for the old arguments.
+
+    If only one of `args` and `kwargs` is given, the other comes from the old call. After ``task.delay(1)``,
+    ``retry(kwargs={"x": 2})`` would thus pass ``x`` both by position and by name. The new value replaces the old one.
+    """
     if (args is None) == (kwargs is None):
         return args, kwargs
 

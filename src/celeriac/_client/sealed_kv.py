@@ -1,4 +1,12 @@
-"""The state store of an app that signs or encrypts, which seals the values of `SEALED_FAMILIES` for their keys."""
+"""The state store of an app that signs or encrypts, which protects the stored values that workers act on.
+
+To *seal* a value is to sign or encrypt it together with its key in the store. Someone who can write to the store, but
+lacks the app's signing or encryption key, can then neither change the value nor copy it to another key. A value that
+fails this check when it is read is *refused*.
+
+Only some values are sealed. A *family* is the set of keys with one prefix, such as ``unique:``, and `SEALED_FAMILIES`
+has the prefixes. All other values pass through unchanged.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +33,10 @@ def warn_of_refusal(key: str, error: Exception) -> None:
 
 
 class SealedKv(AtomicKvStore):
-    """Keys whose users see only plain values.
+    """A wrapper of a key-value store that seals values when they are written, and unseals them when they are read.
+
+    Sealing the same value twice may give different bytes. The methods that compare with a stored value therefore read
+    it, compare its plain form, and then pass the bytes that they have read to the wrapped store.
 
     A value that is refused counts as absent, because whoever has written it could as well have deleted it.
     """
@@ -60,6 +71,7 @@ class SealedKv(AtomicKvStore):
 
     def add_if_absent(self, key: str, value: bytes, ttl_s: float | None) -> bool:
         """See `AtomicKvStore.add_if_absent`."""
+        # A refused value counts as absent here, but not for the wrapped store. `compare_and_set` overwrites it.
         if key.startswith(SEALED_FAMILIES):
             return self.compare_and_set(key, None, value, ttl_s)
         return self._kv.add_if_absent(key, value, ttl_s)
@@ -108,7 +120,7 @@ class SealedKv(AtomicKvStore):
         return self._kv.scan(prefix)
 
     def unscoped(self) -> AtomicKvStore:
-        """Return the keys of all brokers, with their values as they are stored."""
+        """Return the underlying store, which has the keys of all brokers that share it, and does not unseal values."""
         return self._kv.unscoped()
 
     def check_scope(self, broker: Broker | None) -> ScopeCheck:
@@ -117,4 +129,5 @@ class SealedKv(AtomicKvStore):
 
 
 def _place(key: str) -> Place:
+    """Return what a sealed value is bound to: a name for its purpose, and its key."""
     return "stored value", key

@@ -108,7 +108,11 @@ def before_publish(
 
 
 def _send_in(context: Context, send: Callable[[], object], *signals: Signal) -> None:
-    """Call `send`, which sends `signals`. In a coroutine task, do that where the user's receivers can make queries."""
+    """Call `send`, which sends `signals`, in `context`.
+
+    Django refuses database queries on a thread that runs an event loop, and a user's receiver may make such queries.
+    In a coroutine task, `send` is therefore called on another thread, unless all receivers are Celeriac's own.
+    """
     run = peek_run()
     is_on_loop = run is not None and refuses_queries() and (run.is_on_loop or run.task._celeriac.runs_on_loop)
     if is_on_loop and not all(receiver.is_internal for signal in signals for receiver in signal.receivers):
@@ -135,7 +139,11 @@ def _with_properties(call: Call, properties: Mapping[str, Any], priority_max: in
 
 
 def _with_headers(call: Call, original_headers: Mapping[str, Any], headers: Mapping[str, Any]) -> Call:
-    """Return the call with `headers`. Standard headers become fields, because the broker and a signature use those."""
+    """Return the call with `headers`, which the receivers may have changed from `original_headers`.
+
+    A changed standard header, such as ``eta``, is written back to its field of the call, because the broker and a
+    signature use the fields. The other headers stay headers.
+    """
     custom = {name: value for name, value in headers.items() if name not in STANDARD_HEADERS or name in call.headers}
     if all(headers.get(name) == original_headers.get(name) for name in STANDARD_HEADERS):
         return replace(

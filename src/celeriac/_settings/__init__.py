@@ -75,7 +75,7 @@ class Settings(MutableMapping[str, Any]):
         own["_lock"] = threading.RLock()
         own["_is_loading"] = False
         own["_added"] = []  # for each call of `add_defaults`, a function that returns its defaults
-        own["changes"] = {}
+        own["changes"] = {}  # the assigned settings, which take precedence over the configuration
         own["version"] = 0  # grows with every change, so that caches can tell that they are stale
         own["_derived"] = {}  # by the function given to `derived`, the version and its value
         own["_reported"] = set()  # the findings of which `warn_once` has warned
@@ -343,9 +343,11 @@ class Settings(MutableMapping[str, Any]):
         self.__dict__["version"] += 1
 
     def _report(self, names: Iterable[str]) -> None:
+        """Warn once of each of these names that is a setting without effect, or that only resembles a setting."""
         names = sorted(names)
         # A setting at its default asks for nothing, as when a program copies all settings of another app.
         changed = (name for name in names if _no_effect_reason(name) and self[name] != SETTINGS[name].default)
+        # Parts of a URL, such as `broker_host`, normally have no effect, but do if they are what names the broker.
         findings = [(name, _no_effect_reason(name)) for name in changed if not is_used_part(self, name)]
         self.warn_once([*findings, *find_near_misses(names, self.without_defaults())])
 
@@ -355,4 +357,5 @@ def _no_effect_reason(name: str) -> str:
     row = SETTINGS.get(name)
     if row is None or row.status == "used":
         return ""
+    # A "moot" setting is one that Celeriac does not need, and its `meaning` says why.
     return row.meaning if row.status == "moot" else "has no effect in this version yet"

@@ -1,4 +1,14 @@
-"""Construction of the broker, its queue and exchange declarations, and the result backend from the settings."""
+"""Construction of the broker, its queue and exchange declarations, and the result backend from the settings.
+
+An adapter is created from a URL and one dict of options. The ``make_`` functions find both in the settings, and return
+an adapter that has not connected yet. They also make the state store, and the stores that other settings name by a URL.
+
+A *row* is the entry of a built-in adapter in the table of `celeriac.adapters.table`, which `broker_row` and
+`backend_row` look up by a URL without importing the adapter. Its `name` is the technology, such as ``redis``, and is
+the same for a broker and a result backend. The name is empty if the adapter is not built in.
+
+``conf.derived(function)`` returns ``function(conf)``, and caches that until a setting changes.
+"""
 
 from __future__ import annotations
 
@@ -86,7 +96,10 @@ _CLASS_PREFIX = re.compile(r"(?P<path>[\w.]+[.:]_?[A-Z]\w*)(?:\+(?=[\w+]+://)|(?
 
 
 def _resolve_sqlite(conf: Settings, url: str) -> str:
-    """Return ``sqlite:`` in place of ``sqla+sqlite:`` if the file is a SQLite store, so that it has only one broker."""
+    """Return the URL with ``sqlite:`` in place of ``sqla+sqlite:``, if it names a file of Celeriac's SQLite adapter.
+
+    The two schemes select different adapters, and one file must not be used as a broker by both.
+    """
     store_url = _SQLALCHEMY_SQLITE.sub("sqlite:", url)
     if store_url == url:
         return url
@@ -131,7 +144,7 @@ def _split_class(conf: Settings, url: str) -> tuple[str, str]:
 
 
 def _configured_broker(conf: Settings, for_writing: bool) -> tuple[str, str]:
-    """Return `_split_class` of the setting. Several URLs are joined by semicolons."""
+    """Return the class path, or "", and the URL of the configured broker. Several URLs are joined by semicolons."""
     url = conf["broker_write_url" if for_writing else "broker_read_url"] or conf["broker_url"]
     if not url:
         return _split_class(conf, default_broker_url(conf))
@@ -181,7 +194,11 @@ def broker_url(conf: Settings, for_writing: bool = False) -> str:
 
 
 def _locate_broker(conf: Settings, url: str) -> tuple[str, str]:
-    """Return `_split_class` of a URL, with the configured class if the URL is a configured one."""
+    """Return the class path, or "", and the URL for a broker that need not be the configured one.
+
+    A URL that equals a configured one gets the class that the setting names. A URL may itself name a class only if the
+    settings name the same class.
+    """
     class_path, url = _split_class(conf, url)
     for for_writing in (True, False):
         own_path, own_url = _configured_broker(conf, for_writing)
@@ -301,7 +318,7 @@ def make_broker(conf: Settings, for_writing: bool = False, url: str | None = Non
     """Return a new, unopened broker for `url` or the configured URL. Raises BrokerMisconfigured."""
     broker = make_broker_at(conf, broker_address(conf, for_writing, url))
     if url is None:
-        conf.derived(_refuse_work_in_default_file)
+        conf.derived(_refuse_work_in_default_file)  # runs the check once for these settings
         conf.warn_once(_ineffective_for_broker(conf))
     return broker
 
@@ -432,7 +449,8 @@ def make_store(conf: Settings, url: Any) -> Backend | None:
 def make_state(conf: Settings) -> StateBackend | None:
     """Return a new, unopened store for the state that a broker cannot keep, or None.
 
-    Without `state_backend`, the result backend is used if it is suitable.
+    Without `state_backend`, the result backend is used if it is suitable. Unlike `make_state_store`, this never falls
+    back to the broker's own store.
 
     Raises:
         BrokerMisconfigured: `state_backend` names an unsuitable store.
@@ -464,7 +482,8 @@ def make_state(conf: Settings) -> StateBackend | None:
 def make_state_store(conf: Settings, needed_by: str) -> StateBackend:
     """Return a new, unopened store: `state_backend`, else the result backend, else the broker's own store.
 
-    Its `kv` has the scope of the app's broker.
+    Several brokers may share one state store. The store's `kv` is therefore *scoped*: it adds the identity of the app's
+    broker to the keys that belong to one broker.
 
     Raises:
         ImproperlyConfigured: None of them is suitable. The message starts with `needed_by`.
@@ -479,7 +498,7 @@ def make_state_store(conf: Settings, needed_by: str) -> StateBackend:
 
 
 def check_without_state_store(conf: Settings, broker: Broker | None) -> Sequence[str]:
-    """Return the warning for an app that has no state store, if an earlier one has stored periodic tasks or pauses.
+    """Return the warning for an app without a state store, if periodic tasks or pauses are in an earlier state store.
 
     Args:
         conf: The settings.
@@ -505,7 +524,7 @@ def _make_marked_broker(conf: Settings) -> Broker:
 
 
 def make_unscoped_state_store(conf: Settings, needed_by: str) -> StateBackend:
-    """Do as `make_state_store`, but leave the keys as they are stored."""
+    """Do as `make_state_store`, but do not add the broker's identity to the keys."""
     store: Backend | None = make_state(conf)
     url = broker_url(conf)
     if store is None and conf["state_backend"] is None and can_keep_results(url):
@@ -521,7 +540,8 @@ def make_unscoped_state_store(conf: Settings, needed_by: str) -> StateBackend:
 def make_stores_at(conf: Settings, url: str) -> list[Backend | None]:
     """Return the unopened result store that the app would have at `url`, and then its other stores there.
 
-    Their number does not depend on `url`. Raises BackendMisconfigured.
+    ``celeriac migrate`` uses this for its source and its destination. The list has a second store if the app sets
+    `state_backend` or `task_blob_store`, so its length does not depend on `url`. Raises BackendMisconfigured.
     """
     url = _resolve_sqlite(conf, url)
     options = _backend_options(conf, url)
@@ -584,7 +604,10 @@ def _redis_server(url: Any, options: Mapping[str, Any]) -> _RedisServer | None:
 
 
 def _inherited_replicas(conf: Settings, url: Any, options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return ``publish_replicas`` of the broker or the result backend on the same Redis, in whichever database."""
+    """Return the option ``publish_replicas`` that a Redis store at `url` inherits, or an empty dict.
+
+    It inherits the option from the broker or the result backend, if that is on the same Redis, in whichever database.
+    """
     own = _redis_server(url, options)
     if own is None:
         return {}
@@ -605,6 +628,7 @@ def is_same_server(*urls: Any) -> bool:
     if not all(backend_row(url).name and "://" in url for url in urls):
         return False
     try:
+        # Without a port, the technology's name stands for its default port.
         one, other = ((each.host, each.port or backend_row(each.text).name) for each in map(parse_url, urls))
     except ImproperlyConfigured:  # the adapter reports it
         return False
@@ -649,10 +673,13 @@ def result_formats(conf: Settings) -> ResultFormats:
     written = conf["result_serializer"]
     listed = conf["result_accept_content"]
     accepted = frozenset(conf["accept_content"] if listed is None else listed)
+    # `keys` are the entries with which an accept list names the app's encryption keys. It is empty without such keys.
     if (keys := key_ring_names(conf)) or written == "encrypted":  # encrypted results are values within JSON records
         return ResultFormats("json", keys | {"json"} | (accepted - {"encrypted"}))
     if listed is None and written == "json":
         accepted |= {"json"}  # signed messages with plain results
+    # The compatibility package may wrap the configured serializer in another. The wrapper is accepted if the configured
+    # serializer is.
     wrapper = result_serializer_name(conf)
     if wrapper != written and _is_accepted(written, accepted):
         accepted |= {wrapper}

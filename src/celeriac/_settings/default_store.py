@@ -33,6 +33,7 @@ class Doubt(NamedTuple):
     text: str
     """The likely cause and its fix."""
     is_certain: bool = False
+    """Whether it is certainly a mistake, so that sending raises an error instead of a warning."""
 
 
 def uses_default_store(conf: Settings) -> bool:
@@ -67,7 +68,7 @@ def doubt_default_store(conf: Settings, source: object, *, is_fallback: bool) ->
     Args:
         conf: The app's settings.
         source: Its configuration source, or None.
-        is_fallback: Whether the program has not created this app.
+        is_fallback: Whether Celeriac has created this app itself, because the program has created none.
     """
     if not uses_default_store(conf):
         return None

@@ -2,6 +2,11 @@
 
 They cause only a warning, because an application may keep settings of its own in `app.conf`. A name is not reported if
 the setting that it resembles is set too, since it is then most likely a variable that supplies the value.
+
+In this module, `given` has the settings that the app has set explicitly, and `meant` the settings that a name probably
+stands for. A *group* is the beginning of a setting's name, such as ``task_``. An *old name* is an uppercase name of
+early Celery versions, such as ``CELERYD_CONCURRENCY``. A setting is *used* if it takes effect in Celeriac, and only
+such settings are suggested.
 """
 
 from __future__ import annotations
@@ -24,10 +29,13 @@ _PREFIXES = {"celery_": "", "celeriac_": "", "celeryd_": "worker_", "celerybeat_
 
 _OLD_PREFIXES = ("CELERY_", "CELERYD_", "CELERYD_TASK_", "CELERYBEAT_")
 _LIKELY_OWN = re.compile(r"(?!concurrency$|queues$|routes$)[a-z]+|log_\w+|default_exchange")
-"""Old names that, without their prefix, are likely names for a variable."""
+"""Names that equal an old name without its prefix, but are more likely the application's own variables.
+
+These are all single words except the three that are listed, names that begin with ``log_``, and ``default_exchange``.
+"""
 
 _BROKER = "broker_url"
-"""If it is missing, `celeriac._settings.default_store` reports that, with the name that was used instead."""
+"""A missing `broker_url` is reported by `celeriac._settings.default_store` instead, with the name that was used."""
 
 _SHORT_NAMES = {
     "backend": ("result_backend",),
@@ -99,7 +107,8 @@ def find_in_environment(environment: Mapping[str, str], given: Mapping[str, obje
         if variable.endswith("_PORT"):  # Kubernetes sets it for each service, such as celery-worker
             continue
 
-        # Deployments have many variables for their own scripts, most of them about workers.
+        # Deployments have many variables for their own scripts, most of them about workers. A name about workers or
+        # beat is therefore compared only by its spelling, and not also by its words, which would match too many.
         meant = _SHORT_NAMES.get(name) or _in_group(name, by_words=not name.startswith(("worker_", "beat_")))
         if not meant or (meant[0] == _BROKER and _BROKER not in given):
             continue
@@ -186,6 +195,7 @@ def _with_same_words(name: str) -> tuple[str, ...]:
         return ()
     # For each setting with the same first word, the number of words that it shares with the name.
     shared = {setting: len(set(words) & set(each)) for setting, each in known.items() if each[0] == words[0]}
+    # At least one setting must share two or more words with the name, and more than half of its own words.
     if not any(count > 1 and 2 * count > len(known[setting]) for setting, count in shared.items()):
         return ()
     # A setting with exactly these words wins. Otherwise those that share the most do: first the ones that begin with

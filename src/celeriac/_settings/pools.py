@@ -1,4 +1,9 @@
-"""Parsing of ``-P`` and `worker_pool`, including Celery's aliases, into the pools of a worker."""
+"""Parsing of ``-P`` and `worker_pool`, including Celery's aliases, into the pools of a worker.
+
+A worker may have several pools, as with ``-P prefork,asyncio``. The first is the *default pool*, which runs the tasks
+that ask for no other. A *green* pool is gevent or eventlet, which run tasks in greenlets. `PoolSelection` gives each
+pool its size, and describes it in a `PoolPolicy`.
+"""
 
 from __future__ import annotations
 
@@ -149,7 +154,8 @@ class PoolSelection:
         concurrency: The value of ``-c``.
         async_slots: The value of ``--async-slots``.
         autoscale: The value of ``--autoscale``, which sizes the default pool.
-        in_children: No pool runs in the main process, because that is the supervisor.
+        in_children: Whether every pool must run in child processes, as in a worker that forks nothing. Otherwise a
+            default pool that is solo, threads or green runs its tasks in the worker's main process.
     """
 
     def __init__(
@@ -165,6 +171,11 @@ class PoolSelection:
         self._in_children = in_children
         names = parse_pool_names(str(pool or conf["worker_pool"]))
 
+        # The concurrency is a number, "auto" or unset. A number (`chosen`) applies as it is. Without a number, the size
+        # is one of three counts of CPU cores:
+        # - Threads and greenlets, unset: all cores of the machine (`os.cpu_count`).
+        # - Threads and greenlets, "auto": the cores on which this process may be scheduled (`allowed_cores`).
+        # - Prefork, in both cases: `allowed_cores`, or the container's CPU quota if that is lower (`usable_cores`).
         given: Any = concurrency or conf["worker_concurrency"] or None
         chosen: int | None = None if is_auto(given) else given
         cores = allowed_cores() if is_auto(given) else os.cpu_count()
@@ -174,6 +185,8 @@ class PoolSelection:
         """The number of children of a prefork pool. Its default stays within the CPU quota."""
 
         self.async_slots: int = async_slots or conf["worker_async_slots"]
+        """The number of coroutines that the asyncio pool runs at once."""
+        # If asyncio is the only pool, the concurrency sets its size, unless ``--async-slots`` is given too.
         if names == ("asyncio",) and not async_slots and chosen is not None:
             self.async_slots = chosen
         _check_size("worker_concurrency", self.slots)
@@ -182,9 +195,13 @@ class PoolSelection:
         default = self._default_pool(names[0], autoscale)
         self.pools = (default, *(self._pool(name) for name in names[1:]))
         _check_kinds_differ(self.pools, names)
-        # Coroutines cannot share a thread with greenlets, so a green pool always gets the pools that tasks require.
+        # Coroutines cannot share a thread with greenlets. A worker with a green default pool therefore needs a separate
+        # pool for them, and may add pools even though the user has chosen the green one.
         self.adds = default.name in GREEN_POOLS or (pool is None and "worker_pool" not in conf.without_defaults())
-        """Whether the pools that tasks require are added. They are unless the user has chosen the pools."""
+        """Whether the worker later adds an asyncio or threads pool to `pools`, if one of its tasks asks for that pool.
+
+        This is true if the user has set neither ``-P`` nor `worker_pool`, or if the default pool is green.
+        """
 
     def _default_pool(self, name: str, autoscale: str | int | Sequence[int] | None) -> PoolPolicy:
         """Return the policy of the first pool, which alone can be resized and can run in the main process."""
@@ -199,15 +216,19 @@ class PoolSelection:
         return replace(pool, in_main=pool.name in MAIN_POOLS and not self._in_children)
 
     def _pool(self, name: str, size: int = 0) -> PoolPolicy:
-        """Return the policy for a pool's name or class path. A `size` of 0 selects the configured concurrency."""
+        """Return the policy for a pool's name or class path. A `size` of 0 selects the configured concurrency.
+
+        The policy's field `kills` says whether a task is stopped by killing its process, as at a hard time limit. That
+        needs a child process that runs only this task. It is true by default, as for prefork.
+        """
         if name == "solo":
-            return PoolPolicy("solo", kills=self._in_children)  # it is then a child like that of prefork
+            return PoolPolicy("solo", kills=self._in_children)  # in a child, solo is like prefork with one process
         if name == "prefork":
             return PoolPolicy("prefork", children=size or self._processes)
 
         if name in GREEN_POOLS:
             require_green_pools(name)
-        if name in _ALIASES:
+        if name in _ALIASES:  # threads, asyncio, gevent or eventlet, whose tasks share one process
             slots = size or (self.async_slots if name == "asyncio" else self.slots)
             return PoolPolicy(name, slots=slots, kills=False, class_path=_EVENTLET_CLASS if name == "eventlet" else "")
         # The name is the path of a pool class. It gets the policy of the built-in pool that it runs in.

@@ -1,4 +1,16 @@
-"""An app's serializers and accept list, with the keys of `encryption_keys` bound to them."""
+"""An app's serializers and accept list, with the keys of `encryption_keys` bound to them.
+
+An *accept list* is the set of serializer names and content types that may be decoded.
+
+Serializers are registered for the whole process, but encryption keys belong to one app. The serializer that is
+registered as ``encrypted`` is therefore only a placeholder, `WITHOUT_KEYS`, and `WITHOUT_KEYS.name` is simply the text
+``"encrypted"``. `app_serializer` replaces the placeholder with the app's *key ring*: an `EncryptedSerializer` that has
+the app's keys. The attribute `ring` of a key ring is its own name, such as ``encrypted:3f9a0c1d5b7e2468``. Code that
+decodes finds the keys by looking up the names of its accept list in `KEY_RINGS`.
+
+To *seal* a stored value, such as the journal of a durable task, is to sign or encrypt it so that nobody without a key
+can change it or move it elsewhere in the store (`celeriac._core.wire.sealing`).
+"""
 
 from __future__ import annotations
 
@@ -18,14 +30,14 @@ from celeriac._core.wire.serialization.signing import SignedSerializer, current_
 from celeriac._settings import Settings
 
 RESULT_SERIALIZER_HOOKS: list[Callable[[Settings, str], str]] = []
-"""Each may name a serializer that wraps the given one. The ``celery`` package does if ``Backend.encode`` is replaced."""
+"""Functions that take the settings and the name of the result serializer, and return the name to use instead.
+
+The compatibility package uses this to wrap the serializer if a program has replaced Celery's ``Backend.encode``.
+"""
 
 
 def _make_key_ring(conf: Settings) -> EncryptedSerializer:
-    """Return the serializer with the app's `encryption_keys`, or `WITHOUT_KEYS` if it has none.
-
-    `WITHOUT_KEYS` is also what the registry has under the name ``encrypted``, so `WITHOUT_KEYS.name` is that name.
-    """
+    """Return the app's key ring, after registering it in `KEY_RINGS`, or `WITHOUT_KEYS` if the app has no keys."""
     keys = conf["encryption_keys"]
     if conf["result_require_encryption"] and not (keys and conf["result_serializer"] == WITHOUT_KEYS.name):
         raise ImproperlyConfigured(
@@ -44,8 +56,12 @@ def _make_key_ring(conf: Settings) -> EncryptedSerializer:
 
 
 def key_ring_names(conf: Settings) -> frozenset[str]:
-    """Return what an accept list needs in order to decrypt with the app's keys. Raises ImproperlyConfigured."""
-    names = {conf.derived(_make_key_ring).ring} - {""}
+    """Return the entries that an accept list needs to decrypt with the app's keys. Raises ImproperlyConfigured.
+
+    These are the name of the key ring and, with `result_require_encryption`, an entry that makes readers refuse
+    results that are not encrypted. The set is empty if the app has no keys.
+    """
+    names = {conf.derived(_make_key_ring).ring} - {""}  # the `ring` of `WITHOUT_KEYS` is empty
     if conf["result_require_encryption"]:
         names.add(ENCRYPTED_RESULTS_ONLY)
     return frozenset(names)
@@ -59,9 +75,9 @@ def accepted_content(conf: Settings) -> frozenset[str]:
 def app_serializer(conf: Settings, name: str) -> Serializer:
     """Return the serializer with this name. Raises EncodeError, or ImproperlyConfigured if it lacks valid keys."""
     found = serializer_named(name)
-    if found is WITHOUT_KEYS:
+    if found is WITHOUT_KEYS:  # the name is "encrypted"
         found = conf.derived(_make_key_ring)
-    if found is WITHOUT_KEYS:
+    if found is WITHOUT_KEYS:  # the app has no keys
         raise ImproperlyConfigured(f"the serializer 'encrypted' needs a key, but {NO_KEYS}")
     return found
 
@@ -75,7 +91,11 @@ def result_serializer_name(conf: Settings) -> str:
 
 
 def result_serializer(conf: Settings, is_encrypted: bool = False) -> Serializer:
-    """Return the serializer for a result. That of an encrypted task is encrypted whatever `result_serializer` says."""
+    """Return the serializer for a result.
+
+    `is_encrypted` says that the task's call is encrypted. If the app has keys, the result is then encrypted too,
+    whatever the setting `result_serializer` says.
+    """
     return app_serializer(
         conf, WITHOUT_KEYS.name if is_encrypted and key_ring_names(conf) else result_serializer_name(conf)
     )
@@ -98,7 +118,11 @@ def sealing_of(conf: Settings, is_encrypted: bool = False) -> Sealing:
 
 
 def value_serializer(conf: Settings) -> Serializer:
-    """Return the result serializer without its signature or encryption, for the values within one that is sealed."""
+    """Return the serializer for the single values in a journal or an output stream, such as the result of a step.
+
+    The stored data that contains such values is sealed as a whole, so a value needs no protection of its own. This
+    is therefore the result serializer without its signing or encryption.
+    """
     serializer = result_serializer(conf)
     if isinstance(serializer, SignedSerializer):
         return serializer.inner
@@ -106,7 +130,11 @@ def value_serializer(conf: Settings) -> Serializer:
 
 
 def value_formats(conf: Settings, result_formats: frozenset[str]) -> frozenset[str]:
-    """Return the accept list for the values of `value_serializer`, given that for results."""
+    """Return the accept list for values that `value_serializer` has written.
+
+    It is `result_formats`, the accept list for results. If results are signed, the values are written by the
+    serializer inside the signing one, so that inner serializer is added.
+    """
     signer = current_signer()
     if signer is None or conf["result_serializer"] != signer.name:
         return result_formats
@@ -116,7 +144,15 @@ def value_formats(conf: Settings, result_formats: frozenset[str]) -> frozenset[s
 def hidden_by_settings(
     conf: Settings, serializer: str | None = None, names: ArgumentNames | None = None
 ) -> HiddenArguments | None:
-    """Return what to hide of a task with this serializer and parameters: all if its calls or results are encrypted."""
+    """Return which arguments of a task must never be shown, for example in logs, or None if all may be.
+
+    All arguments are hidden if the task's calls or results are encrypted. Otherwise `task_hidden_arguments` decides.
+
+    Args:
+        conf: The settings.
+        serializer: The task's own serializer, if it has one.
+        names: The task's parameters, by which a hidden argument is also found when it is passed by position.
+    """
     if WITHOUT_KEYS.name in {serializer or conf["task_serializer"], conf["result_serializer"]}:
         return ALL_HIDDEN
 

@@ -1,4 +1,10 @@
-"""Reading settings from a configuration source: a module, class, object, mapping or dotted name."""
+"""Reading settings from a configuration source: a module, class, object, mapping or dotted name.
+
+A setting has a *canonical* name in lowercase, such as ``task_always_eager``. Many also have an *old* uppercase name
+from early Celery versions, such as ``CELERY_ALWAYS_EAGER``. A *namespace* is a prefix that the settings have in a
+source that they share with other software. With the namespace ``CELERY``, as is usual in Django's settings, that
+setting is written ``CELERY_TASK_ALWAYS_EAGER``.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +66,7 @@ def read_source(source: Any, namespace: str | None = None) -> dict[str, Any]:
     keys = read_keys(source, namespace)
     if not namespace:
         reject_mixed_styles(keys)
-    elif get_converter() is not None:
+    elif get_converter() is not None:  # the compatibility package is in use
         keys = {**dict(_items_beside_namespace(source, namespace, keys)), **keys}
 
     settings: dict[str, Any] = {}

@@ -1,4 +1,12 @@
-"""Finding the transport options and URL parameters that the configured broker and stores do not apply."""
+"""Finding the transport options and URL parameters that the configured broker and stores do not apply.
+
+The functions yield pairs of a description and advice, from which the app makes a warning. They use two descriptions:
+
+- A `row` identifies the built-in adapter for a URL. Its `name`, such as ``redis``, is empty for any other adapter.
+- A `table` says which transport options that adapter reads (`applied`), and which URL parameters (`in_url`).
+
+`FROM_THE_APP` has the options that the app itself passes to adapters, such as ``lease_s``.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +42,9 @@ def find_for_broker(conf: Mapping[str, Any], url: str, *, keeps_results: bool) -
     """
     row = broker_row(url)
     table = BROKER_OPTIONS.get(row.name)
-    if table is None:  # an adapter of another distribution, which may read any option but has to serve all queues
+    # An adapter of another distribution may read any option, so its options are not checked. The exception is
+    # ``queue_order_strategy``, which cannot take effect because every adapter has to serve all queues.
+    if table is None:
         if "queue_order_strategy" in conf["broker_transport_options"]:
             yield "queue_order_strategy in broker_transport_options", COMMON_ADVICE["queue_order_strategy"]
         return
@@ -65,7 +75,7 @@ def find_for_backend(conf: Mapping[str, Any], url: Any, *, is_brokers: bool) -> 
     if table is None:
         return
     yield from _in_options("result_backend_transport_options", conf["result_backend_transport_options"], row, table)
-    if not is_brokers:
+    if not is_brokers:  # otherwise `find_for_broker` checks the parameters of that URL
         yield from _in_url("result_backend", url, row, table)
     if row.name == "memcached":
         for name in sorted(_OF_PYLIBMC.intersection(conf["cache_backend_options"])):
@@ -113,7 +123,8 @@ def _in_url(
     """
     if table.in_url == "driver":
         return
-    # What follows a password in a query is masked, because it could be a part of that password.
+    # What follows a password in a query is masked, because it could be a part of that password. The warning therefore
+    # names a parameter only if the masked URL still shows it.
     shown = mask_url(url)
     for name, _ in (pair for each in url.split(";") for pair in parse_qsl(each.partition("?")[2])):
         if name in table.in_url or name in also or is_tls_option(name):

@@ -160,7 +160,9 @@ def _check_urls(findings: Iterable[SettingFinding]) -> tuple[SettingFinding, ...
 def detect_namespace(source: Any) -> str | None:
     """Return ``"CELERY"`` if the names in `source` only make sense with that namespace, as in Django, else None."""
     keys = read_keys(source)
+    # A lowercase setting, or an old name without the prefix, such as BROKER_URL, shows that no namespace is used.
     if any(key in SETTINGS or (key in OLD_NAMES and not key.startswith("CELERY_")) for key in keys):
         return None
+    # An old name such as CELERY_RESULT_BACKEND is also valid without a namespace, so only the other names decide.
     meant = (key for key in keys if key.startswith("CELERY_") and key not in OLD_NAMES)
     return "CELERY" if any(key.removeprefix("CELERY_").lower() in SETTINGS for key in meant) else None

@@ -94,7 +94,7 @@ _DURATIONS = frozenset({"secs", "finite secs", "positive secs", "secs by name"})
 _NUMERIC = frozenset({"number", "factor", "count", "concurrency", "positive", *_DURATIONS})
 _QUOTED_LITERAL = re.compile(r"\s*(-?[\d_.]+(e-?\d+)?|None)\s*")
 _ZERO_IS_DEFAULT = frozenset({"task_body_bytes_max", "worker_async_slots"})
-"""Limits for which 0 selects the default. Settings shared with Celery keep their 0, which is interpreted on use."""
+"""The settings for which 0 is replaced by the default. In any other, 0 is checked and stored like any value."""
 
 
 def checked_value(name: str, value: Any) -> Any:
@@ -107,6 +107,7 @@ def checked_value(name: str, value: Any) -> Any:
         value = os.fspath(value)
     elif hasattr(type(value), "render_as_string"):  # a URL of SQLAlchemy
         value = value.render_as_string(hide_password=False)
+    # Only the compatibility package has a converter. It adapts values that Celery accepts and Celeriac would refuse.
     if (converter := get_converter()) is not None:
         value = converter.convert_setting(name, value)
 

@@ -1,7 +1,8 @@
-"""The transport options and URL parameters that each built-in adapter applies, and advice on those of Celery's that it
-does not.
+"""The transport options and URL parameters that each built-in adapter applies, and advice on those that it does not.
 
-Any name that is not listed as applied is reported. TLS options are not listed: an adapter applies or refuses them.
+Users bring options from Celery that have no effect here. `celeriac._settings.transport_options` reports each name that
+is not listed as applied, with the advice if there is any. TLS options are not listed: an adapter applies or refuses
+them.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ class AdapterOptions(NamedTuple):
     """What one broker or result backend does with the options that a user gives it."""
 
     applied: frozenset[str] = frozenset()
-    """The transport options that it reads, besides `FROM_THE_APP` and the `settings` of its row."""
+    """The transport options that it reads, besides `FROM_THE_APP` and its `settings` in `celeriac.adapters.table`."""
     in_url: frozenset[str] | Literal["driver"] = frozenset()
     """The URL parameters that it reads, or ``"driver"`` if it passes them all to a driver, which checks them."""
     advice: Mapping[str, str] = {}

@@ -247,21 +247,25 @@ def is_sqlite_store(path: str) -> bool:
 def make_identity(
     store: StateBackend, make_broker: Callable[[], Broker], namespace: str | None = None, default_queue: str = ""
 ) -> BrokerIdentity:
-    """Return the identity of a broker in a store without a scope; see `identity_in`. Does not connect."""
+    """Return the *identity* of a broker, which is the name under which a state store knows it. Does not connect.
+
+    `add_scope` must not have been called on `store`. `celeriac.adapters.base.scope.identity_in` describes the
+    arguments.
+    """
     from celeriac.adapters.base.scope import identity_in  # imported lazily: a plain send needs no state
 
     return identity_in(store, make_broker, namespace, default_queue)
 
 
 def find_earlier_store(broker: Broker, default_queue: str) -> Sequence[str]:
-    """Return the result of `celeriac.adapters.base.left_behind.check_without_store`."""
+    """Return a warning if an app has no state store, although its open broker shows that it once had one."""
     from celeriac.adapters.base.left_behind import check_without_store  # imported lazily: a plain send needs no state
 
     return check_without_store(broker, default_queue)
 
 
 def add_scope(store: StateBackend, identity: BrokerIdentity, schedule_prefix: str, *, is_store_named: bool) -> None:
-    """Replace the `kv` of a store with the `ScopedKv` that has these arguments."""
+    """Separate one broker's keys in a state store from those of other brokers, by wrapping its `kv` in a `ScopedKv`."""
     from celeriac.adapters.base.scope import ScopedKv  # imported lazily: a plain send needs no state
 
     store.kv = ScopedKv(store.kv, identity, schedule_prefix, is_store_named=is_store_named)
@@ -364,7 +368,10 @@ def _scheme(url: str, error: _Misconfigured) -> str:
 
 
 def _find(known: tuple[Adapter, ...], group: str, url: str, error: _Misconfigured) -> Adapter | _EntryPoint | None:
-    """Locate the adapter class for a URL. Built-in schemes cannot be overridden; others must be registered only once."""
+    """Locate the adapter class for a URL, first among the rows `known` and then among the entry points of `group`.
+
+    Built-in schemes therefore cannot be overridden. Any other scheme must be registered only once.
+    """
     scheme = _scheme(url, error)
     row = find_row(known, scheme)
     if row.name:

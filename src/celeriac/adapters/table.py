@@ -103,7 +103,8 @@ _S3_SETTINGS = (
 )  # fmt: skip
 
 BACKENDS: tuple[Adapter, ...] = (
-    # Not named as the broker, because the two share no transactions and it must not hold the broker's state.
+    # The name differs from that of the broker "amqp". The two share no transactions, and this backend must not hold the
+    # broker's state.
     Adapter("amqp-results", AMQP_SCHEMES, "amqp.backend:AmqpBackend", "amqp"),
     Adapter("arangodb", ("arangodb",), "extra.arangodb:ArangoBackend", "arangodb", ("arangodb_backend_settings",)),
     Adapter(

@@ -1,4 +1,11 @@
-"""The `task_annotations` setting, which overrides options and methods of tasks from the configuration."""
+"""The `task_annotations` setting, which overrides options and methods of tasks from the configuration.
+
+An *annotation* is here a mapping of attribute names to values, as in Celery, and not a type hint. For example,
+``{"shop.pay": {"rate_limit": "10/m"}}`` has one annotation, for the task ``shop.pay``.
+
+A *guessed* option is a name that Celeriac does not have but that people try, usually because another task queue has it,
+such as ``retry=5``. It causes a warning that names the right option.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +52,7 @@ def annotate(task: TaskLike, annotations: Any) -> None:
                 # name.
                 _set_attribute(task, "_has_preload_option", True)
                 _set_attribute(task, name, value)
-            elif would_hide_method(type(task), name, value):
+            elif would_hide_method(type(task), name, value):  # such as ``retry=5``, which would replace `Task.retry`
                 _warn_if_guessed(name)
             else:
                 _check_name(task, name)

@@ -489,6 +489,7 @@ class Celeriac(MissingAttributeHints):
         if options:
             vars(instance)["__task_options__"] = {**getattr(instance, "__task_options__", {}), **options}
         if "preload" in options:
+            # Without this flag, `preload` is not read as the option, because a class may have a method of that name.
             vars(instance)["_has_preload_option"] = True
 
         if not getattr(instance, "name", None):
@@ -650,8 +651,8 @@ class Celeriac(MissingAttributeHints):
             async with self._celeriac.batch(options.pop("transaction")):
                 return await Celeriac.asend_task(self, name, args, kwargs, **options)
         resolved = resolve_options_by_name(self, name)
-        # Sending a unique or debounced call, or a durable one with an id, waits for the state store, so it leaves the
-        # loop as a whole.
+        # Sending a unique or debounced call, or a durable one with an id, waits for the state store. That would block
+        # the loop, so the whole send runs on another thread.
         if resolved.policy.sender_reads_state(has_id="task_id" in options):
             return await self._celeriac.producer.run_sync(lambda: self.send_task(name, args, kwargs, **options))
         return await self._celeriac.producer.sending(
@@ -687,7 +688,7 @@ class Celeriac(MissingAttributeHints):
 
         resolved = resolve_options_by_name(self, name)
         result_cls = options.pop("result_cls", None)
-        options.pop("task_type", None)  # only for overrides
+        options.pop("task_type", None)  # a task passes itself in this option, for overrides of `send_task` to read
         result = publish_call(
             self, resolved, args=args or (), kwargs=kwargs or {}, options=options, task=self.tasks.get(name)
         )

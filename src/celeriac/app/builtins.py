@@ -59,6 +59,8 @@ def _accumulate(self: Task[Any, Any], *args: Any, index: int | None = None) -> A
     """Return all positional arguments, or only the one at `index`."""
     value = args if index is None else args[index]
     run = _own_run(self)
+    # The value is an earlier task's result in plain form. It may list the unset fields of pydantic models, which
+    # `restore_result` removes from the value and keeps on the run, for the next step.
     return value if run is None else restore_result(run, value)
 
 
@@ -146,7 +148,10 @@ def _chord(self: Task[Any, Any], header: Any, body: Any, partial_args: Sequence[
 
 
 def _chord_unlock(self: Task[Any, Any], /, group_id: str, callback: Mapping[str, Any], **kwargs: Any) -> Any:
-    """Poll the header of a chord that is not counted, and pass its results to the body.
+    """Poll the header of a chord, and pass its results to the body.
+
+    Normally the result store counts the finished tasks of a header. This task serves a chord without such a count, and
+    retries itself until all results in ``kwargs["result"]`` are ready.
 
     Once the header is ready, the task makes itself the step before the body. The body is therefore sent, or failed, in
     the same commit as the acknowledgement.
@@ -182,10 +187,14 @@ def _notify(
     offer: str | None = None,
     ended_at: float | None = None,
 ) -> None:
-    """Pass an event, or the outcome of `durable.call`, to a durable task. With `offer`, send that task's call.
+    """Do one of three jobs for a durable task, depending on the arguments.
 
-    An outcome comes this way only if its worker could not store it. A Celery worker reports a failure by the id of its
-    task, and gives no `ended_at`.
+    - With `offer`, send a task that the durable task has called with `durable.call`. The durable task has stored the
+      messages of that call, as an *offer*. They replace this task, and so are committed with its acknowledgement.
+    - With `event`, deliver an event to the durable task.
+    - Otherwise deliver the outcome of a `durable.call`, which is `value` and `has_failed`, to the durable task that a
+      header names. An outcome comes this way only if its worker could not store it. A Celery worker reports a failure
+      by the id of its task, and gives no `ended_at`.
     """
     from celeriac._features.durable.journals.call_outcomes import deliver_outcome  # imported lazily: rarely needed
     from celeriac._features.durable.journals.events import deliver_event
@@ -208,7 +217,7 @@ def _notify(
 
     # The outcome is encrypted only if this message is. If it is not, the caller may continue on a worker that has no
     # keys yet.
-    is_encrypted = hides_all(self.request)
+    is_encrypted = hides_all(self.request)  # an encrypted call is recognized by how its arguments are hidden
     caller = Caller(*self.request.get(CALLER_HEADER))
     deliver_outcome(self.app, caller, value, is_error=has_failed, is_encrypted=is_encrypted, ended_at=ended_at)
 

@@ -93,6 +93,7 @@ class Control:
 
         answers = request_replies(self._channel(connection), request, timeout, limit, on_reply)
 
+        # Workers cannot always list all delayed tasks. Warn if such a task may be missing from these answers.
         if command in _LISTS_DELAYED or (
             command == "query_task" and _misses_a_task(request.arguments, answers.replies)
         ):

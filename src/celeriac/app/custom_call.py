@@ -4,6 +4,9 @@ Such a `__call__` is one of two kinds. A *bridge* runs the coroutine itself, for
 `run` to return it. A *wrapper* is written for plain functions, for example a ``with`` block around `run`, and needs `run`
 to return only when the body has ended. Both call `run` in the same way, so they are told apart by their code. See
 ``docs/adr/0036-coroutines-and-custom-call.md``.
+
+`CustomCall` inspects that code once, and replaces the task's method `run` with a `_BlockingRun`, which behaves as that
+kind of `__call__` needs. The local variables named ``run`` are something else: the worker's state of the current run.
 """
 
 from __future__ import annotations
@@ -96,14 +99,19 @@ def warn_of_awaited_wrapper(task: TaskLike) -> None:
 
 
 def _skips_body(task: TaskLike, value: Any, bodies: list[Any]) -> bool:
-    """Return whether `__call__` has returned or dropped the unstarted body. Empties `bodies`, the results of `run`."""
+    """Return whether `__call__` has ended without starting the body, by returning its coroutine or by dropping it.
+
+    `value` is what `__call__` has returned, and `bodies` has the coroutines that `run` has given it. This function
+    empties `bodies`.
+    """
     unstarted = [weakref.ref(body) for body in bodies if _is_unstarted(body)]
     bodies.clear()
     # With `bodies` emptied, a dead weak reference shows that `__call__` has dropped the coroutine. A coroutine that
     # something else still holds may yet be run, for example by a loop on another thread.
     if any(body() is None or body() is value for body in unstarted):
         return True
-    # An `async def __call__` of a further base class stands for the body.
+    # `__call__` may also have returned a coroutine that is not in `bodies`: that of the body itself, or that of an
+    # `async def __call__` in a base class, which would have run the body. Either is recognized by its code object.
     inner = [inspect.unwrap(task.run), *(vars(cls).get("__call__") for cls in type(task).__mro__)]
     return type(value) is CoroutineType and any(
         value.cr_code is getattr(function, "__code__", None) for function in inner
@@ -139,6 +147,7 @@ class _BlockingRun(partial):  # type: ignore[type-arg]
         value = super().__call__(*args, **kwargs)
 
         run = get_worker_run()
+        # Outside a worker's `CustomCall`, this behaves like the original coroutine function.
         if run is None or run.run_coroutine is None or run.custom_call is None:
             return value
         task, loop, bodies = run.custom_call

@@ -166,6 +166,7 @@ def task_class(
     if is_task_backend(options.get("backend")):
         attributes["backend"] = options["backend"]
     if "preload" in options:
+        # Without this flag, `preload` is not read as the option, because a class may have a method of that name.
         attributes.update(preload=staticmethod(options["preload"]), _has_preload_option=True)
 
     return type(short_name, (base,), attributes)
@@ -197,6 +198,8 @@ def shared_task(*args: Any, **options: Any) -> Any:
             task: Task[Any, Any] = app.task(**options)(function)
             return task
 
+        # `make` registers the task with each app. The proxy calls it again on every use, and `app.task` then returns
+        # the task that is already registered under that name.
         register_app_callback(make)
         return Proxy(lambda: make(get_current_app()))
 

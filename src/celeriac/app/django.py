@@ -115,6 +115,7 @@ def _check_before_receivers(**_: Any) -> None:
 
 
 def _manage_connections(**_: Any) -> None:
+    """Make this process clean up Django's connections around each task, and around the body of each batch task."""
     _check_before_receivers()
     signals.task_prerun.connect_first(_task_connections.before_task)
     signals.task_postrun.connect(_task_connections.after_task)
@@ -123,7 +124,11 @@ def _manage_connections(**_: Any) -> None:
 
 
 def _has_no_connections(task: TaskLike) -> bool:
-    """Return whether the current run uses the connections of its caller, or only waits for a batch."""
+    """Return whether the current run has no connections of its own to clean up.
+
+    An eager run uses the connections of its caller. One call of a batch task only waits for its batch, whose body is
+    handled by `around_batch`.
+    """
     run = get_current_run()
     return task.request.is_eager or (run is not None and is_batch_item(run))
 
@@ -141,7 +146,10 @@ class _TaskConnections:
         """The ids of the running coroutine tasks, which share the connections of asgiref's thread."""
 
     def before_task(self, task: TaskLike, task_id: str, **_: Any) -> None:
-        """Drop connections that the server has closed since the last task. `ThreadCall` does so on other threads."""
+        """Drop this thread's connections that the server has closed since the last task.
+
+        A task on an event loop makes its queries on other threads, where `ThreadCall` does the same.
+        """
         if _has_no_connections(task):
             return
         if inspect.iscoroutinefunction(task.run):
@@ -159,6 +167,7 @@ class _TaskConnections:
             self._coroutines.discard(task_id)
             if not self._coroutines:  # another one may be reading from a cursor
                 SyncToAsync.single_thread_executor.submit(self._release, tasks_max)
+        # Both cases apply to a coroutine function under a plain `__call__`, which also has a thread of its own.
         if not task._celeriac.runs_on_loop:
             self._release(tasks_max)
 

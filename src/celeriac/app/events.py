@@ -30,6 +30,7 @@ log = logging.getLogger("celeriac.events")
 
 
 _Dispatcher = Dispatcher
+"""For the annotations in `Events`, where the method `Dispatcher` hides the class."""
 
 
 class Events:

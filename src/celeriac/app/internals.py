@@ -132,7 +132,7 @@ class AppInternals:
         self.periodic_tasks: dict[str, dict[str, Any]] = {}
         self._schedules: Schedules | None = None
         self._accepted: tuple[int, frozenset[str]] = (-1, frozenset())
-        """A version of the settings, and the result formats that it accepts. No version is -1."""
+        """A cache of the accepted result formats, with the version of the settings that it is for. -1 means empty."""
         self.options_by_name: dict[str, ResolvedOptions] = {}  # cache of `resolve_options_by_name`
 
         self.times: AppClock = SystemClock()
@@ -163,6 +163,7 @@ class AppInternals:
 
         config = worker_config(self.app.conf, self.router(), **options)
         # A backend class that is written for Celery writes its results in the process of the task, not in the node.
+        # An empty name stands for a backend that is not built in.
         if backend_row(backend_url(self.app.conf)).name in {"", "django-cache"} and self.result_consumer.user_backend():
             return replace(config, results=replace(config.results, written_by_task=True))
         return config
@@ -269,7 +270,7 @@ class AppInternals:
         return self.app
 
     def check_without_state_store(self, broker: Broker | None) -> Sequence[str]:
-        """Return the warning for an app that has no state store, if an earlier one has left state behind."""
+        """Return the warning for an app that has no state store now, but has left state in an earlier state store."""
         return check_without_state_store(self.app.conf, broker)
 
     def make_state_store(self, needed_by: str) -> StateBackend:
@@ -329,7 +330,11 @@ class AppInternals:
         return settings
 
     def periodic_task_ids(self) -> list[object]:
-        """Return the ``task_id`` options of the periodic tasks. A malformed entry concerns only the scheduler."""
+        """Return the ``task_id`` options of the periodic tasks, both configured and stored.
+
+        Such a task has the same id in every run. A worker that takes over the revoked ids of Celery's workers leaves
+        these ids out, because one of them would stop all later runs. Malformed entries are skipped.
+        """
         from celeriac.beat.store import ScheduleStore  # imported lazily: few workers need it
 
         entries = [*(self.app.conf["beat_schedule"] or {}).values()]
@@ -342,7 +347,7 @@ class AppInternals:
         return [options["task_id"] for options in option_sets if isinstance(options, Mapping) and "task_id" in options]
 
     def finish_revoked(self, task_ids: Sequence[str]) -> Sequence[str]:
-        """See `WorkerAppInternals.finish_revoked`."""
+        """Store REVOKED for the revoked calls whose work has ended, and return the ids of those that are still busy."""
         from celeriac.operations.tasks.revoked_states import finish_revoked  # imported lazily: rarely needed
 
         return finish_revoked(self.app, task_ids)
@@ -350,7 +355,10 @@ class AppInternals:
     def revoke_journals(
         self, task_ids: Sequence[str], running: Sequence[Message], revoked_ids: Sequence[str], *, terminate: bool
     ) -> set[str]:
-        """See `WorkerAppInternals.revoke_journals`."""
+        """Record a revocation in the journals of the app's durable tasks, and wake the tasks that wait.
+
+        `celeriac.worker.config.WorkerAppInternals.revoke_journals` describes the arguments and the result.
+        """
         if not any(task._celeriac.policy.is_durable for task in self.app.tasks.values()):
             return set()
         from celeriac._features.durable.journals.index import revoke_owned_tasks, unfinished_owners  # rarely needed
@@ -362,7 +370,11 @@ class AppInternals:
         return begun | unfinished_owners(self.app, task_ids)
 
     def without_spent_timers(self, views: Sequence[PeekedMessage]) -> Sequence[PeekedMessage]:
-        """Leave out the timers of those waits of durable tasks that have ended early."""
+        """Return the messages without the spent timers.
+
+        A *timer* is the delayed message that resumes a durable task when the time of its wait is over. It is *spent* if
+        another message, such as that of an event, has ended the wait earlier.
+        """
         from celeriac._features.durable.journals.messages import without_spent_timers  # few programs need it
 
         return without_spent_timers(self.app, views)
@@ -372,6 +384,7 @@ class AppInternals:
         return self.operations.queues.needs_worker(views)
 
     def _make_open_broker(self) -> Broker:
+        """Return the broker that the app's producer is going to open. Despite the name, it is not open yet."""
         self._check_default_store()
         self._set_send_hooks(self.producer)
         return make_broker(self.app.conf, for_writing=True)

@@ -3,6 +3,10 @@
 Messages are claimed from the source and acknowledged there only after the destination has accepted them, so an
 interruption can duplicate a message but cannot lose one. Callbacks receive ``(body, message)``: `body` is a dict with
 the keys ``id``, ``task``, ``args`` and ``kwargs``, and `message` is a `QueuedMessage`.
+
+Copying and moving both use the *scan* of `start_filter`, which claims each due message of some queues, as a worker
+would, and passes it to a filter. A message that is not acknowledged stays claimed until the scan ends, so that the scan
+does not meet it twice, and is then released to its queue.
 """
 
 from __future__ import annotations
@@ -43,6 +47,7 @@ _LEASE_S = 60.0
 _PUSH_S = 0.5
 """The shortest wait for a server that pushes messages, which never says that a queue is empty."""
 _RENEW_S = 1.0
+"""The interval at which the lease is renewed."""
 _PRIORITY_MAX = 9
 """The largest priority that every broker accepts."""
 
@@ -208,7 +213,7 @@ def _count_remaining(broker: Broker, queues: Sequence[str], released: Counter[st
         return
     depths = broker.admin.depth(queues)
     remaining = Counter({depth.queue: depth.ready + depth.delayed + depth.claimed for depth in depths})
-    state.missed = remaining - released
+    state.missed = remaining - released  # the released messages are back in their queues, but the scan has seen them
     state.delayed = sum(depth.delayed for depth in depths)
     state.shared_delayed = broker.admin.count_shared_delayed()
     state.paused_queues = [depth.queue for depth in depths if depth.paused]
@@ -226,7 +231,7 @@ class _Claims:
         """The queue of each message that is not settled yet."""
         self._renew_at = 0.0
         self.finished: list[Receipt] = []
-        """The messages to acknowledge."""
+        """The messages to acknowledge. The caller appends to it, and the next `take` or the exit acknowledges them."""
         self.released = Counter[str]()
         """By queue, the messages that were seen and went back at the end."""
 
@@ -234,7 +239,7 @@ class _Claims:
         """Return the next messages, or none after `wait_s` seconds without a message."""
         self._settle(self.finished, Ack())
 
-        if self._broker.facts.lease == "connection":
+        if self._broker.facts.lease == "connection":  # the server pushes messages, as RabbitMQ does
             wait_s = max(wait_s, _PUSH_S)
         deadline = time.monotonic() + wait_s
         while True:
@@ -242,6 +247,7 @@ class _Claims:
             deliveries = self._broker.take(self._queues, limit, max(0.0, min(_RENEW_S, deadline - time.monotonic())))
             self._held.update({delivery.receipt: delivery.message.queue for delivery in deliveries})
 
+            # A revoked message is held but not returned, unless one of the ids that revoke it is in `include_revoked`.
             claims = [
                 (delivery.receipt, delivery.message)
                 for delivery in deliveries
@@ -254,7 +260,7 @@ class _Claims:
     def renew(self) -> None:
         """Renew the lease if that is due."""
         if self._held and time.monotonic() >= self._renew_at:
-            self._broker.extend((), _LEASE_S)
+            self._broker.extend((), _LEASE_S)  # renews all claims; the first argument only names claims to check
             self._renew_at = time.monotonic() + _RENEW_S
 
     def _settle(self, receipts: list[Receipt], verdict: Verdict) -> None:
@@ -343,6 +349,7 @@ def migrate_tasks(
     renamed = _queue_map(app, queues)
     names = _source_queues(app, kwargs.get("consume_from") or queues)
     options = {"base_dir": app.conf.resolve_path(), **app.conf["broker_transport_options"]}
+    # Celery's ``sqla+`` transport keeps its messages in tables of its own. If the source has those, they are read.
     kombu = find_kombu_tables(source, options) if isinstance(source, str) else None
     reading = _connected(app, source) if kombu is None else Connection(kombu, kombu.facts.store_id)
 
@@ -358,6 +365,7 @@ def migrate_tasks(
         # A copy has two passes. The scan claims and copies the messages that are due. Delayed and ordered messages may
         # be out of its reach, so they are listed in `unseen`, and the second pass copies those that the scan has not
         # met. The list is made first, so that a message that becomes due during the scan is not missed.
+        # A move has no second pass, because a message that was not claimed cannot be removed from the source.
         unseen = {} if kwargs.get("ack_messages") or kwargs.get("forever") else _unclaimable_messages(broker, names)
 
         def copy_once(body: Body, message: QueuedMessage) -> None:
@@ -371,7 +379,7 @@ def migrate_tasks(
         limit = kwargs.get("limit")
         callback = kwargs.get("callback")
 
-        # The second pass. The scan has counted these messages as missed.
+        # The second pass. The scan has counted these messages as missed, which is taken back now.
         state.missed -= Counter(message.queue for message in unseen.values())
         for message in unseen.values():
             # A revoked message would run in the destination if its revocation could not be copied.

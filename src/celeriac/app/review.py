@@ -77,7 +77,10 @@ def review_app(app: _ReviewedApp, tasks: Mapping[str, Any]) -> Iterator[Remark]:
 
 
 def _review_task_names(setting: str, names: Collection[str], tasks: Mapping[str, Any]) -> Iterator[Remark]:
-    """Yield a remark for each name in a setting that is no task, but resembles a task which the setting lacks."""
+    """Yield a remark for each of `names`, the task names in a setting, that is probably misspelled.
+
+    That is a name which no task has, and which resembles the name of a task that the setting does not mention.
+    """
     unnamed = sorted(tasks.keys() - names)
     for name in names:
         if name not in tasks and (suggestion := _similar_task(str(name), unnamed)):

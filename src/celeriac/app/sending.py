@@ -4,11 +4,11 @@ Both look up the task's options and then call `publish_call`. It has `celeriac._
 the message to a producer, and returns the `AsyncResult`. Most calls need nothing else. This module exists for those
 that do, and sends each call in the first of these ways that applies:
 
-1. During the dry run of a durable task, the call is encoded but not published.
+1. During a *dry run*, which replays a durable task only to check it, the call is encoded but not published.
 2. A call whose option ``connection`` or ``producer`` names another broker goes to the producer for that broker.
 3. A call of a task with the option `unique_for` is published only if no equal call was sent within that time. Otherwise
    the caller gets the result of the earlier call. A call of a task with the option `debounce` is published with a delay,
-   and then recorded as the last of its burst.
+   and then recorded as the last of its *burst*, which is a series of equal calls that follow each other closely.
 4. Any other call goes to the app's producer, which publishes it or adds it to the caller's open batch.
 
 The sender takes the third way only if the message is published at once, and not in a batch or a transaction,
@@ -83,9 +83,9 @@ def publish_call(
     if resolved.is_stamped and task is not None:
         _refuse_if_futile(task, options)
 
-    # The branches are the four ways of the module's docstring. Only the third sets `first_id`.
-    # The second and the third both depend on `compares_calls`, which implies `is_stamped`. Testing that field first
-    # does not change the outcome: it only spares an ordinary call the evaluation of the property.
+    # The branches are the four ways of the module's docstring. Only the third sets `first_id`, the id whose result the
+    # caller gets. In its condition, `compares_calls` implies `is_stamped`. That field is tested first only to spare an
+    # ordinary call the evaluation of the property `compares_calls`.
     first_id = None
     if is_in_task and is_in_dry_run():
         encoded = make_call(app, resolved, args, kwargs, options, task, is_sent=False)
@@ -124,6 +124,7 @@ def _refuse_if_futile(task: TaskLike, options: Mapping[str, Any]) -> None:
     if policy.debounce is not None and not options.get("retries"):
         check_times(task, policy.debounce, options)
     if policy.is_durable and options.get("task_id"):
+        # This header marks a call that a scheduler or the HTTP gateway sends. Such a call is not refused here.
         has_tick_mark = TICK_HEADER in (options.get("headers") or ())
         if not has_tick_mark:
             _refuse_cancelled_id(task.app, task.name, options["task_id"])
@@ -179,6 +180,8 @@ def _send_compared(
     app = task.app
     producer = app._celeriac.producer
     uniqueness = resolved.policy.unique
+    # `order` makes the call's stamp. Where necessary, `look_up` reads the state store, so that the stamp places this
+    # call after the equal calls that are recorded there.
     order = CallOrder(task, options)
     order.look_up(args, kwargs)
 
@@ -194,14 +197,16 @@ def _send_compared(
     encoded = make_call(app, resolved, args, kwargs, options, task, stamp=order.stamp)
     message = encoded.message
 
-    key = None
+    key = None  # for a unique call, the name in the state store that all equal calls share
     if uniqueness is not None and takes_shortcut:
         key = call_key("unique_for", uniqueness.by, task, args, kwargs)
     if key is None and not order.stamp.is_delayed_by_sender:
         producer.send(message, encoded.retries, encoded.on_published)
         return encoded, message.id
 
-    publish = partial(producer.send_now, message, encoded.retries)  # confirmed, because other calls give way to it
+    # Other calls are going to be dropped in favour of this one, so it must not be lost. `send_now` always waits until
+    # the broker has confirmed the message.
+    publish = partial(producer.send_now, message, encoded.retries)
     if uniqueness is not None and key is not None:
         first_id = send_once(app, key, uniqueness, encoded, publish, last_end=order.last_end)
     else:

@@ -208,6 +208,8 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             return internals.send_through_app(args, kwargs, {"producer": producer, "shadow": shadow, **options})
         result = publish_call(self.app, resolved, args, kwargs, options, self)
 
+        # `result` is of the default class. It is made again by `self.AsyncResult` if a subclass overrides that method,
+        # if the task has a backend of its own, or if the program has replaced `app.AsyncResult`.
         has_own_results = resolved.policy.has_own_backend or self.app._celeriac.has_own_results
         if type(self).AsyncResult is _DEFAULT_ASYNC_RESULT and not has_own_results:
             return result
@@ -234,8 +236,8 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         resolved = self._celeriac.resolved()
         if resolved.always_eager:
             return await run_in_thread(lambda: self.apply_async(args, kwargs, *more, **options))
-        # Sending a unique or debounced call, or a durable one with an id, waits for the state store, so it leaves the
-        # loop as a whole. The first of `more` is the task's id.
+        # Sending a unique or debounced call, or a durable one with an id, waits for the state store. That would block
+        # the loop, so the whole send runs on another thread. The first of `more` is the task's id.
         if resolved.policy.sender_reads_state(has_id=bool(more) or "task_id" in options):
             return await self.app._celeriac.producer.run_sync(lambda: self.apply_async(args, kwargs, *more, **options))
         return await self.app._celeriac.producer.sending(
@@ -474,7 +476,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         else:
             collect_retry(self, args, kwargs, {**options, **when}, exc or current_error)
             if durable_run is not None:
-                durable_run.end_with(retry_error)
+                durable_run.end_with(retry_error)  # the run ends in a retry even if the body catches the exception
 
         if throw:
             raise retry_error

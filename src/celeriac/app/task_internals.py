@@ -118,7 +118,7 @@ _HOOKS_AFTER: Mapping[str, tuple[str, ...]] = {
 """By state, the hooks for an outcome that may follow it in the same run."""
 _PYDANTIC_OPTIONS = ("pydantic", *(name for name, option in OPTIONS.items() if option.needs == "pydantic"))
 _READ_AHEAD = frozenset({"typing", "autoretry_for", "dont_autoretry_for", *_PYDANTIC_OPTIONS})
-"""The options from which only `read_options` derives something."""
+"""The options whose effect `read_options` computes in advance. After an assignment to one, it has to run again."""
 
 
 class TaskInternals:
@@ -150,7 +150,10 @@ class TaskInternals:
         self.checks_arguments = False
         """Whether a sender checks the arguments of each call against the signature, with `check_arguments`."""
         self._is_first_unclear = False
-        """Whether the first parameter is only assumed to get the task, which a wrapper may keep to itself."""
+        """Whether it is uncertain that the function's first parameter receives the task.
+
+        With ``bind=True`` and a decorator, the decorator's wrapper receives the task, and may not pass it on.
+        """
         self.hides_signature = False
         """Whether a decorator or a `__call__` stands before the function, and may supply some of its arguments."""
         self._argument_names: ArgumentNames | None = None
@@ -158,7 +161,7 @@ class TaskInternals:
         """Whether an option in `_READ_AHEAD` has been assigned since `read_options` last ran."""
         self._pydantic_options: Mapping[str, Any] = {}
         self._validated_run: Any = None
-        """The wrapper that `_pydantic_options` have made the task's `run`."""
+        """The wrapper that replaces the task's `run` for the option `pydantic`, or None if none was made."""
 
         self.own_hooks: frozenset[str] = frozenset()
         """The names of the hooks that the task or its class overrides.
@@ -222,7 +225,7 @@ class TaskInternals:
         self._apply_pydantic()
         self._choose_body()
         self.hides_signature = self.batching is None and (self._calls_itself or passes_arguments_on(body))
-        if not self.hides_signature:  # or else the values may be injected
+        if not self.hides_signature:  # a decorator or a `__call__` may supply the values of FastAPI's `Depends`
             refuse_dependencies(task.name, function)
 
         self._models = None
@@ -261,7 +264,10 @@ class TaskInternals:
             vars(task)["run"] = self._validated_run
 
     def _run_to_mark(self) -> Run | None:
-        """Return the task's own run, except in a program for Celery, whose results stay as they are there."""
+        """Return the run whose result also lists the unset fields of a returned pydantic model, or None.
+
+        A direct call gets no such list. Nor does a program for Celery, whose results have to stay as Celery makes them.
+        """
         if self.task.app._celeriac.follows_celery or self.task.request.called_directly:
             return None
         return get_current_run()
@@ -397,6 +403,7 @@ class TaskInternals:
         """Return the task's effective options. Raises TypeError or ValueError for an invalid option."""
         resolved = self._resolved
         app = self.task.app
+        # The sum is `AppInternals.version`, which changes with the settings, at a fork and when the app is closed.
         if resolved is None or resolved.version != app.conf.version + app._celeriac.producer.generation:
             self.annotate()
             if not self._has_checked_backoff:
@@ -505,12 +512,14 @@ class TaskInternals:
         self._require_key_values(args, kwargs)
 
     def require_unshifted_types(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-        """Raise TypeError if a call shows that a decorator would give one of its values a neighbour's annotation."""
+        """Raise TypeError if the arguments seem to be shifted, so that a value would be converted by the wrong type."""
         models = self.models()
         if models is None:
             return
 
         names = self.argument_names
+        # The parameters that make a shift possible: those that the call leaves out, which a decorator may supply, and
+        # those that a decorator takes for itself (`names.consumed`).
         left_open = names.left_open(args, kwargs)
         if not left_open:
             return
@@ -577,7 +586,10 @@ class TaskInternals:
         self._body = self._first_body(wrapper)
 
     def _first_body(self, body: Callable[..., Any]) -> Callable[..., Any]:
-        """Return a wrapper for the first run, which checks for model annotations and then installs the final body."""
+        """Return a temporary `_body`, which puts off reading the task's annotations until its first run.
+
+        That run replaces `_body` with `body`, wrapped in the conversion of models if the task has any, and calls it.
+        """
 
         def run(*args: Any, **kwargs: Any) -> Any:
             models = self.models()
@@ -648,6 +660,7 @@ class TaskInternals:
                 value = self._body(*args, **kwargs)
         except self.retried_errors as exc:
             run = get_current_run()
+            # `release_after_s` is positive if an atomic run has ended without an outcome.
             may_have_committed = run is not None and run.atomic is not None and run.atomic.release_after_s
             if may_have_committed:
                 # The run of an atomic task has no outcome, and its message is delivered again. A retry could use up the
@@ -670,6 +683,7 @@ class TaskInternals:
         run = get_current_run()
         if run is not None and run.task is self.task and self._calls_itself and not run.context.get("_entered"):
             # An overriding __call__ delegated to this one, so this is still the run that the worker started.
+            # `_entered` records that, so that a later call of the task from its own body gets a new run.
             run.context.update(_entered=True)
             return self.task.run(*args, **kwargs)
 
@@ -855,6 +869,7 @@ class TaskInternals:
 
             guards.append(ReplacementGuard(delivery, self.task.app))
         # A message that has already ended a member of `durable.call` must not run again.
+        # `history` is 0 at the first delivery. A member has a callback, a chain or a chord (`is_linked`).
         may_have_run = delivery.history > 0 or final_state is not None
         if may_have_run and delivery.builder.fields.is_linked:
             from celeriac._features.durable.member_ends import MemberGuard

@@ -1,4 +1,9 @@
-"""The options of the task decorators: their types for editors and type checkers, and the checks of their names."""
+"""The options of the task decorators: their types for editors and type checkers, and the checks of their names.
+
+An unknown option normally becomes an attribute of the task, because applications keep their own values there. There are
+two exceptions. A *misspelled* option, which differs from a real one by a letter or two, is refused. A *guessed* option,
+which is a name that people try because other task queues have it, causes a warning that names the real one.
+"""
 
 from __future__ import annotations
 
@@ -138,6 +143,7 @@ def find_ineffective_task_options(
     own_classes = [cls for cls in base.__mro__ if cls.__module__.partition(".")[0] not in _LIBRARY]
     has_own_base = follows_celery() and bool(own_classes)
 
+    # First come Celery's options that have no effect here, whether they are given as options or set in a base class.
     for name, advice in _WITHOUT_EFFECT.items():
         declared = [vars(cls)[name] for cls in own_classes if name in vars(cls)]
         value = options.get(name) or (declared[0] if declared else None)
@@ -146,6 +152,7 @@ def find_ineffective_task_options(
         if value and not is_task_backend(value) and not is_unrelated:
             yield name, advice
 
+    # Then come the guessed options. `advice` is empty for any other name.
     for name, value in options.items():
         advice = _advice_on_task_option(name)
         has_meant_option = any(meaning != name and meaning in options for meaning in meanings_of(name))

@@ -65,6 +65,7 @@ class AppWorker(WorkController):
     """The worker's exit code, or None until it has stopped."""
     beat: EmbeddedBeat | None = None
     _embedded: EmbeddedWorker | None = None
+    """The worker that runs entirely in this process, if `start` was called on another thread than the main one."""
     _adapter_loggers: frozenset[logging.Logger] = frozenset()
     """The loggers that `_share_adapters` has created by its imports."""
     _stop_signal: Signals | None = None
@@ -175,6 +176,7 @@ class AppWorker(WorkController):
         return embedded.run()
 
     def _after_logging_setup(self, banner: Callable[[WorkerConfig], str] | None) -> WorkerConfig:
+        """Send `celeryd_after_setup`, log the app's likely mistakes, and return the final configuration."""
         celeryd_after_setup.send(self.hostname, instance=self, conf=self.app.conf)
 
         # The app class of the compatibility package is in this module, so only an app of Celeriac's own gets the
@@ -193,7 +195,9 @@ class AppWorker(WorkController):
             self.config = replace(self.config, banner=banner(self.config))
 
         self._share_adapters()
-        # A logging setup may disable the loggers that exist, but it does not expect those of the adapters among them.
+        # The user's logging setup may disable all loggers that exist, as `logging.config.dictConfig` does by default.
+        # The loggers of the adapters exist that early only because `_share_adapters` has imported them, so they are
+        # enabled again.
         for logger in self._adapter_loggers:
             logger.disabled = False
         return self.config
@@ -205,7 +209,8 @@ class AppWorker(WorkController):
         """
         config = self.config
         is_forking = not config.spawns_all and config.start != "exec"
-        # A driver chooses at its import how it waits, which differs between a green pool and the node.
+        # A driver chooses at its import how it waits for I/O. That differs between a green pool (gevent or eventlet)
+        # and the node, so these processes cannot share one import.
         if not is_forking or config.green_pool:
             return
 
@@ -215,6 +220,7 @@ class AppWorker(WorkController):
 
     def stop(self) -> None:
         """Start a warm shutdown, as SIGTERM does. Running tasks get a grace period; reserved tasks are requeued."""
+        # `node` is set in the node's process, and in a main process that runs tasks.
         if self.node is None:
             self._request_stop(Signals.SIGTERM)
         else:

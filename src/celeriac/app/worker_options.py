@@ -80,7 +80,7 @@ def worker_config(
     if single_process:
         pool = pool or conf.without_defaults().get("worker_pool", "solo")
     start = _start_method(conf, start, others.pop("pool_start_method", None))
-    # A single process starts no others, so it runs the tasks wherever it is.
+    # A worker that forks nothing runs all pools in children. With `single_process` it starts no children at all.
     in_children = spawns_all(start) and not single_process
     pool_selection = PoolSelection(conf, pool, concurrency, async_slots, autoscale, in_children=in_children)
 
@@ -177,14 +177,21 @@ def queues_of(router: Router, tasks: Iterable[Runnable]) -> list[str]:
 
 
 def _unfit_wait_s(conf: Settings) -> float:
-    """Return how long an unfit call is parked. No worker with other code can reach a broker in memory."""
+    """Return how long a call whose arguments do not fit its task is parked before it fails.
+
+    A parked call waits for a worker with other code. No such worker can reach a broker in memory, so there it is 0.
+    """
     if conf["task_unknown"] == "fail" or broker_url(conf).startswith("memory://"):
         return 0.0
     return conf.seconds("task_unfit_wait_s") or 0.0
 
 
 def spawns_all(start: object) -> bool:
-    """Return whether a worker with this start method forks nothing. Where a fork is unsafe, it must be asked for."""
+    """Return whether a worker with this start method forks nothing, and starts even its node as a new interpreter.
+
+    That is so on Windows, which cannot fork. It is also so on macOS, where a fork is unsafe, unless the start method
+    is ``fork``.
+    """
     return not (FORK_IS_SAFE or (CAN_FORK and start == "fork"))
 
 
@@ -204,6 +211,7 @@ def _pool_fields(conf: Settings, pool_selection: PoolSelection) -> dict[str, Any
         "added_threads": pool_selection.slots,
         "added_async_slots": pool_selection.async_slots,
         "pool_restarts": bool(conf["worker_pool_restarts"]),
+        # Only a pool that is autoscaled has a `size_min`.
         "autoscaler": "" if pool_selection.pools[0].size_min is None else _autoscaler_path(conf),
     }
 
@@ -233,8 +241,10 @@ def _event_options(conf: Settings, other_options: dict[str, Any]) -> EventOption
 
 
 def _history_options(conf: Settings, is_on: bool | None) -> HistoryOptions | None:
-    """Return the options of the task history, or None if it is off. If neither option nor setting says, the store
-    decides.
+    """Return the options of the task history, or None if it is off.
+
+    If neither the option nor the setting says whether it is on, the last field of the options is true. The history is
+    then recorded only if the state store is SQLite.
     """
     is_on = _first(is_on, conf["worker_task_history"])
     if is_on is not None and not is_on:
@@ -261,6 +271,10 @@ def _probe_options(conf: Settings, other_options: dict[str, Any]) -> ProbeOption
 
 
 def _lifetime_fields(conf: Settings, grace_s: float | None) -> dict[str, Any]:
+    """Return the fields for outages, leases and shutdown.
+
+    The two outage fields say how long the worker waits for its broker before it exits. None means forever.
+    """
     retries = conf["broker_connection_retry"]
     on_startup = conf["broker_connection_retry_on_startup"]
     outage_s = _retries_last_s(conf["broker_connection_max_retries"])

@@ -1,4 +1,14 @@
-"""`app.schedules`, which lists and changes periodic tasks while schedulers are running."""
+"""`app.schedules`, which lists and changes periodic tasks while schedulers are running.
+
+An *entry* is one periodic task with its schedule. It is *declared* in the app's code, or it was added to the state
+store. The store has at most one *row* (`StoredEntry`) for each name. A row holds either a whole entry or an *override*,
+which changes some fields of the declared entry with that name. A separate *record* (`RunRecord`) has the entry's last
+run and its *cursor*, the time up to which all runs were sent or left out.
+
+An app that signs or encrypts its messages also protects the rows. A row is *refused* if it cannot be verified or
+decrypted, and a ``refusal`` is the text that says why. `ScheduleStore.verify` puts a substitute in the place of a
+refused row: None if its signature is missing, untrusted or wrong, and the override `PAUSED` if it may be genuine.
+"""
 
 from __future__ import annotations
 
@@ -205,20 +215,23 @@ class Schedules:
 
         if declared is not None:
             if stored is None or stored.changes_nothing:
-                self._store.entries.confirm(name)  # as below
+                self._store.entries.confirm(name)  # an earlier call may have undone the changes; see below
                 raise InvalidEntry(f"periodic task {name!r} is declared in the code; remove it there, or pause it")
-            # The empty row keeps the time, so that the runs of a pause do not count as missed.
+            # An empty override replaces the row. It still has a `since`, so the runs that were due during a pause do
+            # not count as missed.
             self._change(name, lambda old, _refusal: self._row(old, b"{}", is_override=True))
             return
 
         if stored is None:
-            self._store.entries.confirm(name)  # an earlier call may have removed it, and raised for lack of replicas
+            # An earlier call may have removed the row, and then raised because too few replicas had the change. A
+            # failover could still undo that removal, so `confirm` waits for the replicas.
+            self._store.entries.confirm(name)
             raise _not_found(name)
 
         self._store.entries.update([name], lambda _name, _row: None)
         self._store.announce_change()
 
-        # The whole bucket is read, so it may have the records of other entries.
+        # `read` also returns the records of other entries. The key of a record begins with its entry's name and "\n".
         keys = [key for key in self._store.runs.read([name]) if key.partition("\n")[0] == name]
         self._store.runs.update(keys, lambda _key, _row: None)
 
@@ -287,7 +300,10 @@ class Schedules:
         return any(self._store.kv().get_many(self._store.scheduler_keys(app_name)))
 
     def _scheduling_apps(self) -> set[str]:
-        """Return the names of the apps that send the entries which this one shows. It may be only their console."""
+        """Return the names of the apps whose schedulers send the entries that this app lists.
+
+        This app may only serve as a console, while an app with another name runs the scheduler.
+        """
         runs = RunIndex(self._store.runs.read())
         owner = self._store.run_owner(None)
         entries = [info.entry for info in self.list() if info.source != "store" and info.entry is not None]
@@ -328,7 +344,10 @@ class Schedules:
         return RunIndex(self._store.runs.read([name]))
 
     def _inherited(self) -> dict[str, StoredEntry]:
-        """Return the pauses of renamed entries, which the next scheduler that starts will store."""
+        """Return a `PAUSED` row for each declared entry that seems to be a paused entry under a new name.
+
+        These rows are not in the store yet. The next scheduler that starts writes them (`celeriac.beat.renames`).
+        """
         return {name: self._store.sign(name, PAUSED) for name in inherited_pauses(self._store, self._declared())}
 
     def _find_entry(self, name: str) -> tuple[PeriodicEntry, StoredEntry | None]:
@@ -383,7 +402,10 @@ class Schedules:
         return row
 
     def _change(self, name: str, change: Callable[[StoredEntry | None, str | None], StoredEntry]) -> EntryInfo:
-        """Sign and store ``change(verified row, refusal)``. It never sees forged fields, so it cannot carry them over."""
+        """Replace the row of an entry with ``change(verified row, refusal)``, signed, and tell the schedulers.
+
+        `change` never gets the fields of a refused row, so it cannot copy forged fields into the row that is signed.
+        """
         store = self._store
         store.entries.update([name], lambda _name, old: store.sign(name, change(*store.verify(name, old))))
         self._store.announce_change()

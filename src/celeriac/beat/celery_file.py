@@ -1,6 +1,10 @@
 """The file in which Celery's scheduler has recorded when each entry last ran.
 
-It is a `shelve` database. Its key ``entries`` holds a pickled mapping of names to ``ScheduleEntry`` objects.
+It is a `shelve` database. Its key ``entries`` holds a pickled mapping of names to ``ScheduleEntry`` objects. After a
+move from Celery, the default scheduler reads the file once, so that each entry continues from its last run.
+
+Unpickling would normally import and call whatever the file names. `_Unpickler` builds only times and time zones, and
+puts a `_Placeholder` in the place of every other object.
 """
 
 from __future__ import annotations
@@ -31,6 +35,7 @@ class CeleryScheduleFile:
     def __init__(self, name: str, zone: tzinfo) -> None:
         self._name = name
         self._suffixes: list[str] = []
+        """The suffixes of the files that make up the database. It is empty if no last runs were read."""
         self.last_runs: dict[tuple[str, str], float] = {}
         """POSIX times, by the name of the entry and its task."""
         try:
@@ -43,7 +48,11 @@ class CeleryScheduleFile:
             log.warning(text, name, error, extra={"action": "beat.not_imported"})
 
     def rename(self) -> None:
-        """Give the file a new name, because Celery would take all runs from now on as missed. A failure is logged."""
+        """Give the file a new name, once its last runs are in the state store. A failure is logged.
+
+        Nothing updates the file any more. If the user went back to Celery and Celery found the file, it would take the
+        runs that Celeriac has sent as missed, and repeat them.
+        """
         if not self._suffixes:
             return
         new_name = f"{self._name}.imported-{time.time_ns()}"
@@ -60,6 +69,7 @@ class CeleryScheduleFile:
 def _decode_last_runs(entries: bytes, zone: tzinfo) -> dict[tuple[str, str], float]:
     last_runs = {}
     for entry in _Unpickler(io.BytesIO(entries)).load().values():
+        # The entry is a `_Placeholder`, which has kept the arguments that were meant for ``ScheduleEntry``.
         name, task, last_run_at = entry.arguments[:3]
         last_runs[name, task] = last_run_at.replace(tzinfo=last_run_at.tzinfo or zone).timestamp()
     return last_runs
@@ -87,7 +97,10 @@ def _make_zone(key: str, _from_cache: bool) -> ZoneInfo:
 
 
 def _get_attribute(owner: object, _name: str) -> Callable[..., object]:
-    """A `ZoneInfo` is pickled as the call of a method of its class."""
+    """Stand in for `getattr`, which a pickled `ZoneInfo` uses to find the method of its class that rebuilds it.
+
+    `_GLOBALS` has replaced that class with `_make_zone`, so `_make_zone` arrives as `owner`, and is the method too.
+    """
     return _make_zone if owner is _make_zone else _Placeholder
 
 

@@ -1,9 +1,12 @@
 """The tables of schedules as the caller's transaction sees them, for the broker ``django://``.
 
-Entries share keys, so a change that was written in the caller's transaction would make the scheduler wait for its
-commit. Instead, the change is tried at the call, on the rows as they would be, which validates it and gives the caller
-its answer. It is then kept in memory, and made on the stored rows after the commit. Until then, only the caller's own
-reads show it. After the commit, the reads and changes of others wait until it is made.
+A program may change a periodic task inside ``atomic()``, and the change must then take effect only with the commit.
+It cannot simply be written in that transaction. The store keeps the rows of many entries under one key, so the
+scheduler would have to wait for the commit before it could write any of those rows.
+
+Instead, a change is applied twice. At the call, it is applied in memory to the rows as the transaction sees them, which
+validates it and gives the caller its answer. After the commit, it is applied again, to the stored rows. Until the
+commit, only the caller's own reads show it. After the commit, other reads and changes wait until it is stored.
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ class _RowUpdate(Generic[_Row]):
         table: The stored table.
         name: The name of the row.
         changes: The functions that were given to `BucketTable.update`, in order.
-        row: What they have made of the row that the caller saw.
+        row: The result of those functions for the row that the caller saw, or None if they remove the row.
     """
 
     def __init__(
@@ -86,7 +89,8 @@ class _TransactionalTable(BucketTable[_Row]):
         for name in names:
             earlier_changes = earlier_updates[name].changes if name in earlier_updates else ()
             update = _RowUpdate(self._stored, name, (*earlier_changes, change), change(name, rows.get(name)))
-            entry_name = name.partition("\n")[0]
+            entry_name = name.partition("\n")[0]  # a row in the table of runs has a name like "nightly\nshop.report"
+            # `update` includes the earlier changes of this row. The equal `key` keeps those from being made twice.
             pending.add(PendingChange(f"the change of the periodic task {entry_name!r}", update, key=(self, name)))
 
     def _updates_in(self, pending: PendingChanges) -> dict[str, _RowUpdate[_Row]]:

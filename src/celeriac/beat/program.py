@@ -122,7 +122,10 @@ class Beat:
 
 
 def stop_on_signals(service: Service, *signums: int) -> list[int]:
-    """Stop the service after its current tick at the first signal, and interrupt it at the second or after a while.
+    """Install handlers that stop the service when one of these signals arrives.
+
+    The first signal lets the service finish its current *tick*, which is one round of sending due tasks. A second
+    signal raises SystemExit in the main thread, and so does an alarm `_INTERRUPT_AFTER_S` after the first.
 
     Returns:
         A list to which the signals are added as they arrive.
@@ -200,7 +203,10 @@ class EmbeddedBeat:
 
 
 def _supervise(service: Service, logs: LogOptions, worker_pid: int) -> int:
-    """Keep a scheduler process running until SIGTERM."""
+    """Keep a scheduler process running until SIGTERM.
+
+    This runs in a process that the worker has forked. It forks the scheduler's process, and again whenever that ends.
+    """
     die_with_parent(worker_pid)
     name_process("celeriac-beats")
     setup_logs(logs)
@@ -220,7 +226,7 @@ def _supervise(service: Service, logs: LogOptions, worker_pid: int) -> int:
 
         try:
             status = reap(pid)
-        except SystemExit:
+        except SystemExit:  # raised by `_exit`, the handler of SIGTERM
             set_handler(Signals.SIGTERM, signal.SIG_IGN)
             _terminate(pid)
             raise

@@ -1,4 +1,9 @@
-"""The base classes of schedulers, with the attributes and methods that schedulers written for Celery rely on."""
+"""The base classes of schedulers, with the attributes and methods that schedulers written for Celery rely on.
+
+An *entry* is one periodic task with its schedule. `celeriac.beat.service` calls `Scheduler.tick` in a loop, and each
+such call is a *tick*. The scheduler keeps its entries in a heap, ordered by the time at which each has to be asked next
+whether it is due. A tick asks only the first entry of the heap.
+"""
 
 from __future__ import annotations
 
@@ -305,7 +310,7 @@ class Scheduler:
             self.apply_entry(entry, producer=producer)
             return 0
 
-        # Moved even if it is not due, so that it cannot hold up the entries behind it.
+        # An entry that is not due gets a new time in the heap too. If it stayed first, no other entry would be asked.
         next_s = self.max_interval if next_s is None else max(next_s, CHECK_MIN_S)
         heapq.heapreplace(heap, event_t(self._when(entry, next_s), priority, entry))
         return min(max(heap[0].time - time.time(), 0), self.max_interval)
@@ -313,8 +318,9 @@ class Scheduler:
     def _rebuild_heap(self, entries: Mapping[str, Any]) -> None:
         """Call `populate_heap` without reading `schedule` again.
 
-        A subclass may load the entries anew at each read, and then has the next tick rebuild the heap once more. That
-        heap would lack a run that this tick sends, so the task would be sent twice.
+        A subclass may load the entries anew at each read of `schedule`, and then makes the next tick rebuild the heap
+        once more. The entries in that heap would not show the run that this tick sends, so the task would be sent
+        twice. `populate_heap` therefore gets the entries that `tick` has read, through `_entries_for_heap`.
         """
         self.old_schedulers = dict(entries)
         self._entries_for_heap = entries
@@ -329,6 +335,7 @@ class Scheduler:
         events = []
         for entry in list(entries.values()):
             is_due, next_s = self.is_due(entry)
+            # All entries have the same priority, so its value does not affect their order.
             events.append(event_t(self._when(entry, 0 if is_due else next_s), 5, entry))
         self._heap = sorted(events)
 
@@ -348,7 +355,7 @@ class Scheduler:
             return False, self.max_interval
 
     def _check_last_run(self, entry: ScheduleEntry) -> None:
-        """Warn of a last run that lies in the future."""
+        """Warn of a last run that lies in the future, and move it to the present if a wrong clock must be the cause."""
         try:
             now = entry.schedule.now()
             ahead_s = (entry.last_run_at - now).total_seconds()

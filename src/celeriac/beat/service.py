@@ -1,4 +1,7 @@
-"""The loop that runs a scheduler."""
+"""The loop that runs a scheduler.
+
+A *tick* is one call of the scheduler's method `tick`, which sends due tasks and returns the seconds until the next.
+"""
 
 from __future__ import annotations
 
@@ -117,6 +120,7 @@ class Service:
                 scheduler._do_sync()  # noqa: SLF001 - Celery's name, which subclasses override
 
     def _refuse_moved_stores(self) -> None:
+        """Raise if ``celeriac migrate`` has marked the broker or the state store, to keep schedulers away from it."""
         stores: list[Broker | Backend] = []
         with suppress(ImproperlyConfigured):  # the scheduler reports that if it needs the store
             stores.append(self.app._celeriac.make_broker())

@@ -1,7 +1,15 @@
 """The entries and the records of runs in the state store.
 
-Both are tables by name, each spread over a fixed number of keys. Reading a table therefore needs no scan, and recording
-the runs of thousands of entries takes few writes.
+An *entry* is one periodic task with its schedule. The table of entries has those that were added while the app was
+running, and the changes to those that are declared in its code. The table of runs records how far each entry has got.
+A third table, of `EntryOrigin`, lets `celeriac.beat.renames` recognize a changed entry that has got a new name.
+
+Each table maps names to *rows*, and is spread over a fixed number of keys, the *buckets*. Reading a table therefore
+needs no scan, and recording the runs of thousands of entries takes few writes.
+
+An app that signs or encrypts its messages *seals* the fields of a stored entry: it signs or encrypts them together with
+their *place*, a tuple that says which row they belong to. Without a key, nobody can change them or move them to another
+row.
 """
 
 from __future__ import annotations
@@ -55,7 +63,7 @@ class StoredEntry(Struct, frozen=True, array_like=True, gc=False):
     """An entry that was added or changed while the app was running."""
 
     fields: bytes
-    """The fields as JSON. In the store they are sealed, for the other attributes, the name and the namespace."""
+    """The fields as JSON. Their seal also covers the two other attributes, the entry's name and the namespace."""
     is_override: bool
     """Whether `fields` only changes some fields of the entry of that name in the code."""
     since: float
@@ -77,7 +85,7 @@ class EntryOrigin(Struct, frozen=True, array_like=True):
     declared_by: str
     """The `main` of its app."""
     fingerprint: int | None
-    """That of its schedule in the code, or None if the entry was invalid."""
+    """The `fingerprint_of` its schedule in the code, or None if the entry was invalid."""
     siblings: frozenset[str]
     """The names of all entries that had this schedule."""
 
@@ -95,7 +103,7 @@ class RunRecord(Struct, frozen=True, array_like=True, gc=False):
     last_run_at: float | None = None
     last_task_id: str | None = None
     inherited_cursor: float | None = None
-    """The cursor of another app from which this record last continued."""
+    """The cursor that this record last took over from another app that declares the same entry, if it has done so."""
 
 
 def run_key(entry: PeriodicEntry) -> str:
@@ -145,7 +153,11 @@ class BucketTable(Generic[_Row]):
             self._update_bucket(bucket, value, by_bucket[bucket], change)
 
     def confirm(self, name: str) -> None:
-        """Make the present state of a row, or its absence, as safe as if the caller had written it."""
+        """Make the present state of a row, or its absence, as safe as if the caller had written it.
+
+        A write that has raised an error may be visible although the store's replicas lack it, so that a failover could
+        still undo it. A caller that finds its change already made therefore calls this, which waits for the replicas.
+        """
         bucket = bucket_of(name)
         value = self.read_buckets([bucket])[bucket]
         self._kv().confirm(f"{self._prefix}{bucket}", value)  # if it has changed again, that later state is safe
@@ -184,6 +196,7 @@ class ScheduleStore:
     def __init__(self, app: AppLike, filename: str | None = None) -> None:
         self.namespace: str = app.conf["beat_namespace"] or app.conf["task_default_queue"]
         self._is_named = bool(app.conf["beat_namespace"])
+        """Whether `beat_namespace` is set. All apps with that namespace then share one record of runs per entry."""
         self._prefix = schedule_prefix(app.conf["beat_namespace"], app.conf["task_default_queue"])
 
         self.local_file: str | None = None
@@ -218,11 +231,18 @@ class ScheduleStore:
         return self._prefix + name
 
     def declared_by(self, stored: StoredEntry | None) -> str | None:
-        """Return `RunRecord.declared_by` for the entry that has this row, or none, in the table of entries."""
+        """Return this app's name for an entry of the code, and None for an entry that exists only in the store.
+
+        `stored` is the entry's row in the table of entries, or None if it has no row.
+        """
         return (self.app.main or "") if stored is None or stored.is_override else None
 
     def run_owner(self, stored: StoredEntry | None) -> str | None:
-        """Return this app's name if it has its own runs of such an entry, or None if all apps share them."""
+        """Return this app's name if it keeps its own record of an entry's runs, or None if all apps share one record.
+
+        Apps that use one store may declare the same entry. Each then sends its own runs, unless `beat_namespace` is
+        set. An entry that exists only in the store is always shared. `stored` is as for `declared_by`.
+        """
         return None if self._is_named else self.declared_by(stored)
 
     def announce_change(self) -> None:
@@ -258,8 +278,9 @@ class ScheduleStore:
     def sign(self, name: str, row: StoredEntry) -> StoredEntry:
         """Return a row as it is stored: signed if the app signs, and encrypted if its task is."""
         sealing = self._sealing()
-        if row.changes_nothing:  # it holds nothing, and must stay valid whatever becomes of the keys
+        if row.changes_nothing:  # it has no fields to protect, and must stay valid when the app's keys change
             return row
+        # `ring` is set only if the app has encryption keys.
         if sealing.keys.ring and self._has_encrypted_task(name, row):
             sealing = replace(sealing, encrypts=True)
         return replace(row, fields=seal(sealing, self._place(name, row), row.fields))
@@ -276,7 +297,8 @@ class ScheduleStore:
         try:
             return replace(row, fields=unseal(self._sealing(), self._place(name, row), row.fields)), None
         except DecodeError as exc:
-            # Going back to the entry in the code would end a pause just because a key has been retired.
+            # A genuine row may hold a pause. If it counted as absent, the entry in the code would apply again, and the
+            # pause would end just because a key has been retired.
             may_be_genuine = isinstance(exc, CertificateExpired) or not isinstance(exc, SignatureError)
             advice = "review it with `celeriac schedule sign`, or remove it"
             refusal = f"periodic task {name!r}: its stored version is refused: {exc}; {advice}"

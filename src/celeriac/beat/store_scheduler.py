@@ -3,6 +3,17 @@
 Each scheduler computes the due times of all entries. When one is due, it takes a lock with a lease, reads how far the
 entry has got, sends what is left, records that and releases the lock. A scheduler that dies between sending and
 recording leaves runs that the next one sends again, with the same ids; workers drop those copies.
+
+The terms of this module:
+
+- An *entry* is one periodic task with its schedule. It is *declared* in the app's code, or is a *row* in the state
+  store. A row can also change some fields of a declared entry. The store keeps its rows in groups, the *buckets*.
+- A *run* is the call that is sent for one due time of an entry. A *tick* is one call of `StoreScheduler.tick`.
+- The *cursor* of an entry is the time up to which all its runs were sent or left out. The schedulers share it through
+  the entry's *record* in the table of runs. The record has a *fingerprint*, a hash of the schedule that the cursor
+  belongs to.
+- A run is *missed* if it became due while no scheduler was able to send. The entry's field ``missed`` decides whether
+  such runs are still sent.
 """
 
 from __future__ import annotations
@@ -120,7 +131,7 @@ class _Check(NamedTuple):
 
 
 class _Step(Struct):
-    """What is done for one entry under the lock."""
+    """The plan for one entry under the lock: the runs to send, and the progress to record. It is no workflow step."""
 
     active: _Active
     cursor: float
@@ -156,10 +167,11 @@ class StoreScheduler(Scheduler):
         filename = kwargs.get("schedule_filename")
         self.store = ScheduleStore(app, filename)
         self._celery_file = CeleryScheduleFile(str(filename), BaseSchedule(app=app).tz) if filename else None
-        """None once its last runs are in the store."""
+        """The file in which Celery has recorded the last runs. It is None once those are in the store."""
 
         self._lease_s: float = kwargs.get("lease_s") or app.conf.seconds("beat_lease_s") or 5.0
         self._token = random_id().encode("ascii")
+        """The value of the lock while this scheduler holds it."""
 
         self._declared: dict[str, Any] = {}
         """The entries of the code by name, in the form of `beat_schedule`."""
@@ -178,6 +190,7 @@ class StoreScheduler(Scheduler):
         """The names of the entries that must be loaded again."""
 
         self._has_pruned = False
+        """Whether `_prune` has run. Until then, each tick tries the work that a scheduler does once at its start."""
         self._expired: Sequence[_Active] = ()
         """The entries that the last `_expire` has removed, whose records of runs the next one removes."""
         self._expired_at = -inf
@@ -347,9 +360,10 @@ class StoreScheduler(Scheduler):
         self._has_pruned = True
 
     def _expire(self, now: float) -> None:
-        """Remove stored entries whose single time was dealt with `beat_keep_finished_s` ago.
+        """Remove the stored entries that run only once, if that run was sent or left out `beat_keep_finished_s` ago.
 
-        Their records follow in the next call. A scheduler that is just loading such an entry would otherwise send it again.
+        The record of such an entry is removed only by the next call. Another scheduler may be loading the entry just
+        now, and would send its run again if it found no record.
         """
         self._expired_at = now
         if removed := [each.key for each in self._expired if self._row_of(each.entry.name) is None]:
@@ -382,6 +396,8 @@ class StoreScheduler(Scheduler):
                 contested_keys.add(key)
                 return record
 
+            # The predecessor is the record of another app that has sent this entry so far, for example this app under
+            # an earlier name. The entry then continues from that record's cursor.
             predecessor = runs.predecessor(active.entry, active.owner)
             active.cursor = cursor_of(active.entry, predecessor or record, active.fingerprint, active.since, now)
             record = record or RunRecord(active.cursor, active.fingerprint, active.declared_by)
@@ -397,6 +413,7 @@ class StoreScheduler(Scheduler):
         for active in loaded.values():
             self._active[active.entry.name] = active
             try:
+                # An entry is checked at once if its schedule gives no due times, or if its cursor is in the future.
                 is_known = active.entry.is_predictable and active.cursor <= now + CLOCK_SKEW_MAX_S
                 self._check_at(active, active.next_after(active.cursor) if is_known else now)
             except Exception:  # noqa: BLE001 - a schedule may be user code; the check reports the error
@@ -509,6 +526,7 @@ class StoreScheduler(Scheduler):
             # late, and not missed.
             (since,) = kv.get_many([key])
             self._running_since = now if since is None else min(max(float(since), now - 2 * self._lease_s), now)
+        # The key is renewed after a third of its lease, but not during an outage, when this scheduler cannot send.
         if not self._is_failing and not 0 <= age_s < self._lease_s / 3:
             kv.set(key, repr(self._running_since).encode("ascii"), self._lease_s)
             self._announced_at = now
@@ -581,7 +599,8 @@ class StoreScheduler(Scheduler):
             if run_id is None:
                 continue
 
-            # Missed runs are sent in several steps, and must not be left out in favor of each other.
+            # With missed="all", the missed runs may be sent in several batches. The unfinished run may be from an
+            # earlier batch, and must not cause the other missed runs to be left out.
             sends_missed = step.active.entry.missed == "all"
             kept = [run for run in step.runs if sends_missed and run.due_at.timestamp() <= self._running_since]
             if kept != step.runs:
@@ -618,9 +637,12 @@ class StoreScheduler(Scheduler):
         return None
 
     def _is_revoked(self, run_id: str) -> bool:
-        """Return whether the stored result of a run says so. No worker sees a revoked retry before it is due."""
+        """Return whether the stored result of a run has the state REVOKED.
+
+        No worker sees a revoked retry before it is due. Until then, the keys of that run still show it as unfinished.
+        """
         results = self.app._celeriac.result_consumer
-        with suppress(CeleriacError):  # its key expires
+        with suppress(CeleriacError):  # the run then counts as unfinished, at most until its key expires
             facts = results.facts()
             return facts is not None and not facts.addressed and results.read_state(run_id) == REVOKED
         return False
@@ -641,6 +663,7 @@ class StoreScheduler(Scheduler):
         return cursor
 
     def _plan_times(self, active: _Active, now: float, seed: str) -> _Step:
+        """Plan an entry whose schedule gives its due times. The id of each run derives from its due time."""
         entry = active.entry
         deadline_s = active.entry.deadline_s
         if deadline_s is None and isinstance(entry.schedule, crontab) and active.cursor < self._running_since:
@@ -764,7 +787,9 @@ class StoreScheduler(Scheduler):
 class EditableSchedule:
     """``scheduler.schedule``, which programs edit in place, as in a receiver of `beat_init`.
 
-    It has the entries by name, and what a program has changed in them. The mapping and its entries stay the same objects.
+    The program gets the mapping `entries`, and may change it or its values at any time. To find those edits, this class
+    keeps a copy of the fields as it last saw them, in `_known_fields`. The mapping and its values stay the same objects
+    when they are brought up to date.
     """
 
     def __init__(self) -> None:

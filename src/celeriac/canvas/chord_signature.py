@@ -1,4 +1,12 @@
-"""The `chord` primitive: parallel tasks followed by one task that receives all their results."""
+"""The `chord` primitive: parallel tasks followed by one task that receives all their results.
+
+A signature keeps its contents in `stored_node`, an immutable tree of *nodes* (unrelated to the node of a worker). Its
+`linked_sources` are the signatures that it was built from, whose later changes still apply to it.
+
+A chord is *lazy* if its header was given as an iterator. It then has no `stored_node` at first, so that `apply_async`
+can send the members while they are generated. Any other use of the node goes through `chord.__getattr__`, which reads
+the whole iterator and makes the chord an ordinary one.
+"""
 
 from __future__ import annotations
 
@@ -74,6 +82,7 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
         members = tuple(map(as_node, parts))
         body_node = Chain() if body is None else as_node(body)
         self.stored_node = apply_partial(Chord(build_header_group(members), body_node), options=options)
+        # Celery copies the members of a header, so they are marked as `copied`. It does not copy the body.
         self.linked_sources = sources_of((*parts, body), (*members, body_node), copied=range(len(parts)))
 
     if not TYPE_CHECKING:  # a type checker would accept every attribute
@@ -87,6 +96,7 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
             headless, members = self._lazy
             header = build_header_group(members)
             self.stored_node = replace(headless.node, header=header)
+            # The position of a source is the number of tasks before it, and the body now comes after the members.
             self.linked_sources = [replace(body, position=count_tasks(header)) for body in headless.linked_sources]
             self._lazy = None
             return self.stored_node
@@ -161,6 +171,7 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
         is_batched = current_batch() is not None or "transaction" in options or bool(broker_choice(options))
         needs_whole_header = is_batched or app.conf["task_always_eager"] or is_in_dry_run()
         # Unless the header can be streamed, the chord is sent like any workflow, which first reads all its members.
+        # With a `shared_form`, chords are sent in a form that Celery's workers can complete. It is not streamed.
         if lazy is None or lazy[0].body is None or needs_whole_header or shared_form(app) is not None:
             return super().apply_async(args, kwargs, route_name, **options)
         headless, members = lazy

@@ -2,6 +2,15 @@
 
 Arguments and results pass through the serializer, options and routes are validated, and hooks are called. Limits, ETA
 and expiry are ignored, and retries run immediately.
+
+A *session* (`_EagerSession`) takes the place of the broker and the worker for one call or workflow. It runs a task,
+queues the messages that follow from it, and goes on until none are left.
+
+A task class may override `Task.apply`, and the steps of a workflow must pass through that override too. The session
+therefore calls ``task.apply`` for such a step, and notes the step in `_step_in_override`. The override calls
+``super().apply()``, which arrives in `run_eagerly`, and that function hands the step back to the waiting session.
+
+A *program for Celery* is one that has imported the compatibility package ``celery`` (`follows_celery`).
 """
 
 from __future__ import annotations
@@ -156,14 +165,18 @@ class _Step(Struct):
     session: _EagerSession
     fields: RequestFields
     follow_ups: Sequence[Message] | None = None
-    """None until the step has begun."""
+    """The messages that the session has to run after this step. It is None until the step has begun."""
 
 
 _step_in_override: ContextVar[_Step | None] = ContextVar("celeriac_eager_step", default=None)
 
 
 class _EagerSession:
-    """The state of one eager workflow run, including the outcome of each task."""
+    """The state of one eager workflow run, including the outcome of each task.
+
+    The session is also the `WorkflowEnv` that `read_workflow` takes. Some attributes, such as `deferred` and
+    `header_values`, exist only for that protocol.
+    """
 
     def __init__(self, app: AppLike, throw: bool | None) -> None:
         self.app = app
@@ -234,11 +247,11 @@ class _EagerSession:
     ) -> EagerResult[Any]:
         """Run a step with the arguments and headers that the override has passed on."""
         fields = structs.replace(step.fields, args=args, kwargs=kwargs, headers=headers or {})
-        step.follow_ups = ()
+        step.follow_ups = ()  # the step has begun, so a further `apply` with its id starts a session of its own
         follow_ups = self._run_task(task, fields)
         if fields.id in self.metas:
             step.follow_ups = follow_ups
-        else:  # it was replaced, and the override expects the result
+        else:  # the task has replaced itself; the override expects a result, so the replacement has to run now
             self.run(follow_ups)
         return EagerResult.of(self.metas[fields.id], task.name, self.app, self.metas)
 
@@ -253,7 +266,8 @@ class _EagerSession:
         run = None
         while True:
             run, outcome, workflow = self._run_once(task, resolved, fields, earlier=run)
-            is_retry = bool(run.retry_calls) or outcome.state == states.RETRY  # a mock of `retry` leaves no call
+            # `Task.retry` adds the next call to `retry_calls`. If a test has mocked it, only the state shows the retry.
+            is_retry = bool(run.retry_calls) or outcome.state == states.RETRY
             # In a program for Celery, a retry that propagates is raised to the caller and not run.
             if (
                 is_retry

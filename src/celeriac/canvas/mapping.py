@@ -1,4 +1,12 @@
-"""The dictionary interface of a signature: the six keys of its serialized form."""
+"""The dictionary interface of a signature: the six keys of its serialized form.
+
+In Celery a signature is a plain dictionary with the keys ``task``, ``args``, ``kwargs``, ``options``, ``subtask_type``
+and ``immutable``, and programs change it in place, as in ``sig.options["queue"] = "slow"``. Here a signature holds an
+immutable *node* instead: a `Leaf` for a single task, or a chain, group or chord of further nodes.
+
+`NodeMapping` therefore computes the values from the node when they are read, and builds a new node when one is set. The
+nested dictionaries and lists that it returns are copies that pass their changes back (`ObservedDict`, `ObservedList`).
+"""
 
 from __future__ import annotations
 
@@ -116,9 +124,7 @@ class ObservedDict(dict[str, Any]):
         return dict(self.items())
 
     def _remove(self, method: str, *args: Any) -> Any:
-        """Call a method of `dict` that removes entries, and remove the same ones from the signature. See
-        `_DICT_REMOVALS`.
-        """
+        """Call one of the `_DICT_REMOVALS` on this copy, and remove the same entries from the signature."""
         super().update({**self._current(), **self.__json__()})  # the signature may have gained entries since the copy
         old_names = set(self)
         result = getattr(dict, method)(self, *args)
@@ -139,6 +145,7 @@ class ObservedDict(dict[str, Any]):
         return super().__getitem__(name)
 
     def _signatures(self, name: str) -> Iterable[Any]:
+        """Return the list under `name` as signatures, or this copy's own list if the serialized form lacks the name."""
         entries: list[Any] = self._reloaded(name)
         if name not in self._current():
             return entries
@@ -150,6 +157,7 @@ class ObservedDict(dict[str, Any]):
         return name == "tasks" and not isinstance(self._signature.node, Leaf)
 
 
+# Each method that changes a list or removes from a dictionary is replaced by one that also changes the signature.
 for _name in _LIST_CHANGES:
     setattr(ObservedList, _name, partialmethod(ObservedList._change, _name))  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
 for _name in _DICT_REMOVALS:
@@ -198,7 +206,8 @@ class NodeMapping(LinkedNode):
         if key not in KEYS:
             raise KeyError(f"{key!r} is not a signature key; the keys are {', '.join(KEYS)}")
         node = as_node({**mapping_of(self.node), key: value})
-        if key == "kwargs" and not isinstance(node, Leaf):  # they hold the tasks of a workflow
+        # The kwargs of a chain, group or chord hold its tasks, so tasks may have been added, removed or moved.
+        if key == "kwargs" and not isinstance(node, Leaf):
             rearrange(self, node)
         else:
             self.set_node(node)
@@ -206,7 +215,10 @@ class NodeMapping(LinkedNode):
             self._follow_callbacks(value)
 
     def _follow_callbacks(self, options: Mapping[str, Any]) -> None:
-        """Let later changes of the callbacks in `options` apply. As in Celery, a group has copies instead."""
+        """Make later changes of the callback signatures in `options` apply to this signature too.
+
+        A group is the exception. As in Celery, it keeps copies of its callbacks.
+        """
         for name in _CALLBACK_OPTIONS:
             if name in options and not isinstance(self.node, Group):
                 for callback in as_signatures(options[name]):

@@ -1,4 +1,11 @@
-"""The `chain` and `group` primitives, which are composed of other signatures."""
+"""The `chain` and `group` primitives, which are composed of other signatures.
+
+A signature keeps its contents in `stored_node`, an immutable tree of *nodes* (unrelated to the node of a worker).
+
+A program may change a signature after it has put it into a workflow. In Celery, that changes the workflow too, unless
+Celery has copied the signature. To behave in the same way, a workflow remembers the signatures that Celery would not
+have copied. These are its *sources*, in `linked_sources`, and `celeriac.canvas.sources` applies their changes.
+"""
 
 # A signature creates chains and stamps itself, so these modules import each other, lazily or for types only.
 
@@ -238,8 +245,9 @@ class group(Signature[list[R]], node=Group):  # noqa: N801 - Celery's public nam
 def _sources_of_steps(parts: Sequence[Any], steps: Sequence[Node]) -> list[LinkedSource]:
     """Return the sources of a chain without options. Celery copies the earlier steps each time that it adds one.
 
-    So only the last two steps can still be sources. `copied` has indexes into that pair: the step before the last is
-    always a copy. The last is one if it is a chain, unless it becomes the body of a chord with a leading group.
+    So only the last two steps are considered, and `copied` has indexes into that pair. The step before the last (0) is
+    always copied, but if it is a group, the copy still shares its members. The last step (1) is copied only if it is a
+    chain. The exception is ``chain(a_group, a_chain)``, where that chain becomes the body of a chord and is not copied.
     """
     if len(steps) <= 1:
         return sources_of(parts, steps)

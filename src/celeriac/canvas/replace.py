@@ -1,4 +1,12 @@
-"""Changes that a running task makes to its workflow: replacing itself, and adding a task to its chord."""
+"""Changes that a running task makes to its workflow: replacing itself, and adding a task to its chord.
+
+`Task.replace` ends a task and runs another task or workflow, the *replacement*, in its place. The replacement inherits
+the task's id, its callbacks, its later steps and its position in a chord. Its first messages are not sent here. They
+travel in the exception `Replaced`, and are committed as the follow-ups of the run.
+
+A *node* is the immutable tree that a signature holds, and to *freeze* it is to give its tasks their ids. The ids are
+computed from the id of the running task, so a run that is repeated after a crash produces the same ones.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +56,10 @@ def replace_task(task: TaskLike, sig: Mapping[str, Any]) -> Any:
 
 
 def place_replacement(task: TaskLike, sig: Mapping[str, Any]) -> Signature[Any]:
-    """Do the first half of `replace_task`: return `sig` with the task's id, position and later steps."""
+    """Do the first half of `replace_task`: return `sig` with the task's id, position and later steps.
+
+    The ``celery`` compatibility package needs the two halves apart, because it calls `on_replace` between them.
+    """
     node = _outside_chord(sig)
     fields = _fields_of_run(task)
     if fields is not None:
@@ -125,10 +136,14 @@ def _end_with(task: TaskLike, actions: Iterable[StartAction]) -> NoReturn:
 
 
 def _scope_of_replacement(task: TaskLike) -> str | None:
-    """Return the header through which a revocation of the task reaches its replacement, and its end is noticed.
+    """Return the header ``cancel_scope`` for the messages of the replacement.
 
-    In Celery a revocation reaches only the last step, and programs that are written for Celery keep that. A map is one
-    task there.
+    The header has two lists of ids. Revoking one of its *owners* also revokes the message. Its *watched* ids are the
+    replaced tasks for whose end other calls wait. The running task is added to each list that applies to it.
+
+    In Celery, revoking a replaced task reaches only the last step of the replacement, which has the task's id. So in a
+    program that is written for Celery, the task becomes an owner only if it has owners itself, or if it is a map.
+    Celery runs a map as one task, so there too its revocation applies to all items.
     """
     request = task.request
     task_id = str(request.id)
@@ -177,7 +192,12 @@ def _describe_replaced_task(task: TaskLike, fields: RequestFields) -> ReplacedTa
 
 
 def _collector_options(task: TaskLike, fields: RequestFields) -> dict[str, Any]:
-    """Schedule the collector of a group like the replaced task. In Celery, only its own route counts."""
+    """Return the call options of the *collector*, the built-in task that is added after a replacement's final group.
+
+    The collector returns the list of the group's results under the id of the replaced task. It gets that task's
+    priority and fair lane, and also its queue, unless a route is meant for the collector in particular. In Celery only
+    the collector's own route counts, so a program that is written for Celery gets no options.
+    """
     if task.request.is_eager or follows_celery():
         return {}
     options: dict[str, Any] = {"headers": as_served(task._celeriac.policy, fields).as_headers()}

@@ -1,4 +1,12 @@
-"""Sending of workflows: assign all task ids, then publish the first tasks in one batch."""
+"""Sending of workflows: assign all task ids, then publish the first tasks in one batch.
+
+A workflow arrives here as a *node*, which is unrelated to the node of a worker. It is a `Leaf`, which is a single task,
+or a `Chain`, `Group` or `Chord` of further nodes. To *freeze* a node is to give each of its tasks and groups an id.
+
+`starts` turns the frozen node into *start actions*: a `SendCall` for each task that can run at once, and a `BeginChord`
+for each chord that has to be registered in the result backend first. The later steps travel inside the messages of the
+first tasks, and workers send them.
+"""
 
 from __future__ import annotations
 
@@ -76,7 +84,7 @@ class _WorkflowSettings(Struct, frozen=True):
 
     always_eager: bool
     is_indexed: bool
-    """Whether workers may be recording the index of workflows, as they do by default on SQLite."""
+    """Whether workers may be recording which tasks belong to each workflow, as they do by default on SQLite."""
 
 
 def _workflow_settings(conf: Settings) -> _WorkflowSettings:
@@ -132,7 +140,10 @@ def _send_flat_chain(
 ) -> ResultBase | None:
     """Send a chain of single tasks in one pass over it, where `_prepare_workflow` takes five, and return its result.
 
-    Returns None, and sends nothing, if a step is anything but a registered task without callbacks, keys and models.
+    Returns None, and sends nothing, if a step needs the general path. That is the case if the step is not a single
+    registered task, is a map or has callbacks, or if its task has a result backend of its own or has parameters that
+    are converted by their annotations (*models*). It is also the case if an option such as `fair_by` reads the task's
+    arguments (`key_arguments`), while a decorator or a `__call__` may supply some of them (`hides_signature`).
     """
     tasks = app.tasks
     next_id = DerivedIds.random()
@@ -175,7 +186,11 @@ def _send_flat_chain(
 
 
 def new_cancel_scope(app: AppLike, frozen: Node) -> str | None:
-    """Return the header through which the id of a workflow's result stands for all its steps. In Celery it does not."""
+    """Return the header ``cancel_scope`` for the messages of a new workflow.
+
+    The header names the id of the workflow's result, so that revoking this id revokes all the steps. Celery revokes
+    only the task with that id, so a program that is written for Celery gets None.
+    """
     if follows_celery():
         return None
     return CancelScope(app._celeriac.times.wall(), (result_id(frozen),)).encode()
@@ -228,6 +243,7 @@ def _prepare_workflow(
     ids = DerivedIds.random()
     frozen, has_chords = validate_and_freeze(node, app, options, ids)
     if app.conf.derived(_workflow_settings).is_indexed and ends_in_group(frozen):
+        # The members of a final group do not name each other, so the history computes their ids from the seed.
         frozen = with_final_group_options(frozen, {SEED_PROPERTY: ids.seed})
 
     result = build_result(frozen, app)
@@ -438,7 +454,9 @@ def _send(app: AppLike, leaf: Leaf, options: Mapping[str, Any]) -> AsyncResult[A
     if not LINK_OPTIONS.isdisjoint(options):
         resolved = resolve_options_by_name(app, leaf.task) if task is None else task._celeriac.resolved()
         if resolved.own_apply_async or resolved.own_send_task or resolved.names_shadow or resolved.always_eager:
-            options = with_signatures(app, options)  # otherwise no hook sees them, and nodes are encoded faster
+            # User code may look at the linked tasks in the options, and expects signatures there. In all other cases
+            # they stay nodes, which are encoded faster.
+            options = with_signatures(app, options)
     if task is None:
         result = app.send_task(leaf.task, leaf.args, leaf.kwargs, **options)
     else:

@@ -1,4 +1,12 @@
-"""The `Signature` class: a task call, possibly with partial arguments, that can be passed around and combined."""
+"""The `Signature` class: a task call, possibly with partial arguments, that can be passed around and combined.
+
+A signature holds an immutable *node*, which is unrelated to the node of a worker: a `Leaf` for a single task, or a
+`Chain`, `Group` or `Chord` of further nodes. A method that changes the signature builds a new node for `set_node`.
+
+In Celery, a change of one signature also shows in the workflows that contain it. `celeriac.canvas.sources` reproduces
+that with two lists. `linked_parts` has the signatures that were obtained from a workflow, as in ``workflow.tasks[0]``.
+`linked_sources` has the *sources*: the signatures that it was built from or was given as callbacks.
+"""
 
 # ruff: noqa: PYI019 - typing has Self from 3.11 only
 
@@ -223,7 +231,10 @@ class Signature(NodeMapping, Generic[R_co]):
         return [self._callback(name, callback) for callback in callbacks]
 
     def _callback(self, option: str, node: Node) -> Signature[Any]:
-        """Return the signature that a callback follows, after creating one if there is none."""
+        """Return a signature for the callback `node` in `option`, such that changing it changes this signature.
+
+        That is the source from which the callback came. If there is none, a new signature becomes its source.
+        """
         for source in self.linked_sources:
             if source.callback_option == option and source.node == node:
                 return cast("Signature[Any]", source.signature)
@@ -565,7 +576,11 @@ def _unpickled(mapping: Mapping[str, Any]) -> Signature[Any]:
 
 
 def find_app(parts: Iterable[Any]) -> AppLike | None:
-    """Return the app of the first part that is bound to one, or None. Warn of parts that lose their own app's routing."""
+    """Return the app of the first part that is bound to one, or None.
+
+    That app sends the whole workflow. A part of another app therefore causes a warning, unless it names its queues and
+    both apps have the same broker.
+    """
     found: AppLike | None = None
     for part in parts:
         app: AppLike | None = getattr(part, "_app", None)

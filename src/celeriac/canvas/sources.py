@@ -1,8 +1,15 @@
 """How a signature keeps its node up to date with its parts, and with the signatures that it was built from.
 
+In Celery, signatures are dictionaries that contain each other, so changing one also changes the workflows that contain
+it, except where Celery has made a copy. Here each signature holds an immutable *node*, the tree of its tasks, and this
+module passes the changes on. A *holder* is any signature, whether it is a single task or a workflow.
+
 A *part* is obtained from a workflow, as in ``workflow.tasks[0]``. Changes pass between the two at once, in both directions.
 A *source* was given to a workflow, or linked as a callback. Its changes pass only to the workflow, so one signature can be
 used in many. They are applied when the workflow is next read, so a source needs no reference to its workflows.
+
+To keep reads cheap, the process has one *revision*, an object that is replaced whenever any source changes. A signature
+remembers the revision at which it was last up to date, and looks at its sources only if the current one differs.
 """
 
 from __future__ import annotations
@@ -37,7 +44,7 @@ class LinkedSource(Struct, frozen=True):
     position: int = 0
     """The number of the workflow's tasks that come before those of the signature."""
     tasks_only: bool = False
-    """Whether the options of the signature itself, which is a group, are left out."""
+    """True for a group that Celery would have copied. Changes of its members apply, but not those of its options."""
     callback_option: str = ""
     """``link`` or ``link_error`` for a callback, which has no position."""
 
@@ -154,6 +161,7 @@ def _group_sources(workflow: LinkedNode, position: int) -> Iterator[LinkedSource
 
 
 def _is_header(group: Group, workflow: Node) -> bool:
+    """Return whether `group` has become the header of a chord, which is `workflow` itself or one of its steps."""
     steps = workflow.steps if isinstance(workflow, Chain) else (workflow,)
     return any(isinstance(step, Chord) and step.header.members is group.members for step in steps)
 
@@ -233,7 +241,10 @@ def _apply_changes(workflow: LinkedNode) -> None:
             continue
         sources.append(replace(source, node=new_node))
 
-    if overrules_tasks:  # the old options of a nested workflow would take precedence over the new ones of its tasks
+    # A changed source may have had options on a chain, group or chord. In this workflow, those old options would take
+    # precedence over the new options of the source's tasks. So the options of all nested workflows are first moved down
+    # to their tasks, where the changes can replace them. This workflow's own options stay where they are.
+    if overrules_tasks:
         node = replace(with_options_on_tasks(replace(node, options={})), options=node.options)
     _store(workflow, with_changed_tasks(node, changes))
     workflow.linked_sources = sources

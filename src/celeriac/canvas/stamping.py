@@ -97,7 +97,11 @@ class _NullVisitor(StampingVisitor):
 
 
 class _Stamper:
-    """One stamping pass over a workflow."""
+    """One stamping pass over a workflow, which is a tree of nodes with a `Leaf` for each task.
+
+    In its methods, `given` has the headers that were collected on the way down to a node, with the names of the stamps
+    among them: ``{"tenant": "acme", "stamped_headers": ["tenant"]}``.
+    """
 
     def __init__(
         self, to_signature: Callable[[Node], Signature[Any]], visitor: StampingVisitor | None, append: bool
@@ -163,6 +167,7 @@ def _stamp_names(headers: Mapping[str, Any]) -> list[str]:
 def _merge_headers(old: Mapping[str, Any], new: Mapping[str, Any], append: bool) -> Headers:
     joined = dict(old)
     for name, value in new.items():
+        # The values are no signatures. `as_signatures` only turns None, one value or a list into a tuple.
         joined[name] = [*as_signatures(old[name]), *as_signatures(value)] if append and name in old else value
     return joined
 

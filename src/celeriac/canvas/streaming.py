@@ -1,4 +1,12 @@
-"""Sending of a chord while its header is still being generated."""
+"""Sending of a chord while its header is still being generated.
+
+If the header of a chord is an iterator, its first members can run before the last ones exist. `stream_chord` reads the
+members one by one and *freezes* each, which gives it its ids. `streamed_starts` turns them into *start actions*, each
+of which sends a call or registers a chord in the result backend, and `_Outbox` carries those out in batches.
+
+The size of the header is known only at the end. The chord is therefore first registered with a size that is never
+reached, and again with its true size before the last member is sent.
+"""
 
 from __future__ import annotations
 
@@ -90,7 +98,7 @@ class _Outbox:
     def send(self, actions_by_member: Iterable[Sequence[StartAction]]) -> None:
         """Send everything. If this raises, what was not yet published is dropped."""
         producer = self._app._celeriac.producer
-        is_shared = producer.broker().facts.shared
+        is_shared = producer.broker().facts.shared  # False for a broker that exists only in this process
 
         # A second thread would publish outside the caller's transaction.
         has_flusher = is_shared and not producer.open_transaction()
@@ -158,7 +166,8 @@ def _prepare_part(app: AppLike, part: Node, *, is_encrypted: bool) -> Node:
         part = dump_workflow(app, part)
     if is_encrypted:
         return as_encrypted(part)
-    if has_encrypted_task(app, (part,)):  # earlier members may have been sent
+    # It is too late to encrypt the whole chord, because earlier members may have been sent without encryption.
+    if has_encrypted_task(app, (part,)):
         raise EncodeError("a streamed chord has an encrypted member; give its body serializer='encrypted', too")
     return part
 

@@ -1,4 +1,9 @@
-"""The options, the confirmation and the output of every command that changes many tasks."""
+"""The options, the confirmation and the output of every command that changes many tasks.
+
+Such a command builds a `BulkAction`, such as the retry of all failures that match a filter, and passes it to
+`run_bulk`. The action is first previewed, which only counts its tasks. It then runs in *steps*, each of which changes
+one batch of the tasks.
+"""
 
 from __future__ import annotations
 
@@ -78,6 +83,7 @@ def read_selection(ids: Sequence[str], wanted: F, options: str, *, everything: b
     Raises:
         CommandError: There are both ids and a filter, or neither.
     """
+    # A filter that is created without arguments has only defaults, as `wanted` has if no filter option was given.
     has_filter = everything or wanted != type(wanted)()
     if ids and has_filter:
         raise CommandError("Ids and filters cannot be combined.", f"Pass either ids, or --all, {options}.", EXIT_USAGE)
@@ -140,7 +146,11 @@ def _warn(warnings: Mapping[str, int]) -> None:
 
 
 def _run(action: BulkAction, preview: BulkReport, words: BulkWords) -> BulkReport:
-    """Run the action. A signal ends it only between steps, because half a step may leave tasks both sent and listed."""
+    """Run the action, and print its progress.
+
+    A stop signal ends the action only between two steps. A retry that was interrupted within a step could leave tasks
+    that have been sent again and are still listed as failures.
+    """
     shown_at = time.monotonic()
 
     def after_step(count: int) -> None:

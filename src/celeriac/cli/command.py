@@ -1,4 +1,12 @@
-"""Base classes and helpers shared by all CLI commands."""
+"""Base classes and helpers shared by all CLI commands.
+
+Besides the options with which a command is defined, there are three kinds:
+
+- A *global option*, such as ``-A``, belongs to the program and comes before the name of the command.
+- *The app's own options* are those that an app adds through ``app.user_options``. They are known only after the app has
+  been imported. `celeriac.cli.user_options` keeps them and their values in the click context.
+- An *appended option* is one that another program has added to the `params` of a command.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +45,7 @@ _GLOBAL_OPTIONS = {
     "--quiet": "--quiet",
     "--version": "--version",
 }
+"""For each global option, the example of its use that the error about its wrong position shows."""
 
 
 class DeferredRun(Struct, frozen=True):
@@ -46,6 +55,7 @@ class DeferredRun(Struct, frozen=True):
 
 
 def _names_app(ctx: click.Context) -> bool:
+    """Return whether an app was named with ``-A`` or handed in by the calling program."""
     invocation = ctx.obj
     return isinstance(invocation, Invocation) and bool(invocation.app_path or invocation.app is not None)
 
@@ -53,9 +63,9 @@ def _names_app(ctx: click.Context) -> bool:
 class GlobalOptionHint(click.Command):
     """A command that takes the app's own options, and explains a global option that follows the command name.
 
-    A program that is built on this command line may append an option to a command's `params`. It reads the value itself,
-    in the option's callback or in a wrapper of the command's. The command's function has no parameter for it, and so
-    receives only the values of the options with which it was defined.
+    A program that is built on this command line may append an option to a command's `params`. That program reads the
+    value itself, in the option's callback or in a wrapper around the command's function. The function has no parameter
+    for the appended option, and so receives only the values of the options with which the command was defined.
     """
 
     takes_appended_options: ClassVar[bool] = False
@@ -153,6 +163,7 @@ class CliCommand(GlobalOptionHint):
         if ctx.resilient_parsing:
             return rest
 
+        # The parsed values do not show a repetition. The parser's third result lists an option once for each use.
         _, _, used = self.make_parser(ctx).parse_args(list(args))
         for option, count in Counter(used).items():
             if count > 1 and option in self.params and _takes_one_value(option):

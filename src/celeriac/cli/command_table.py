@@ -24,13 +24,16 @@ CELERY_ONLY = ("multi", "events", "list", "upgrade", "logtool", "graph")
 """The commands that exist only because Celery has them. They come last in ``--help``, even after those of other packages."""
 
 _MODULES = {found.name.replace("_", "-"): found.name for found in pkgutil.iter_modules(commands.__path__)}
-"""The name of each built-in command's module, and of the click command in it."""
+"""The name of each built-in command's module, by the command's name. The click command is named like its module."""
 
 HELP_GROUPS = {
     **{title: tuple(name for name in names if name in _MODULES) for title, names in _GROUPS.items()},
     "Other commands": tuple(sorted(set(_MODULES).difference(CELERY_ONLY, *_GROUPS.values()))),
 }
-"""The other built-in commands by their heading in ``--help``. A new one is listed even if `_GROUPS` does not name it."""
+"""The built-in commands other than `CELERY_ONLY`, by their heading in ``--help``.
+
+A command that `_GROUPS` does not name is listed under "Other commands".
+"""
 
 COMMANDS = tuple(name for names in (*HELP_GROUPS.values(), CELERY_ONLY) for name in names)
 """The names of the built-in commands, in the order of ``--help``."""
@@ -69,7 +72,9 @@ class CommandTable(MutableMapping[str, click.Command]):
         command: click.Command | None
         if name in _MODULES:
             command = getattr(importlib.import_module(module_of(name)), _MODULES[name])
-        elif name in UNSUPPORTED:  # so that a program which removes it finds it
+        elif name in UNSUPPORTED:
+            # A program that was written for Celery may remove this command, which must not raise KeyError. It therefore
+            # finds a placeholder.
             command = click.Command(name, hidden=True)
         else:
             command = load_command(name)

@@ -1,4 +1,9 @@
-"""The options with which ``worker``, ``beat`` and ``events`` run as a service: pid file, user, umask and detaching."""
+"""The options with which ``worker``, ``beat`` and ``events`` run as a service: pid file, user, umask and detaching.
+
+To *detach* is to fork and to continue in the child, in the background. The original, *foreground* process waits on a
+pipe, and the child still prints to the terminal, so that the user sees an error of the start and gets its exit code.
+Once the start has succeeded, `release_terminal` writes a byte to the pipe, and the foreground process exits with 0.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +46,7 @@ _UMASK_MAX = 0o777
 
 
 class DaemonOptions(Struct, frozen=True):
-    """The options that `daemonize` reads. Those that may come from settings can also be numbers."""
+    """The options that `daemonize` reads. `uid`, `gid` and `umask` can be numbers if they come from the settings."""
 
     detach: bool = False
     executable: str | None = None
@@ -104,10 +109,11 @@ def daemonize(
     Raises:
         CommandError: An option cannot be applied.
     """
+    # A program that has restarted itself has the same arguments, but is already in the background.
     if options.detach and not was_restarted():
         require_fork("--detach", "start it in a terminal of its own, or with a service manager")
         _switch_interpreter(options.executable)
-        if not os.environ.get("C_FAKEFORK"):
+        if not os.environ.get("C_FAKEFORK"):  # Celery's variable for staying in the foreground despite --detach
             _Detaching.started_fd = daemons.detach()
 
     # The app is imported before the user changes, and no file is created until after that.
@@ -167,6 +173,7 @@ def release_terminal() -> None:
 
 
 def _switch_interpreter(executable: str | None) -> None:
+    """Run the same command line under the interpreter of ``--executable``, unless this process is already that run."""
     if not executable or os.environ.pop(_EXECUTED, ""):
         return
     path = shutil.which(executable)
@@ -184,7 +191,7 @@ def _open_log(path: str) -> int:
 
 
 def umask_of(value: str | int) -> int:
-    """Return the mask for ``--umask``. Raises `CommandError` if the value is none."""
+    """Return the mask for ``--umask``. Raises `CommandError` if the value is not a valid mask."""
     text = str(value)
     try:
         mask = int(text, 8 if text.startswith("0") else 10)

@@ -75,7 +75,8 @@ class CommandError(Exception):
 
 
 NO_REMOTE_CONTROL_HINT = "Give the workers and this command the same state_backend, such as a Redis URL."
-# An adapter that serves as broker and as result store does not know which of them it is.
+# An adapter that can serve as the broker and as the result store does not know which role it has in this app. Its error
+# then does not tell which URL is wrong, so this hint names both.
 _EITHER_URL = "Correct that server's URL: broker_url (-b) or result_backend (--result-backend)."
 _HINTS: tuple[tuple[type[CeleriacError], int, str], ...] = (
     (SchemaTooNew, EXIT_UNAVAILABLE, "Install the release that the other processes use."),

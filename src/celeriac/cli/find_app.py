@@ -56,7 +56,8 @@ def cwd_in_path() -> Iterator[None]:
     try:
         yield
     finally:
-        # Django imports the modules that its settings name at any later time.
+        # In a Django project the directory stays on the path, because Django may import the modules that its settings
+        # name at any later time.
         if here in sys.path and not os.environ.get("DJANGO_SETTINGS_MODULE"):
             sys.path.remove(here)
 
@@ -110,6 +111,7 @@ def _is_part_of(part: str, name: str) -> bool:
 
 
 def _missing_module_error(part: str, name: str) -> AppNotFound:
+    """Return the error for the module `name`. `part` is the missing module: `name` itself or a package above it."""
     parent, _, last = part.rpartition(".")
     if not parent:
         return AppNotFound(
@@ -219,7 +221,10 @@ def _in_module(module: ModuleType) -> Celeriac:
 
 
 def _advice_of_other_app(tried: str) -> str | None:
-    """Return a hint if a package other than `tried` has a ``celery.py``, as that of a Django site has."""
+    """Return a hint if a package in the working directory, other than `tried`, has a ``celery.py``.
+
+    A Django site usually defines its app in such a file, so the user has probably named the wrong package.
+    """
     for path in sorted(Path().glob("*/celery.py")):
         package = path.parent.name
         if package != tried:

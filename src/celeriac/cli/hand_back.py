@@ -1,4 +1,11 @@
-"""The preview, the confirmation and the report of ``queues hand-back``."""
+"""The preview, the confirmation and the report of ``queues hand-back``.
+
+That command is for going back from Celeriac to Celery on Redis. Celeriac keeps delayed, claimed and limited tasks where
+Celery's workers do not look. To *hand back* such a task is to return it to Celery's list for its queue.
+
+A task that Celery would not run as it was meant is *kept*: it stays where it is, unless ``--force`` is given. The
+reason is its `Obstacle`. *Obsolete* messages, such as cancelled calls, are deleted instead of being handed back.
+"""
 
 from __future__ import annotations
 
@@ -64,6 +71,7 @@ def run_hand_back(operations: Operations, names: Sequence[str], bulk: BulkOption
 
 
 def _preview_and_run(action: HandBack, bulk: BulkOptions) -> Sequence[KeptTask]:
+    """Show the preview, hand the tasks back unless this is a dry run, and return the tasks that are kept."""
     is_dry_run = bulk.dry_run
     if not is_dry_run:
         action.require_no_workers()
@@ -122,6 +130,7 @@ def _describe(kept: Sequence[KeptTask]) -> str:
         ids = ", ".join(call.id for call in calls[:_IDS_SHOWN_MAX])
         lines.append(f"{counted(len(calls), 'call')} of {task} in {queue}, {reason}: {_EXPLANATIONS[reason]}.")
         lines.append(f"  {ids}, ..." if len(calls) > _IDS_SHOWN_MAX else f"  {ids}")
+        # A kept task is visible if it waits in Celery's list anyway, from which a Celery worker would take it.
         if visible := sum(call.is_visible for call in calls):
             lines.append(f"  Celery's workers can see {visible:,} already; use `queues move` before they start.")
     return "\n".join(lines)

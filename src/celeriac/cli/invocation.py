@@ -48,7 +48,10 @@ def load_app(invocation: Invocation) -> Celeriac:
 
 
 def is_app_imported(invocation: Invocation) -> bool:
-    """Return whether the calling program has imported the app, or parsing has, for the options that the app adds."""
+    """Return whether the app has been imported already.
+
+    The calling program may have imported it. The parser also does so if it meets an option that the app may have added.
+    """
     return invocation.app is not None or invocation.app_path.partition(":")[0] in sys.modules
 
 
@@ -108,11 +111,14 @@ def _default_app(invocation: Invocation) -> Celeriac:
     from celeriac._state import get_current_app
 
     app: Celeriac = get_current_app()
-    app._celeriac.is_fallback = False  # the notice below replaces the warning of a sender
+    # `is_fallback` marks an app that Celeriac has created because the program has none, and sending a task with such an
+    # app gives a warning. The notice below takes the place of that warning.
+    app._celeriac.is_fallback = False
     app.conf.pin_directory()
     _read_settings(app)
 
-    # A program may have made its own app current before it runs the command line.
+    # The rest applies only to the default app with its default broker, the file celeriac.db. The current app may be
+    # another one, because a program may have made its own app current before it runs the command line.
     if app.main != "default" or app.conf["broker_url"] != app.conf.defaults["broker_url"]:
         return app
     if not app.conf["broker_in_file"]:
@@ -131,7 +137,10 @@ def _default_app(invocation: Invocation) -> Celeriac:
 
 
 def _needs_store() -> bool:
-    """Return whether the command that is running would only create an empty store, and answer about that."""
+    """Return whether the running command makes sense only with a store that exists already.
+
+    Without one, a command such as ``queues`` would create an empty database and report on that.
+    """
     ctx = click.get_current_context(silent=True)
     command = None if ctx is None else ctx.find_root().invoked_subcommand
     built_in = {found.name.replace("_", "-") for found in pkgutil.iter_modules(commands.__path__)}

@@ -1,8 +1,11 @@
 """Pid files, which hold the id of a running program and keep it from being started twice.
 
-A program locks its file for as long as it runs. Celery does not, and a restart drops the lock for a moment. A file
-without a lock is therefore stale only if its process has ended, or is too young to have written it. The age alone would not
-do, because it is wrong after the clock was set.
+A file is *stale* if the program that wrote it no longer runs. A Celeriac program locks its file for as long as it runs,
+so a locked file is never stale. A missing lock proves nothing, because Celery does not lock its files, and a restart
+drops the lock for a moment. A file without a lock is therefore stale only if no process has its id, or if that process
+started after the file was written, and so has merely reused the id.
+
+The comparison of those two times cannot replace the lock, because it is wrong after the system clock has been set.
 """
 
 from __future__ import annotations
@@ -76,7 +79,7 @@ def create_pidfile(name: str) -> None:
         CommandError: Another process holds the file, or it cannot be written.
     """
     path = Path(name).absolute()
-    own_pid = public_pid()
+    own_pid = public_pid()  # the id of the process that the user started, which may be the parent of this one
     try:
         with ExitStack() as stack:
             fd = open_or_create(path, 0o644, follow_symlinks=False)

@@ -1,4 +1,9 @@
-"""The top-level ``celeriac`` command: global options and lazily imported subcommands."""
+"""The top-level ``celeriac`` command: global options and lazily imported subcommands.
+
+`run` is the entry point. It has click parse the arguments, which calls `program` with the global options and then the
+chosen command, and it turns errors into exit codes. Another Python program may also embed this command line: it can
+pass its app to `run`, call `program` as a click group or add it to a group of its own, and change its commands.
+"""
 
 from __future__ import annotations
 
@@ -77,7 +82,10 @@ class _LazyGroup(GlobalOptionHint, click.Group):
     def main(  # type: ignore[override] # click's overloads
         self, args: Sequence[str] | None = None, prog_name: str | None = None, standalone_mode: bool = True, **_: Any
     ) -> int:
-        """Run the command line for a program that calls this group itself. Click alone would not start a worker."""
+        """Run the command line through `run`, for another program that calls this group directly.
+
+        A command such as ``worker`` only returns its work as a `DeferredRun`, which click's own `main` would not call.
+        """
         code = run(args, prog_name=prog_name or Path(sys.argv[0]).name)
         if standalone_mode:
             sys.exit(code)
@@ -207,7 +215,8 @@ def program(ctx: click.Context, /, options: _GlobalOptions) -> None:
 
     Use -A to select the app: a Python module that contains `app = Celeriac("name")`.
     """
-    # This comes first, because a restart needs the directory and the environment from before these changes.
+    # A worker that restarts itself runs the same command line again. For that it needs the original directory and
+    # environment, so they are recorded before the options below change them.
     if ctx.obj is None or options.workdir:
         remember_launch()
     if options.workdir:
@@ -222,6 +231,7 @@ def program(ctx: click.Context, /, options: _GlobalOptions) -> None:
     # So far, `ctx.obj` is the app that a program has passed to `run`, or None. Commands find an `Invocation` there.
     handed_in = ctx.obj
     if handed_in is not None and options.workdir:
+        # The app was created before the change of directory. Its relative paths are now resolved against the new one.
         handed_in.conf.pin_directory()
     ctx.obj = Invocation(
         app_path=options.app or "",
@@ -235,7 +245,7 @@ def program(ctx: click.Context, /, options: _GlobalOptions) -> None:
     )
 
     if ctx.invoked_subcommand not in _WARN_NO_EFFECT:
-        # Reset when `_notices` exits.
+        # `run` calls this within `_notices`, which restores the warning filters afterwards.
         warnings.simplefilter("ignore", NoEffectWarning)
 
     if ctx.invoked_subcommand is None:
@@ -245,7 +255,10 @@ def program(ctx: click.Context, /, options: _GlobalOptions) -> None:
 
 
 def _expects_loaded_app(name: str) -> bool:
-    """Return whether a command reads the app from ``ctx.obj``, instead of loading it."""
+    """Return whether a command reads the app from ``ctx.obj``, instead of loading it.
+
+    The commands of other packages do so, as they do with Celery, unless they are a `StandaloneCommand`.
+    """
     return not _commands.is_built_in(name) and not isinstance(_commands[name], StandaloneCommand)
 
 
@@ -285,6 +298,7 @@ def _export(options: _GlobalOptions) -> None:
 
 
 def _source(ctx: click.Context) -> str:
+    """Return the name of the option or environment variable that has selected the app, for messages."""
     if ctx.get_parameter_source("app") is click.core.ParameterSource.ENVIRONMENT:
         return "CELERY_APP" if os.environ.get("CELERY_APP") else "APP"
     return "-A"

@@ -1,4 +1,9 @@
-"""Remote control subcommands, generated from their declarations in `celeriac._core.control.commands`."""
+"""Remote control subcommands, generated from their declarations in `celeriac._core.control.commands`.
+
+A remote command is broadcast to the running workers, and the node of each worker replies. Its *kind* is ``inspect`` or
+``control``, and `remote_group` builds the click group of that name. A *custom* command is one that the app's modules
+define. The first half of this module has the options and the output that all commands with a broadcast share.
+"""
 
 from __future__ import annotations
 
@@ -133,7 +138,7 @@ def _given_to_group(ctx: click.Context) -> GivenRemoteOptions:
 
 def check_reachable(app: Celeriac, remote: RemoteOptions) -> None:
     """Raise `CommandError` if the broker is in-process only or its database does not exist."""
-    check_shared(app)
+    check_shared(app)  # raises if other processes cannot reach the broker
     file = app._celeriac.operations.servers.missing_database()
     if file is not None:  # opening the broker would create an empty database
         raise no_replies_error(remote, f"there is no database {file} yet")
@@ -300,7 +305,11 @@ def _build_subcommand(command: Command, run: RemoteRunner) -> click.Command:
 
 
 def _custom_commands(ctx: click.Context, must_import: bool = False) -> Mapping[str, CustomCommand]:
-    """Import the app and its task modules, and return the remote commands that they define."""
+    """Import the app and its task modules, and return the remote commands that they define.
+
+    The import registers those commands in `CUSTOM_COMMANDS`. If the app cannot be loaded, the error is raised only with
+    `must_import`, so that the built-in commands can still be listed. A task module that fails gives one notice.
+    """
     invocation = ctx.obj
     if isinstance(invocation, Invocation) and (invocation.app_path or invocation.app is not None):
         try:
@@ -317,6 +326,11 @@ def _custom_commands(ctx: click.Context, must_import: bool = False) -> Mapping[s
 
 
 def _build_custom_subcommand(custom: CustomCommand, run: RemoteRunner) -> click.Command:
+    """Build the click command for a remote command that the app defines.
+
+    `custom.args` has the name of each argument, with the function that converts its text. `custom.variadic` is the name
+    of the argument that takes all remaining words, if there is one.
+    """
     positional = [(name, kind) for name, kind in custom.args if name != custom.variadic]
     usage = [
         *(f"[{name.upper()}]" for name, _ in positional),

@@ -1,4 +1,9 @@
-"""The entry point of a worker's node or child that is not forked. `celeriac.worker.spawning` starts it."""
+"""The entry point of a worker's node or child that is not forked. `celeriac.worker.spawning` starts it.
+
+Such a process is a new interpreter, and inherits no objects from the worker's main process. Its first message therefore
+brings a `Launch`, which has the worker's configuration and the pickled settings, together with some file descriptors.
+The process imports the app again, applies those settings, and then runs as the node or as a child.
+"""
 
 from __future__ import annotations
 
@@ -49,8 +54,11 @@ class _ChildFiles(NamedTuple):
 
     data: int
     control: int
+    """`data` and `control` are the child's two sockets to the node."""
     slot_table: int
+    """The shared memory in which the child records its running tasks."""
     lifeline: int | None = None
+    """The reading end of a pipe that closes when the supervisor dies. None on Windows."""
 
 
 def main() -> NoReturn:
@@ -70,6 +78,7 @@ def _run() -> int:
     wait_readable([channel.fileno()], _LAUNCH_WAIT_S)
     received = channel.receive()
     assert received is not None
+    # The last descriptor is the shared memory in which the worker's processes list the servers of a cluster.
     message, (*descriptors, known_servers_fd) = received
     map_known_servers(known_servers_fd)
     os.close(known_servers_fd)
@@ -78,7 +87,9 @@ def _run() -> int:
     # `files` is None if this process is the node, and is set if it is a child.
     files = None if launch.child is None else _ChildFiles(*descriptors)
     if files is not None and files.lifeline is not None:
-        kill_group_with_writer(files.lifeline)  # before the import, which may be slow and may start programs
+        # Have this process, and all that it starts, killed if the supervisor dies. That is arranged before the import,
+        # which may be slow and may start programs.
+        kill_group_with_writer(files.lifeline)
         os.close(files.lifeline)
 
     try:
@@ -86,8 +97,8 @@ def _run() -> int:
             app = _import_app(launch)
         if files is None:
             worker = _make_worker(app, launch, *descriptors)
-            # The patch of gevent or eventlet is never restored in this process. A thread that ended under the patch
-            # would have another identifier than it began with.
+            # The node runs without the patch of gevent or eventlet. The patch is not applied again when `node_main`
+            # returns, because a thread that ended under the patch would have another identifier than it began with.
             suspend_patch(launch.config.green_pool)
             return node_main(worker, app._celeriac.load_tasks(), channel.detach(), launch.parent_pid)
     except (CommandError, CeleriacError) as exc:
@@ -102,7 +113,8 @@ def _run_child(app: Celeriac, launch: Launch, files: _ChildFiles) -> None:
     assert launch.child is not None
     position, table = launch.child
 
-    # This process has read the encryption keys itself, and they may be newer than the worker's.
+    # This process has read the encryption keys itself, and they may be newer than those of the main process. The list
+    # of accepted content names the set of keys that may decrypt, so the name of this process's set is added.
     results = launch.config.results
     results = replace(results, accept=(*results.accept, *key_ring_names(app.conf)))
 
@@ -133,6 +145,7 @@ def _import_app(launch: Launch) -> Celeriac:
     if launch.config.workdir:
         os.chdir(launch.config.workdir)
 
+    # `prepare` may import the program's main module again. That import must not start another worker.
     AppWorker._is_forbidden = True  # noqa: SLF001 - not for applications
     prepare(launch.program)
     _rename_main_definitions()
@@ -141,6 +154,7 @@ def _import_app(launch: Launch) -> Celeriac:
 
     unread = _adopt_settings(app, launch.settings)
     load_tasks(app)
+    # A setting that could not be passed on is no problem if the imports in this process have set it too.
     if unread := unread.difference(app.conf.without_defaults()):
         text = f"the settings {sorted(unread)} cannot be pickled for the worker's processes; set them at import"
         warnings.warn(text, CeleriacWarning, stacklevel=1)
@@ -176,7 +190,11 @@ def _adopt_settings(app: Celeriac, settings: Mapping[str, bytes | None]) -> set[
 
 
 def _rename_main_definitions() -> None:
-    """Give the program's classes and functions the module that clients know, for exceptions and pickled results."""
+    """Set the module of the main program's classes and functions back to ``__main__``.
+
+    `multiprocessing` imports the main module under the name ``__mp_main__``. Stored exceptions and pickled results name
+    the module of their class, and clients know that module only as ``__main__``.
+    """
     for value in vars(sys.modules["__main__"]).values():
         # isinstance would evaluate lazy proxies.
         if issubclass(type(value), (type, FunctionType)) and getattr(value, "__module__", "") == "__mp_main__":
@@ -184,7 +202,11 @@ def _rename_main_definitions() -> None:
 
 
 def _make_worker(app: Celeriac, launch: Launch, modules_fd: int = -1) -> AppWorker:
-    """Return the node's counterpart of the supervisor's worker. Only this one has the bootsteps."""
+    """Rebuild the supervisor's `AppWorker` object in the node, and create the app's bootsteps for it.
+
+    The supervisor's object has no bootsteps in this case. `modules_fd` is the file in which the node lists the modules
+    that the main process is to import after a restart, or -1 if there is none.
+    """
     options: dict[str, Any] = {}
     for name, encoded in launch.options.items():
         if encoded is not None:

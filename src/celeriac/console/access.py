@@ -1,4 +1,8 @@
-"""The roles of the console's users. `web/security.py` finds out who the user is, and this module what they may do."""
+"""The roles of the console's users. `web/security.py` finds out who the user is, and this module what they may do.
+
+An *action* is an endpoint that changes something. Its name is its path below ``/api/``, such as ``queues/purge``. The
+*pages* are the console's code in the browser. They request ``/api/info`` to learn which actions to offer to the user.
+"""
 
 from __future__ import annotations
 
@@ -46,6 +50,7 @@ class Grant:
     """The user's name for the log."""
     address: str | None
     is_verified: bool = False
+    """Whether a proxy or the enclosing application has confirmed `name`. Otherwise the client may have chosen it."""
     actions: Sequence[str] = ()
     """The actions that the pages offer. It is filled in only for ``/api/info``."""
     post_headers: Mapping[str, str] = field(default_factory=dict)
@@ -92,7 +97,7 @@ def check_request(
         actions: The actions that the console offers to anyone.
 
     Returns:
-        `grant`, for ``/api/info`` with the user's actions.
+        `grant` unchanged. For ``/api/info``, a copy of it with the actions that this user may carry out.
 
     Raises:
         RequestError: The request is refused, or `authorize` has failed.

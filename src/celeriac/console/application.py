@@ -1,4 +1,9 @@
-"""The console as an ASGI application: static pages, and the JSON endpoints that they call."""
+"""The console as an ASGI application: static pages, and the JSON endpoints that they call.
+
+The endpoints are declared in the modules of `celeriac.console.endpoints`. A *query* is a GET endpoint, which only
+reads. An *action* is a POST endpoint, which changes something and is logged. In the background, the console also takes
+*samples* of the number of tasks in each queue for its charts, and sends warnings to their destinations.
+"""
 
 from __future__ import annotations
 
@@ -47,6 +52,7 @@ if TYPE_CHECKING:
     from celeriac.console.metrics import ClusterMetrics
 
 _LAST_SAMPLE_S = 10.0
+"""The longest wait at shutdown for a sample that is being taken."""
 _STATIC = Path(__file__).with_name("static")
 BODY_BYTES_MAX = 1024 * 1024
 _PAGE_HEADERS = {
@@ -120,7 +126,8 @@ def console_app(app: Celeriac, *, access: Access | None = None, authorize: Autho
             yield
         finally:
             announcing.stop()
-            # A cancellation does not stop the thread of a sample, which would open the connections again.
+            # Let a running sample end before the connections are closed. Cancelling `sampling` would not stop the
+            # sample's thread, which would then open the connections again.
             stopping.set()
             await asyncio.wait([sampling], timeout=_LAST_SAMPLE_S)
             sampling.cancel()
@@ -171,7 +178,7 @@ class _Announcing:
                 self._is_started = True
 
     def stop(self) -> None:
-        """Leave the work to other processes."""
+        """Stop sending warnings from this process, and leave that to any other process that monitors them."""
         with self._lock:
             self._running.close()
             self._is_started = False

@@ -1,4 +1,8 @@
-"""What the endpoints are given: the app, its operations, and short-lived caches of what every page asks for."""
+"""What the endpoints are given: the app, its operations, and short-lived caches of what every page asks for.
+
+The *depth* of a queue is the number of its tasks in each state. A *sample* is one reading of the depths, which is
+recorded for the console's charts.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,7 @@ _DISCOVER_S = 30.0
 """The interval at which to look for new queues while no task is ready and no page is open."""
 CACHE_S = 1.0
 _STATS_CACHE_S = 5.0
-"""Workers write their statistics no more often."""
+"""How long the statistics of tasks are cached. Workers write them only at this interval."""
 
 
 class _Cached(Generic[T]):
@@ -63,6 +67,7 @@ class Cluster:
         self.app = app
         self.depths = _Cached(lambda: self.operations.queues.list(configured=True))
         self.periodic_depths = _Cached(lambda: self.operations.queues.list(configured=True, periodic=True))
+        """The depths for samples and metrics. Unlike in `depths`, a long queue's count may be two minutes old."""
         self.workers = _Cached(lambda: self.operations.workers.list())  # noqa: PLW0108 - looked up on each call
         self.running = _Cached(lambda: self.operations.workers.running(progress=True))
         self.warnings = _Cached(lambda: self.operations.health.warnings())  # noqa: PLW0108
@@ -81,11 +86,11 @@ class Cluster:
         self._discover_at = 0.0
         """The monotonic time at which an idle cluster is next searched for new queues."""
         self._empty_queues: list[str] = []
-        """All queues, if none had a ready or blocked task at the last sample."""
+        """The names of all queues if none had a ready or blocked task at the last sample. Otherwise an empty list."""
 
     @property
     def operations(self) -> Operations:
-        """The app's operations. They unpickle nothing."""
+        """The app's operations. They never unpickle stored data, even if the app accepts pickle."""
         return self.app._celeriac.operations.without_pickle
 
     def _list_stats(self, period: Period, sort: SortOrder) -> Sequence[RunStats]:

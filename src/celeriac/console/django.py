@@ -1,4 +1,8 @@
-"""The console in a Django site, for staff users: ``path("console/", include("celeriac.console.django"))``."""
+"""The console in a Django site, for staff users: ``path("console/", include("celeriac.console.django"))``.
+
+The console itself is an ASGI application. One Django view checks the user of each request, and records the outcome as a
+`Grant`, which says who the user is. It then passes the request and the grant to that application.
+"""
 
 from __future__ import annotations
 
@@ -53,10 +57,11 @@ def console_urls(
     def respond(request: Any, path: str = "") -> Any:
         return console.respond(request, f"/{path}")
 
-    # Probes and Prometheus have no login; `respond` checks everyone else.
+    # Health probes and Prometheus cannot log in, so Django must not demand a login. `respond` checks everyone else.
     view = login_not_required(csrf_protect(respond))
 
-    # The console has its own connections, which would wait for the locks of a transaction around the view.
+    # With ATOMIC_REQUESTS, Django would run the view in a transaction. The console uses connections of its own, which
+    # would wait for the locks of that transaction.
     for alias in connections:
         transaction.non_atomic_requests(alias)(view)
     return [re_path(r"^$", view, name="celeriac-console"), re_path(r"^(?P<path>.+)$", view)]
@@ -115,7 +120,9 @@ class _MountedConsole:
             raise RequestError("user", "nobody is logged in; reload the page, or send the metrics token", 401)
 
         post_headers = {}
-        if path == "/api/info":  # the pages cannot read the cookie with CSRF_USE_SESSIONS or CSRF_COOKIE_HTTPONLY
+        # The console's scripts get the CSRF token in the answer of /api/info. They could not read it from the cookie if
+        # CSRF_USE_SESSIONS or CSRF_COOKIE_HTTPONLY is set.
+        if path == "/api/info":
             post_headers[HttpHeaders.parse_header_name(settings.CSRF_HEADER_NAME)] = get_token(request)
         grant = Grant(str(user.get_username()), address, is_verified=True, post_headers=post_headers)
         return check_request(self._role, user, grant, method=request.method, path=path, actions=self._actions)
@@ -126,12 +133,17 @@ class _MountedConsole:
         return "write" if self._authorize is None else self._authorize(user, action)
 
     def _load(self) -> AsgiApp:
-        """Return the application. It is made late, because it imports the tasks, whose checks import the URLs."""
+        """Return the console's ASGI application, which is created at the first request.
+
+        It cannot be created while Django imports the URL patterns. Creating it imports the tasks, and that runs
+        Django's system checks, which import the URL patterns themselves.
+        """
         with self._lock:
             if self._asgi_app is None:
                 app = self._app or get_current_app()
                 console = console_app(app, access=Access(authenticated_elsewhere=True))
-                console.router.redirect_slashes = False  # it knows neither the host nor the mount point
+                # The application knows neither the real host nor the mount point, so its redirects would be wrong.
+                console.router.redirect_slashes = False
                 self._asgi_app = console
             return self._asgi_app
 

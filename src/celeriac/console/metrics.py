@@ -1,4 +1,8 @@
-"""The console's ``/metrics``: all queues, workers, schedules and warnings, whether or not a worker is running."""
+"""The console's ``/metrics``: all queues, workers, schedules and warnings, whether or not a worker is running.
+
+Each of these four subjects is a *part* of the metrics. The parts are read on background threads, so that a store which
+does not answer cannot hold up the response. The gauge ``celeriac_scrape_ok`` says which parts could be read.
+"""
 
 from __future__ import annotations
 
@@ -80,7 +84,9 @@ class ClusterMetrics:
                 self._latest[name] = None
                 if self._throttle.allow(time.monotonic()):
                     log.warning("The metrics of the %s could not be read: %s", name, exc)
-                if name == "queues":  # each other part would wait for the broker again
+                if name == "queues":
+                    # The broker is probably unavailable, and each further part of this group would wait for it again.
+                    # They are all recorded as failed without being tried.
                     self._latest.update(dict.fromkeys(parts))
                     break
 
@@ -104,6 +110,7 @@ class ClusterMetrics:
 
         consumers = Counter(queue for worker in workers for queue in worker.queues or ())
         with suppress(NotImplementedError):  # the broker cannot list its queues
+            # `Counter.update` adds, so this keeps the counts and gives each queue without a worker a series of 0.
             consumers.update({counts.queue: 0 for counts in self._shown_queues()})
         yield gauge("celeriac_queue_workers", "Workers that consume a queue.", ("queue",), consumers)
 
@@ -127,6 +134,7 @@ class ClusterMetrics:
         yield gauge("celeriac_scheduler_up", "1 if a scheduler is running.", (), {(): has_scheduler})
         yield gauge("celeriac_schedules", "Schedules, also those without series.", (), {(): len(entries)})
 
+        # An entry that runs only once (`is_single`) gets series only while it is overdue.
         shown = [each for each in entries if each.overdue_since or not (each.entry and each.entry.is_single)]
         # If there are too many, the overdue ones are kept first, and then those in the code.
         entries = sorted(shown, key=lambda each: (not each.overdue_since, each.source == "store"))[:_SCHEDULES_MAX]

@@ -51,6 +51,7 @@ def parse_setting(key: str, text: str) -> tuple[str, Any]:
     kind = SETTINGS[name].kind if name in SETTINGS else "text"
     if text.lower() == "none" and name in SETTINGS:
         return name, None
+    # The kind names the type of a setting's values. "texts" is a list of strings, and a final "?" allows None.
     if kind == "texts":
         return name, text.replace(",", " ").split()
     if isinstance(kind, str) and kind.rstrip("?") in {"any", "map", "priority", "protocol"}:

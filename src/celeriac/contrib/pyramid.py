@@ -43,7 +43,11 @@ class PyramidIntegration(Integration):
         """The values of ``--ini`` and ``--ini-var``, if this process is a ``celeriac`` command."""
 
     def read_ini(self, ini: str, variables: Mapping[str, str] | None) -> list[str]:
-        """Configure the app from an ini file, and return the names of all its sections."""
+        """Configure the app from an ini file, and return the names of all its sections.
+
+        If the file sets ``use_celeryconfig``, the app is configured from the module ``celeryconfig`` instead. No names
+        are returned then, so that the caller does not set up logging from the file either.
+        """
         try:
             loader = plaster.get_loader(ini)
             names: list[str] = loader.get_sections()
@@ -53,6 +57,7 @@ class PyramidIntegration(Integration):
             raise ImproperlyConfigured(message) from None  # the original error shows the value, which may be a secret
         except (OSError, configparser.Error, plaster.PlasterError) as error:
             raise ImproperlyConfigured(f"{ini} cannot be read: {error}") from error
+        # This key is not a setting, so the prefix "(bool)" tells `parse_text` its type.
         uses_module = parse_text("use_celeryconfig", "(bool)" + sections.get("celery", {}).pop("use_celeryconfig", ""))
         self.app.config_from_object("celeryconfig" if uses_module else read_sections(sections), force=True)
         return [] if uses_module else names
@@ -183,6 +188,8 @@ def _apply_ini_option(ctx: click.Context, _option: click.Parameter, ini: str | N
     _integration.command_ini = (path, variables)
     os.environ.update(CELERIAC_INI=path, CELERIAC_INI_VAR=text)  # for children that are started without a fork
 
+    # A file with a section [loggers] configures logging, unless `worker_hijack_root_logger` is explicitly turned on.
+    # A receiver of `setup_logging` takes the place of Celeriac's own setup.
     if "loggers" in sections and not celery_app.conf.without_defaults().get("worker_hijack_root_logger"):
         setup_logging.connect(
             lambda **_: plaster.get_loader(path).setup_logging(variables), weak=False, dispatch_uid=__name__

@@ -125,6 +125,7 @@ class TrytonIntegration(Integration):
         return None if transaction.database is None else transaction
 
     def _sender_of(self, request: Context) -> tuple[str, int, dict[str, Any]]:
+        """Return the database, user and context to run a task with. Without `HEADER`, the user is 0, which is root."""
         from trytond.protocols.jsonrpc import JSONDecoder
 
         if request.args and isinstance(request.args[0], Context):  # an error callback, with the failed task's request
@@ -209,7 +210,12 @@ def _header_of(transaction: Any) -> str:
 
 
 def _add_header(headers: dict[str, Any], **_: Any) -> None:
-    """Give a message the sender's transaction or, for the next step of a workflow, that of the running task."""
+    """Give a message the header with its sender's database, user and context.
+
+    The first of these is used: the header that the message has already, the one saved for a send after a commit, one
+    made from the current transaction, and the one of the running task. The last case is the next step of a workflow,
+    which is sent after the task's transaction has ended.
+    """
     header = headers.get(HEADER) or _deferred_header.get()
     if header is None and Transaction().database is not None:
         header = _header_of(Transaction())

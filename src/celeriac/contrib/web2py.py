@@ -107,6 +107,7 @@ class _CommitThenSend:
 
 
 def _current_commit() -> _CommitThenSend:
+    """Return the `_CommitThenSend` of the current response. The first call installs it around any existing hook."""
     commit = current.response.custom_commit
     if not isinstance(commit, _CommitThenSend):
         commit = _CommitThenSend(commit)
@@ -115,6 +116,7 @@ def _current_commit() -> _CommitThenSend:
 
 
 def _commit() -> None:
+    """Commit all open databases and send the deferred tasks, as at the end of a request. Raise if a commit fails."""
     commit = _current_commit()
     BaseAdapter.close_all_instances(commit)
     if commit.error is not None:

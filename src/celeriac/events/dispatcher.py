@@ -58,7 +58,8 @@ class Dispatcher:
         enabled: If False, `send` does nothing until `enable` is called.
         buffer_while_offline: Buffer events while the broker is unavailable and send them later. If False, raise
             instead.
-        groups: Send only events of these groups, such as ``worker``. Empty means all.
+        groups: Send only events of these groups. Empty means all. The group of an event is the part of its type before
+            the first hyphen, such as ``worker`` in ``worker-online``.
         buffer_group: The groups whose events are batched until `buffer_limit` is reached or `flush` is called.
         buffer_limit: The size of a batch.
     """
@@ -91,7 +92,9 @@ class Dispatcher:
 
         self._origin = origin_of(self.hostname)
         self._gathered: list[Event] = []
+        """The current batch: events of the groups in `buffer_group`, which are sent together."""
         self._offline: deque[Event] = deque(maxlen=OFFLINE_MAX)
+        """The events that could not be sent because the broker was unavailable."""
         self._lock = threading.Lock()
 
     @property

@@ -159,7 +159,7 @@ def _checked(item: Any) -> Event | None:
 
 
 def _fits(name: str, value: Any) -> bool:
-    """Return whether a field has a usable type. Other fields are dropped."""
+    """Return False for a field in `_NUMBERS` or `_TEXTS` whose value has the wrong type. Such a field is dropped."""
     if name in _NUMBERS:
         return value is None or _is_number(value)
     return name not in _TEXTS or value is None or isinstance(value, str)

@@ -127,7 +127,7 @@ class Task:
         state = STATE_OF.get(kind) or kind.upper()
         known = self.__dict__
         fields = {name: value for name, value in fields.items() if name not in _OWN and not name.startswith("_")}
-        if kind in _FIELDS:
+        if kind in _FIELDS:  # an attribute such as `started` holds the time of the event with that name
             known[kind] = timestamp
 
         # A greater `precedence` is an earlier state. A retry starts the states over, so nothing is late next to RETRY.

@@ -67,6 +67,7 @@ class Connections:
         self.counter = make_counter(app, self.broker, data_formats, imports_tasks=True)
 
     def _make_informed_broker(self) -> Broker:
+        """Return a new broker that knows which queues may exist, in case it cannot list them itself."""
         broker = self.make_broker()
         if broker.admin is not None:
             broker.admin.expect_queues(self._expected_queues)
@@ -98,6 +99,8 @@ class Connections:
 
     def counts(self, depths: Sequence[Depth]) -> Sequence[QueueCounts]:
         """Return the counts of queues, given those of the broker."""
+        # Some brokers do not show the tasks that workers have claimed. The counter then takes them from the workers'
+        # records in the state store. Without that store, the workers have to be asked.
         is_seen = self.broker().facts.admin_sees_all or self._has_state_store()
         answers = None if is_seen else self._ask_workers()
         return self.counter.count(depths, answers)
@@ -129,6 +132,7 @@ class Connections:
 
         with suppress(ImproperlyConfigured):  # an app need not have a state store
             facts = self.results().facts()
+            # An *addressed* backend sends each result to its caller instead of storing it, so it is no store.
             if facts is not None and not facts.addressed:
                 found.setdefault(
                     facts.store_id, NamedStore("result store", lambda: self.results().backend(), is_needed=False)
@@ -157,7 +161,10 @@ class Connections:
         return {letter.message.id: letter for letter in reversed(found)}
 
     def find_letters(self, ids: Sequence[str], *, scanned_max: int) -> Sequence[DeadLetter]:
-        """Return the letters of these ids, newest first. Of dead letters without an index, `scanned_max` are searched."""
+        """Return the failures, dead letters and parked messages with these ids, newest first.
+
+        If the broker cannot look up its dead letters by id, its newest `scanned_max` are searched.
+        """
         broker = self.broker()
         store = broker.failures
         found = [] if store is None else [*store.find(ids)]
@@ -188,7 +195,11 @@ class Connections:
         return accepted if self._allow_pickle else accepted - RUNS_CODE
 
     def results(self) -> ResultConsumer:
-        """Return the consumer of results. Some stores unpickle while they read, so it may not be the app's own."""
+        """Return the consumer through which results are read.
+
+        Some stores unpickle a result while they read it. If that is not allowed here but the app accepts pickle, a
+        separate consumer is used, whose backend does not accept it.
+        """
         own = self.app._celeriac.result_consumer
         if self._allow_pickle:
             return own

@@ -1,6 +1,9 @@
 """The actions on many tasks that a page has begun and not finished, for example because it was closed.
 
-They are kept under one key of the state store, so that every console process and every user sees them.
+A page of the web console carries out such an action in *steps*, with one request for each. If the page is closed, the
+action stops halfway. The console lists it, so that an operator can repeat the request for the remaining tasks.
+
+The actions are kept under one key of the state store, so that every console process and every user sees them.
 """
 
 from __future__ import annotations
@@ -33,6 +36,7 @@ class UnfinishedAction(Struct, frozen=True):
 
     id: str
     path: str
+    """The path of the console's endpoint that carries it out."""
     body: dict[str, Any]
     """The request that repeats it, without a step."""
     user: str
@@ -46,7 +50,15 @@ _Actions = dict[str, UnfinishedAction]
 
 
 def note_step(app: AppLike, path: str, params: Struct, user: str, answer: Mapping[str, Any]) -> None:
-    """List an action after one of its steps, or stop listing it after the last. Never raises the store's errors."""
+    """List an action after one of its steps, or stop listing it after the last. Never raises the store's errors.
+
+    Args:
+        app: The app whose state store has the list.
+        path: The path of the request.
+        params: Its parameters. Only the field ``step`` differs between the requests of one action.
+        user: Who has made the request.
+        answer: The answer, with the ``count`` of changed tasks and a ``cursor``, which is None after the last step.
+    """
     body = msgspec.to_builtins(params)
     del body["step"]
     action_id = digest_of(path + msgspec.json.encode(body).decode())

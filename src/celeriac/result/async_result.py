@@ -127,9 +127,13 @@ class AsyncResult(ResultBase, Generic[R_co]):
         self._sent = sent
         """Whether the handle was created by sending the task, so that the result is unlikely to exist yet."""
         self._final: ResultMeta | None = None
+        """The cached outcome: a success, or any outcome that was given to `cache_final`."""
         self.parent = parent
         self.member_of: tuple[ref[Any], int] | None = None
-        """The latest `ResultSet` that this result was added to, and its position there."""
+        """A weak reference to the latest `ResultSet` that this result was added to, and its position there.
+
+        The set assigns it. `get` then lets the set read this result and the following ones in one request.
+        """
         self.destination: tuple[str | None, float | None] = (None, None)
         """The queue and the ETA that this process sent the task with, if it did."""
 
@@ -210,6 +214,8 @@ class AsyncResult(ResultBase, Generic[R_co]):
             assert_will_not_block()
 
         follows = follow_parents and propagate
+        # If a group comes before this task, `header` watches its members. It polls them during the wait, and `explain`
+        # raises the exception of a failed member in place of a ChordError or a timeout.
         header = watch_header(self) if self.parent is not None and follows else None
         if header is not None:
             on_interval = header.polling(on_interval)
@@ -364,12 +370,13 @@ class AsyncResult(ResultBase, Generic[R_co]):
         self.check_sent()
         app = self.app
         results = app._celeriac.result_consumer
-        # An eager task is over in any state.
+        # The reader uses the state to tell whether the task is over. A task with a known outcome is over, even if
+        # it ran eagerly and ended in a state that is not final, so SUCCESS stands for any such outcome.
         read_state = partial(results.read_state, self.id) if self.known() is None else lambda: states.SUCCESS
         return app._celeriac.result_features.open_stream(app, self.id, self._eager_pages(), read_state, after)
 
     def _eager_pages(self) -> list[bytes] | None:
-        """Return the stream if it is in memory."""
+        """Return the encoded stream if it is in memory, or None if it is in the store. `EagerResult` overrides this."""
         return None
 
     def then(
@@ -613,10 +620,11 @@ class AsyncResult(ResultBase, Generic[R_co]):
             return await self.app._celeriac.producer.run_sync(lambda: self.notify(name, value, key=key))
 
     def _durable_target(self) -> AsyncResult[Any]:
-        """Return this result, or that of the only task before it in its workflow that may be durable.
+        """Return the result of the task that `notify` sends its event to.
 
-        Tasks that are known to be durable come first. Only if there is none do those count that this process does not
-        know.
+        That is this task if it is known to be durable. Otherwise the candidates are the durable tasks among the earlier
+        steps. If there are none, they are the tasks that this process does not know, which may include this one.
+        Raises ValueError unless there is exactly one candidate.
         """
         if self._durability() is _Durability.DURABLE:
             return self

@@ -1,4 +1,12 @@
-"""Waiting for results on an event loop. This module is imported on first use, because it imports asyncio."""
+"""Waiting for results on an event loop. This module is imported on first use, because it imports asyncio.
+
+The process has one *listener* thread, which delivers the *records* of tasks, their encoded states and results, to the
+waiting coroutines. Two similar names mean different things here. ``followed`` has the ids of earlier workflow steps,
+whose failure ends the wait with their exception. ``follows`` asks for every state of a task, not only the final one.
+
+If the caller is itself a task in a worker, it waits inside a `waiting` block. That tells its pool that another task may
+use the slot meanwhile.
+"""
 
 from __future__ import annotations
 

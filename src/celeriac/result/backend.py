@@ -48,7 +48,9 @@ def write_state(
     record = encode_custom_state(app, task_id, state, meta, request, traceback)
     run = _run_of(task_id)
     if run is not None and run.output is not None and state in states.READY_STATES and not run.is_copy:
-        run.output.finish(state)  # nothing that is buffered may follow it
+        # The task is storing its own final state. `output` buffers its emitted values and custom states, none of which
+        # may be written after that state. A process that the task has forked (`is_copy`) leaves the buffer alone.
+        run.output.finish(state)
     write_record(app, record, run)
 
 
@@ -80,8 +82,9 @@ def write_record(app: AppLike, record: Record, run: Run | None) -> None:
     """Write the record of a state, after the STARTED record of `run` if that is the task's own run.
 
     The node writes STARTED while the task is already running, so a direct write could arrive first and be replaced. The
-    record is therefore written directly only once STARTED is seen in the store. Otherwise it takes the same way as
-    STARTED, and so do all later records of the run (`is_followed`).
+    record is therefore written directly only once STARTED is seen in the store. Otherwise it is handed to
+    `run.started.write`, which asks the node to write it after STARTED. `is_followed` notes this, because all later
+    records of the run must then take the same way. `run.started` is None if there is no STARTED to wait for.
     """
     backend = app._celeriac.result_consumer.backend()
     if run is not None and run.started is not None:
@@ -98,13 +101,13 @@ def _is_exception(meta: Any) -> bool:
 
 
 def _is_written(app: AppLike, backend: Backend, started: Record) -> bool:
-    """Wait briefly for STARTED to be stored, and return True if it is. A later write would replace the user's state."""
-    if backend.facts.addressed:  # only the client that waits for the result can read it
+    """Wait briefly for the record `started` to appear in the store, and return whether it has."""
+    if backend.facts.addressed:  # such a backend sends records to the task's sender, so a worker cannot read them
         return False
     end = time.monotonic() + _START_WAIT_S
     while time.monotonic() < end:
         stored_record = backend.read([started.id])[0]
-        # A store with one column per field returns the same fields in other bytes.
+        # A store with one column per field encodes the record anew, so its bytes may differ although it is the same.
         if stored_record is not None and (
             stored_record.payload == started.payload or _same_result(app, stored_record, started)
         ):
@@ -406,7 +409,11 @@ def store_class(app: AppLike) -> type[ResultStore]:
 
 
 def is_task_backend(value: object) -> bool:
-    """Return whether a value of `Task.backend`, which may be a property, decides where the task's results are stored."""
+    """Return whether a task class's attribute `backend` with this value decides where the task's results are stored.
+
+    It does so only in a program that is written for Celery, and only if it is a `ResultStore` or a descriptor, such as
+    a property.
+    """
     return follows_celery() and (isinstance(value, ResultStore) or hasattr(type(value), "__get__"))
 
 

@@ -1,4 +1,8 @@
-"""The base class of single results and result sets."""
+"""The base class of single results and result sets.
+
+The *parents* of a result are the results of the earlier steps of its workflow. Its *leaves* are the results of the
+single tasks that it consists of: the result itself for one task, and the members for a group.
+"""
 
 from __future__ import annotations
 
@@ -102,7 +106,8 @@ class ResultBase(ResultHandle):
         else:
             revoking = asyncio.ensure_future(transactions.run_sync(revoke))
 
-        # Unlike `shield`, this leaves an error to be logged by asyncio if the caller has gone.
+        # If the caller is cancelled, `asyncio.wait` lets the revocation go on. `asyncio.shield` would too, but only
+        # with `wait` does asyncio log an error that the revocation raises afterwards.
         await asyncio.wait([revoking])
         revoking.result()
 

@@ -36,6 +36,7 @@ class HeaderWatch:
         self._app = result.app
         parents = reversed([*result.parents()])
         self._leaves: list[Any] = [leaf for parent in parents for leaf in parent.leaves()]
+        """The results of the single tasks in all earlier steps, in workflow order."""
         self._succeeded: set[str] = set()
         self._poll_s = max(_POLL_S_MIN, len(self._leaves) / _READS_PER_S_MAX)
         self._poll_at = time.monotonic() + self._poll_s
@@ -93,6 +94,7 @@ class HeaderWatch:
         await asyncio.to_thread(self.explain, error, timeout_s)
 
     def _check(self) -> None:
+        """Raise the exception of a failed earlier task, if any. A task's own error goes before a ChordError."""
         try:
             failures, _ = self._read(self._poll_s)
         except (BackendUnavailable, TimeoutError):
@@ -136,5 +138,6 @@ def _raise_own(failures: Iterable[ResultMeta]) -> None:
 
 def watch_header(result: ResultBase) -> HeaderWatch | None:
     """Return a watch for the result, or None if no group comes before it."""
+    # The leaves of a group are its members, whereas the result of a single task is its own only leaf.
     is_behind_group = any(parent.leaves() != [parent] for parent in result.parents())
     return HeaderWatch(result) if is_behind_group else None

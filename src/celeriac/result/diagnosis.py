@@ -2,6 +2,14 @@
 
 For a TimeoutError, the broker is queried only when the message is first read, so a loop that catches the error pays
 nothing. That lookup runs in a thread with its own connection, which bounds the wait for it whatever the broker does.
+
+`Explainer` does the search. It looks for the message of the task or of an earlier step, and describes what that message
+waits for. The search for a TimeoutError reads only the front of a few queues. A *thorough* search reads more, and also
+looks messages up by their ids.
+
+A *depth* has the numbers of messages in one queue, by state. A *view* (`PeekedMessage`) is a message that was read
+without claiming it. A message is *parked* if the worker that received it lacks its task, or if the call is *unfit*,
+which means that its arguments do not fit that worker's version of the task.
 """
 
 from __future__ import annotations
@@ -156,9 +164,12 @@ def unconsumed(
 ) -> list[str] | None:
     """Return the queues that no worker consumes, or None if that cannot be known.
 
-    `known` names workers whose queues the caller has considered. If one is silent, that explains a missing answer.
+    The workers are asked for their queues. If an answer is missing, the silent worker may consume any queue, so the
+    result is None. The exception is `known`, the names of the workers whose queues the caller has already considered.
+    If one of those has not answered, it is taken to be the silent worker, and the other answers decide.
     """
-    # No consumer proves nothing: a worker without a free slot may have cancelled its consumer.
+    # A queue for which the broker counts a consumer has a worker. A queue without a consumer may have one too, because
+    # a worker without a free slot may have cancelled its consumer.
     unsure = [queue for queue in queues if broker.admin is None or not broker.admin.count_consumers(queue)]
     if not unsure:
         return []
@@ -343,8 +354,12 @@ class Explainer:
         self._queues_max = _QUEUES_MAX * (_THOROUGH_FACTOR if is_thorough else 1)
 
         self._depths: Sequence[Depth] = ()
+        """The depths of the searched queues, which `_messages` sets. If the task's queue is known, it has only that."""
         self._others: list[tuple[Message, Callable[[], Reason]]] = []
-        """The other messages that the search has seen, each with a function that describes it."""
+        """The other messages that `find_message` has seen, each with a function that describes it.
+
+        `_find_earlier_step` searches these, so it must be called after `find_message`.
+        """
 
     def explain(self, queue: str | None, eta_at: float | None) -> Reason:
         """Return the reason, given the queue and the ETA of the task if they are known.
@@ -384,6 +399,7 @@ class Explainer:
         Otherwise an obstacle of a queue that may hide the message is only a likely reason, and a thorough search says
         so.
         """
+        # Without `admin_sees_all`, as on RabbitMQ, the search has read no queued message, so any queue may have it.
         admin_sees_all = self._broker.facts.admin_sees_all
         unsearched = [depth for depth in self._depths if not admin_sees_all or depth.queue in self._searched_in_part]
         if queue:
@@ -502,11 +518,16 @@ class Explainer:
         return replace(reason, text=f"{subject} {reason.text}", message=message)
 
     def _describe(self, depth: Depth, peeked_message: PeekedMessage) -> Reason:
-        """Describe a message. The text is empty for the timer of a wait that is over, which says nothing of its task."""
+        """Describe what a message waits for, in a text without a subject.
+
+        A suspended durable task has a *timer*, a delayed message that resumes it when the time of its wait is over. The
+        text is empty for the timer of a wait that has already ended, because that timer says nothing about the task.
+        """
         message = peeked_message.message
         if peeked_message.state == "claimed":
             return self._describe_claimed(depth.queue, message)
 
+        # `COPY_BYTES` is the name of a property that only the messages which resume a durable task have.
         is_timer = peeked_message.state == "delayed" and COPY_BYTES in message.properties
         if is_timer:
             wait = self._features.describe_timer(self._app, message)
@@ -559,8 +580,9 @@ class Explainer:
         return None
 
     def _describe_delayed(self, peeked_message: PeekedMessage, word: str, due: str) -> Reason:
-        """Describe a delayed message by the cause of its delay. `word` is "delayed" or "suspended", and `due` the time
-        as text.
+        """Describe a delayed message by the cause of its delay.
+
+        `word` is "delayed" or "suspended", and `due` is the time as text.
 
         The causes are, in this order: a crash of its last run, a wait for an equal call, a limit, and its own ETA,
         retry or debounce time. A message with an `attempt` has been delivered before, so a worker has delayed it.
@@ -568,9 +590,12 @@ class Explainer:
         message = peeked_message.message
         if peeked_message.crashes:
             return Reason("not_due", f"is {word} until {due}, because the process of its last run died")
+        # `STAMP_PROPERTY` marks a call that is compared with equal calls (`unique_for`, debounce). `WAITING_BYTES`
+        # marks one that is only waiting for that comparison, so that its task's limits do not apply to it yet.
         has_limit = bool(self._limit_of(message)) and WAITING_BYTES not in message.properties
         if peeked_message.attempt and STAMP_PROPERTY.encode() in message.properties and not has_limit:
             return Reason("not_due", f"waits to share the run of an equal call; a worker looks at it again at {due}")
+        # A retry in an ordered lane keeps its position there, so its `attempt` may come from a real run.
         is_retry_in_place = message.ordered and bool(_retry_note(message))
         if peeked_message.attempt and not is_retry_in_place:  # a worker has received it, and delayed it without a run
             limit = self._limit_of(message) or "a rate limit or concurrency limit"
@@ -649,6 +674,7 @@ class Explainer:
         """Name the limits that hold up a message, of those that this app declares for its task, or return ""."""
         task = self._app.tasks.get(message.task)
         limits = None if task is None else task._celeriac.policy.limits
+        # A *kept lane* has the messages of durable tasks that go on at once and keep their share of the limits.
         if limits is None or is_kept_lane(message.lane):
             return ""
         from celeriac.result.limit_reasons import describe_holding_limits  # few programs need it

@@ -20,7 +20,7 @@ class EagerOutcomes(dict[str, ResultMeta]):
     def __init__(self) -> None:
         super().__init__()
         self.streams: dict[str, list[bytes]] = {}
-        """The pages of their streams, except for those in the state store."""
+        """By task id, the encoded values that the task has emitted. A task that stores its stream has no entry."""
 
 
 class EagerResult(AsyncResult[R_co]):
@@ -48,7 +48,9 @@ class EagerResult(AsyncResult[R_co]):
     ) -> None:
         super().__init__(new_id() if id is None else id, task_name=name)
         self._meta_known = ResultMeta(task_id=self.id, status=state, result=ret_value, traceback=traceback, name=name)
+        """The outcome of this task."""
         self._metas: Mapping[str, ResultMeta] = {}
+        """The outcomes of all tasks of the same eager run, by id. It is empty if the result was created directly."""
 
     @classmethod
     def of(
@@ -120,6 +122,7 @@ class EagerResult(AsyncResult[R_co]):
         return self._meta_known
 
     def _eager_pages(self) -> list[bytes] | None:
+        """Return the task's encoded stream, or None if it is in the store. It is empty without `EagerOutcomes`."""
         return self._metas.streams.get(self.id) if isinstance(self._metas, EagerOutcomes) else []
 
     def exists(self) -> bool:

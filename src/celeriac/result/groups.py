@@ -44,7 +44,12 @@ class GroupResult(ResultSet[R_co]):
         self.parent = parent
 
     def _ids_to_revoke(self) -> list[str]:
-        """Add the group's own id, which stands for the earlier steps of its members."""
+        """Return the ids of the members and the id of the group.
+
+        A member may be a chain, whose result has only the id of its last step. If a workflow ends in this group, all
+        its messages name the group's id, so revoking that id also reaches the earlier steps. In a program that is
+        written for Celery, the messages do not name it, and the id is left out.
+        """
         ids = super()._ids_to_revoke()
         return ids if self.id is None or follows_celery() else [*ids, self.id]
 

@@ -1,4 +1,8 @@
-"""The `ResultSet` class: a handle to the results of several tasks."""
+"""The `ResultSet` class: a handle to the results of several tasks.
+
+A member of a set may itself be a set. The *leaves* are the results of the single tasks at any depth. A *record* is the
+encoded state and result of a task as the backend stores it, and a ``meta`` (`ResultMeta`) is its decoded form.
+"""
 
 from __future__ import annotations
 
@@ -149,7 +153,10 @@ class ResultSet(ResultBase, Generic[R_co]):
     def read_ahead(self, position: int) -> None:
         """For internal use: cache the successes from `position` on with one request, if members are read in order.
 
-        The batch doubles with the progress since the previous call, so a caller that waits for slow tasks reads little.
+        `AsyncResult.get` calls this with the position of its member, so that a loop such as ``[r.get() for r in
+        results]`` needs few requests. The number of members to read is twice the distance from the position of the
+        previous call. It grows while the members turn out to be finished, and stays small while the caller waits for
+        slow tasks.
         """
         first, end = self._read_span
         # The caller reads in order if `position` lies after the start of the previous span and at most at its end. A
@@ -256,6 +263,8 @@ class ResultSet(ResultBase, Generic[R_co]):
 
         values: dict[str, Any] = {}
         followed = self.unfinished_before() if follow_parents and propagate else ()
+        # If a group comes before this set, `header` watches its members. It polls them during the wait, and `explain`
+        # raises the exception of a failed member in place of a ChordError or a timeout.
         header = watch_header(self) if follow_parents and propagate else None
         if header is not None:
             on_interval = header.polling(on_interval)
@@ -332,7 +341,11 @@ class ResultSet(ResultBase, Generic[R_co]):
         single_wait: bool = False,
         followed: Sequence[str] = (),
     ) -> Generator[tuple[AsyncResult[Any], ResultMeta], None, None]:
-        """Yield each single-task result with its outcome, as the tasks finish."""
+        """Yield each single-task result with its outcome, as the tasks finish.
+
+        `followed` has the ids of earlier steps, whose failure ends the wait with their exception. `single_wait` matters
+        if the caller is a task: it then frees its slot once for the whole wait, instead of once for each batch.
+        """
         cached_outcomes, leaves_by_id = self._split_cached()
         yield from cached_outcomes
         pending = PendingResults(tuple(leaves_by_id), followed, single_wait)

@@ -279,7 +279,8 @@ class crontab(BaseSchedule):  # noqa: N801 - Celery's public name
         if not cron.has_a_date(self.day_of_month, self.month_of_year):
             raise ValueError(f"day_of_month={day_of_month!r} does not exist in month_of_year={month_of_year!r}")
         super().__init__(**kwargs)
-        # A program for Celery may treat warnings as errors. Its workers and ``doctor`` report the mistake.
+        # A program that is written for Celery may treat warnings as errors, so it gets no warning here. Its workers
+        # and ``celeriac doctor`` report the mistake instead.
         if not follows_celery() and (mistake := describe_missing_minute(self)):
             warn_in_application(f"crontab(hour={self._orig_hour!r}) {mistake}")
 
@@ -344,7 +345,8 @@ class crontab(BaseSchedule):  # noqa: N801 - Celery's public name
 def describe_missing_minute(entry_schedule: object) -> str:
     """Return the mistake and its remedy if a crontab leaves out the minute of single hours, or else an empty string.
 
-    With a range of hours, every minute may be meant.
+    ``crontab(hour=2)`` is due in every minute from 2:00 to 2:59, which is rarely intended. If any two of the hours are
+    consecutive, as in ``hour="8-17"``, every minute may be meant, so that is not reported.
     """
     if not isinstance(entry_schedule, crontab) or not entry_schedule._omits_minute:  # noqa: SLF001 - of this module
         return ""

@@ -34,7 +34,7 @@ class InvalidEntry(CeleriacError, ValueError):
 
 
 class PeriodicEntry(Struct, frozen=True):
-    """A validated entry. The guide to periodic tasks describes the fields."""
+    """A validated entry: one periodic task with its schedule. The guide to periodic tasks has the details."""
 
     name: str
     task: str
@@ -45,9 +45,13 @@ class PeriodicEntry(Struct, frozen=True):
     timezone: tzinfo | None = None
     """The entry's own time zone, or None for that of the schedule."""
     missed: Missed = "once"
+    """What is sent for the runs that were due while no scheduler could send: one run, none ("skip") or "all"."""
     deadline_s: float | None = None
+    """A missed run that is overdue by more than this many seconds is not sent."""
     overlap: str = "allow"
+    """With "skip", a run is left out while the previous one is unfinished."""
     jitter_s: float = 0.0
+    """The longest delay that is added to each run, in seconds."""
     enabled: bool = True
 
     @property
@@ -169,7 +173,7 @@ def _schedule(fields: Mapping[str, Any], zone: tzinfo | None, app: AppLike) -> A
         raise TypeError("schedule is missing; use seconds, a timedelta, a crontab or a datetime")
     made = _prefixed("schedule", maybe_schedule, given, bool(fields.get("relative")), app)
     if zone is not None:
-        if made is given:  # entries in other zones may share the object
+        if made is given:  # entries in other zones may share the schedule object, so the zone is set on a copy
             made = object.__new__(type(given))
             vars(made).update(vars(given))
         made.tz = zone

@@ -1,4 +1,8 @@
-"""Simulated process crashes at points that a sandbox test selects."""
+"""Simulated process crashes at points that a sandbox test selects.
+
+No process really dies. Inside a task's body, a crash is the exception `SandboxKill`. At the points outside the body,
+the sandbox's node asks `CrashInjector.should_crash`, and then acts as if the process had died.
+"""
 
 from __future__ import annotations
 
@@ -65,7 +69,9 @@ class _CrashRule(Struct, eq=False):
     after: int = 0
     """The number of runs that pass the point before the first crash."""
     step: str | None = None
+    """For ``before_record`` and ``after_record``, the name of the durable task's step, or None for any step."""
     reached: bool = False
+    """Whether the rule has caused at least one crash."""
     undo: Callable[[], None] | None = None
     """For ``in_body``, restores the function that was patched."""
 

@@ -28,7 +28,11 @@ T = TypeVar("T")
 
 
 class _Block:
-    """An open ``atomic()`` block, at a depth from 1, and the messages and changes that wait for its commit."""
+    """An open ``atomic()`` block, and the messages and changes that wait for its commit.
+
+    A *change* is a revocation or a change of a schedule. `depth` counts all open blocks of the connection, including
+    those of a `TestCase`. Only a block at depth 1 is therefore really committed when it ends.
+    """
 
     def __init__(self, depth: int) -> None:
         self.depth = depth
@@ -62,7 +66,10 @@ class _OpenBlocks(threading.local):
 
 
 class SandboxTransactions:
-    """The `ImplicitTransactions` of a sandbox. Blocks that are older than it, or belong to a `TestCase`, do not count.
+    """The `ImplicitTransactions` of a sandbox: it tells the producer which transaction the caller is in.
+
+    It follows the ``atomic()`` blocks on the broker's database. Blocks that were opened before the sandbox, and those
+    that a `TestCase` opens around a test, are ignored.
 
     Args:
         url: The broker's URL.
@@ -80,7 +87,7 @@ class SandboxTransactions:
         return self._open.stack[-1] if self._open.stack else None
 
     def joined(self) -> AbstractContextManager[None]:
-        """Return a block that changes nothing."""
+        """Return a context manager that does nothing, because a store in memory cannot join a transaction."""
         return nullcontext()
 
     def pending_changes(self, open_part: Callable[[], Transactions | None]) -> PendingChanges | None:
@@ -164,10 +171,13 @@ class SandboxTransactions:
         connection = connections[self._alias]
         block = _Block(len(connection.atomic_blocks))
         self._open.stack.append(block)
-        if block.depth == 1:  # before the caller's own callbacks, which may send tasks or raise
+        # Django calls the `on_commit` callbacks while it leaves the block, before `_end` could commit it. The caller's
+        # callbacks may send tasks or raise, so ours is registered now, which makes it the first.
+        if block.depth == 1:
             connection.on_commit(partial(self._commit, block))
 
     def _end(self, leave: Callable[[], object], has_raised: bool) -> None:
+        """End the innermost block. `leave` is Django's own ``__exit__``. After a rollback, what it holds is dropped."""
         connection = connections[self._alias]
         block = self._open.stack.pop()
         is_doomed = has_raised or connection.needs_rollback or connection.closed_in_transaction

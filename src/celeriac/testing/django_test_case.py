@@ -101,7 +101,11 @@ def _is_in_own_block(connection: Any) -> bool:
 
 
 def _connections_of_caller() -> Sequence[Any]:
-    """Return the connections that the caller's queries use. Those of a coroutine belong to another thread."""
+    """Return the connections that the caller's queries use.
+
+    Each thread has its own connections. Django runs the queries of a coroutine on another thread, so in an async test
+    that thread is asked for its connections.
+    """
     if running_loop() is None:
         return list(connections.all())
     orm_thread = getattr(AsyncToSync.executors, "current", None) or SyncToAsync.single_thread_executor
@@ -152,6 +156,11 @@ def sending_on_commit() -> Iterator[None]:
 
 
 def _send_if_committed() -> None:
+    """Send the tasks that wait for a commit, unless the code under test still has an ``atomic()`` block open.
+
+    Nothing is sent either if the transaction is marked for rollback. The callbacks stay in Django's list, and each
+    `_PendingSend` ignores further calls.
+    """
     connection = transaction.get_connection()
     if _is_in_own_block(connection) or connection.needs_rollback:
         return

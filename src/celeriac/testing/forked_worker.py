@@ -46,7 +46,7 @@ class ForkedWorker:
     """An ordinary worker in a fork of the test's process. It knows the tasks and mocks that exist when it starts."""
 
     _relay: SignalRelay
-    """Set by `start`."""
+    """Passes the task signals of the forked worker to the receivers in the test's process. It is set by `start`."""
 
     def __init__(self, worker: AppWorker) -> None:
         # Some pools run their tasks in the worker's main process. After a crash, that process is replaced by running
@@ -58,6 +58,7 @@ class ForkedWorker:
         self.error: BaseException | None = None
         """Why the worker has ended, if it has failed."""
         self._pid = 0
+        """The id of the forked process, or 0 before `start` and after `stop`."""
 
     def __getattr__(self, name: str) -> Any:
         """Return an attribute of the worker, such as ``hostname``, as it was before the fork."""
@@ -84,6 +85,7 @@ class ForkedWorker:
             raise RuntimeError("the test worker did not start; see its log") from self.error
 
     def _run(self, test_pid: int, writer: socket.socket) -> int:
+        """Run the worker in the forked process, and return its exit code. A byte on `writer` says that it is ready."""
         die_with_parent(test_pid)
         self._relay.install()
         worker_ready.connect(lambda **_: writer.send(b"1"), weak=False)

@@ -1,7 +1,11 @@
 """Coroutine tasks on the event loop of an async test.
 
-While the test awaits the sandbox, a thread runs the node, passes each coroutine to the loop, and waits for it. If the
-coroutine awaits another task, that thread runs the node for it, so that runs nest as they do without a loop.
+The fixtures of an async test, such as connections, work only on the test's event loop, so coroutine tasks have to run
+on that loop too. But the sandbox's node is synchronous code, and would block the loop.
+
+So while the test awaits the sandbox, another thread runs the node. That thread passes each coroutine task to the test's
+loop, and waits for it. If the coroutine awaits the result of another task, the waiting thread runs the node again for
+that task, so that runs nest as they do without a loop.
 """
 
 from __future__ import annotations
@@ -34,7 +38,10 @@ waiting_thread: ContextVar[Callable[[Callable[[], object]], None] | None] = Cont
 
 @contextmanager
 def blocking_the_loop() -> Iterator[None]:
-    """Declare that the caller waits for a thread of the sandbox, which therefore must not wait for the caller's loop."""
+    """Record that the caller's event loop cannot run during the block, because the caller waits for another thread.
+
+    If that thread waited for a coroutine on this loop, neither could continue. `AwaitingLoop` checks for this.
+    """
     loop = running_loop()
     _blocked_loops.append(loop)
     try:
@@ -45,7 +52,7 @@ def blocking_the_loop() -> Iterator[None]:
 
 @contextmanager
 def holding(lock: threading.RLock) -> Iterator[None]:
-    """Hold a lock of the sandbox."""
+    """Hold a lock of the sandbox. While the caller has to wait for the lock, its event loop counts as blocked."""
     if not lock.acquire(blocking=False):
         with blocking_the_loop():
             lock.acquire()  # no timeout: a task body may take any time
@@ -63,11 +70,15 @@ def context_with(loop: AwaitingLoop | None) -> Context:
 
 
 class AwaitingLoop:
-    """The `BorrowedLoop` of a coroutine that awaits the sandbox."""
+    """The event loop of a test that awaits the sandbox, on which the sandbox may run coroutine tasks.
+
+    The code that runs tasks finds this object in the context variable `borrowed_loop`, and calls its `run`.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
         self.is_cancelled = False
+        """Whether the test has stopped waiting. The sandbox then starts no further task."""
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def lend(self, call: Callable[[], R]) -> R:
@@ -116,6 +127,7 @@ class AwaitingLoop:
         return context_with(None).run(run_elsewhere, coroutine) if outcome.cancelled() else outcome.result()
 
     def _start(self, body: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Start `body` as an asyncio task, into which a simulated crash can be raised. This is called on the loop."""
         main: Any = InterruptibleCoroutine(body())  # asyncio accepts it as a coroutine; the type stubs do not
         kill_coroutine.set(partial(self._kill, main))
         task = asyncio.Task(main, loop=self.loop)
@@ -126,7 +138,11 @@ class AwaitingLoop:
             self.loop.call_soon(task.cancel)
 
     def _kill(self, main: InterruptibleCoroutine) -> None:
-        """Interrupt the main coroutine of a run, which may not be awaiting the subtask or thread that calls this."""
+        """Raise `SandboxKill` in the main coroutine of a run, unless that coroutine is the caller.
+
+        The caller raises the exception in its own code too. But if the caller is a subtask or a thread, the main
+        coroutine may not be awaiting it, and would go on.
+        """
         if running_loop() is not self.loop or asyncio.current_task() is not main.task:
             self.loop.call_soon_threadsafe(main.break_in, SandboxKill("killed in the sandbox"))
 

@@ -3,6 +3,13 @@
 Messages go through the production code for taking, deciding (`celeriac._core.engine`), executing
 (`celeriac.worker.child.execute`) and committing. Only processes, sockets and waiting are simulated: a child is a slot on the
 caller's thread, and its death is an exception.
+
+The sandbox calls `SandboxNode.turn` repeatedly. As in a real node, what has happened is passed to the engine as
+*events* (`ev`), and the engine answers with *effects* (`fx`) for the node to carry out. A *job* is a message that the
+engine has given to a child, and `seq` is the job's number.
+
+A job runs inside `turn`. If its task waits for the result of another task, the wait calls `turn` again, and another
+child runs that task further down the same stack. Several children can therefore be running at once.
 """
 
 from __future__ import annotations
@@ -93,7 +100,9 @@ class _Child(Struct, eq=False):
 
     id: int
     slot: JobSlot
+    """The production object that executes a job in a child."""
     jobs: deque[fx.Job] = field(default_factory=deque[fx.Job])
+    """The jobs that it has received and not started, except those that wait for a batch."""
     context: Context = field(default_factory=Context)
     """The context variables that its jobs share, as those of a prefork child do."""
     running: int = 0
@@ -113,11 +122,14 @@ class _Child(Struct, eq=False):
     """The time limits that the running batch has not reached yet."""
 
     def step_limits(self) -> StepLimits | None:
-        """Return the limits of the steps of the running job, if it has had any."""
+        """Return the time limits of the steps of a running durable task, or None if no step has had one."""
         return None if self.slot.run is None else self.slot.run.step_limits
 
     def batch_due_at(self) -> float | None:
-        """Return the time at which the next batch runs or the running one is interrupted, if there is one."""
+        """Return the monotonic time at which the next batch runs or the running one is interrupted, or None.
+
+        A full batch is due at once, and gives 0.0.
+        """
         if self.running or self.batch is None:
             return self.limits[0].at if self.limits else None
         if len(self.members) >= self.batch.size:
@@ -141,7 +153,7 @@ def _frame_of(job: fx.Job) -> JobFrame:
 
 
 def _run_state(result: JobResult) -> str:
-    """Return the state of a run, or SKIPPED for a call that has given way to an equal one."""
+    """Return the state of a run, or SKIPPED for a unique or debounced call that was dropped for an equal call."""
     gave_way = result.summary is not None and result.summary.discard_reason in {"duplicate", "superseded"}
     return SKIPPED if gave_way else result.state
 
@@ -191,9 +203,11 @@ class SandboxNode:
         self._state = new_state(config.policy, LivePolicies(tasks))
         configure_limits(self._state.limits, self._broker.facts, config.results.accept)
         self._permits = PermitStore(self._backend.kv, config.lease_s, self._clock)
+        """Gets the engine its permits, which allow a task with a rate or concurrency limit to start."""
 
         self._children: dict[int, _Child] = {}
         self._events: list[ev.Event] = []
+        """The events that the engine has not seen yet."""
         self._held: dict[Receipt, Message] = {}
         """The messages that are claimed and not yet settled. A crash point at a commit needs their task names."""
         self._demand = 0
@@ -201,7 +215,11 @@ class SandboxNode:
         self._revoked = RevokedTasks(keeps_ids=False)
 
         self.only_timers_since = inf
-        """The monotonic time since which only the timers of waiting durable tasks have been delivered."""
+        """The monotonic time since which every job has been SKIPPED, or infinity if the last job was not.
+
+        That happens when only the timers of waiting durable tasks are delivered. The sandbox reads this to detect a
+        wait that would never end.
+        """
         self.is_dead = False
         """True after the node itself has crashed. The sandbox must then replace it."""
 
@@ -269,7 +287,8 @@ class SandboxNode:
     def next_at(self) -> float | None:
         """Return the monotonic time of the next timer or due message, or None if there is none."""
         at = self._state.wake_at
-        # A message that cannot be claimed stays due, so the clock would creep on by milliseconds.
+        # Messages count only while the node wants some. Otherwise a due message would not be claimed, and would stay
+        # due. The sandbox would then move its clock forward by a millisecond at a time.
         due_at = self._broker.wakeups.next_due_at(self._resources.queues()) if self._wants_messages() else None
         if due_at is not None:
             due_at = self._clock.monotonic() + max(0.0, due_at - self._clock.wall())
@@ -279,6 +298,7 @@ class SandboxNode:
 
     def raise_pending_interrupt(self) -> None:
         """Interrupt the innermost running task if it has exceeded a time limit. Called after the clock advances."""
+        # `running` is the job's sequence number, so the highest one belongs to the most recent job.
         child = max((one for one in self._children.values() if one.running), key=lambda one: one.running, default=None)
         if child is None:
             return
@@ -287,6 +307,7 @@ class SandboxNode:
             raise child.limits.pop(0).error
 
         error = child.pending_interrupt
+        # A step of a durable task that has a time limit of its own may postpone the interrupt.
         if error is not None and not child.slot.postponement_s(error):
             child.pending_interrupt = None
             if isinstance(error, SandboxKill):
@@ -309,7 +330,7 @@ class SandboxNode:
         return [job.message for child in self._children.values() if (job := child.slot.job) is not None]
 
     def close(self) -> None:
-        """Close the children's event loops. One that is still running a task is closed when that has ended."""
+        """Close the children's event loops. After a crash of the node, `_run_jobs` closes that of a running child."""
         for child in self._children.values():
             if not (self.is_dead and child.running):
                 child.slot.close()
@@ -408,8 +429,9 @@ class SandboxNode:
         if any(self._crashes.should_crash("before_body", message) for message in messages):
             return None
 
-        # A member of `durable.call` asks this before it stores its outcome, and it is asked again below. Each question
-        # would count against the crash rule, so the first answer is kept.
+        # A task that `durable.call` has sent stores its outcome itself, before the job ends. It first calls `is_killed`
+        # to learn whether a crash after the body prevents that. The same question is asked again below. Each call of
+        # `should_crash` counts against the crash rule, so the first answer is cached.
         @cache
         def dies_after_body() -> bool:
             return any(self._crashes.should_crash("after_body", message) for message in messages)
@@ -420,6 +442,7 @@ class SandboxNode:
 
         asking = threading.Lock()
         child.slot.env.dies_after_body = is_killed
+        # The job runs in the child's context, so the event loop of an async test has to be passed into that context.
         child.context.run(borrowed_loop.set, borrowed_loop.get())
 
         try:
@@ -507,6 +530,7 @@ class SandboxNode:
             # Other effects are ignored: log notes are not needed, and a sandbox node is never asked to exit.
 
     def _receive(self, child: _Child, jobs: Sequence[fx.Job]) -> None:
+        """Give jobs to a child. As in a worker, a job that waits for its batch already counts as started."""
         now = self._clock.monotonic()
         for job in jobs:
             if child.batch is None or job.final_state is not None:
@@ -516,6 +540,8 @@ class SandboxNode:
                 self._events.append(ev.JobStarted(child.id, job.seq, now))
 
     def _spawn(self, number: int, pool: str, *, is_alone: bool) -> None:
+        """Create a child. With `is_alone`, it serves a single job, so a batch does not wait for further ones."""
+
         def waiting() -> AbstractContextManager[None]:
             return self._waiting(child)
 
@@ -535,6 +561,7 @@ class SandboxNode:
         self._events.append(ev.ChildReady(number, self._state.pools[pool].policy.slots if child.batch else 1))
 
     def _recall(self, effect: fx.RecallJobs) -> None:
+        """Take jobs that have not started back from a child, and return them to the engine."""
         child = self._children.get(effect.child)
         if child is None:  # it has died, which the engine learns next
             return
@@ -562,7 +589,11 @@ class SandboxNode:
             self._events.append(ev.JobFinished(child.id, seq, FAILURE, Ack(), runtime_s=0.0))
 
     def _settle(self, effect: fx.Settle) -> None:
-        """Commit the settlements of an effect, unless the node crashes first. Report confirmed and stale receipts."""
+        """Commit the settlements of an effect, unless the node crashes first.
+
+        A *receipt* identifies one claim of a message. Afterwards the engine is told of the receipts for which it has
+        asked to have the commit confirmed, and of the *stale* ones, whose claim was no longer valid.
+        """
         settlements: list[Settlement] = []
         confirm: list[Receipt] = []
         for item in effect.items:

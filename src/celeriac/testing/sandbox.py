@@ -1,4 +1,12 @@
-"""`Sandbox`: run an app's tasks inside a test, with the production engine, an in-memory store and a virtual clock."""
+"""`Sandbox`: run an app's tasks inside a test, with the production engine, an in-memory store and a virtual clock.
+
+While it is open, a sandbox replaces the app's connections and clock with its own. Its worker is a `SandboxNode`, which
+has no thread and does nothing until `Sandbox._turn` lets it perform one step, such as claiming a message or running a
+task. `drain`, `advance` and every wait for a result are loops around `_turn`.
+
+A running task may wait for a result too, so these loops can nest. They may also be entered from several threads, and
+`Sandbox._call_exclusively` lets only one thread at a time run the node.
+"""
 
 from __future__ import annotations
 
@@ -76,7 +84,11 @@ _ENDLESS_S = 400 * 86400.0
 _OTHERS_S = 0.005
 """Real time that other coroutines get to send a task before the sandbox polls again."""
 _JOINING_BROKERS = ("sql", "django", "memory")
-"""Their apps may pass `transaction`. The settings of a test often replace the real broker with ``memory://``."""
+"""The brokers with which a call in a sandbox may have the option `transaction`.
+
+The first two can store a message in the caller's transaction. ``memory://`` cannot, but the settings of a test often
+put it in place of such a broker.
+"""
 
 _names = itertools.count(1)
 
@@ -88,8 +100,11 @@ _BLOCKED_BROKER_NAMES = {"open", *vars(ports.Broker)} - {name for name in vars(p
 
 
 class _Failure(NamedTuple):
+    """The failure of a task, kept until `propagate` raises it in the test."""
+
     task_id: str
     has_later_steps: bool
+    """Whether the task is followed by further steps of a chain, or by the body of a chord."""
     error: BaseException
     trace: TracebackType | None
     """Kept apart, because the run clears the traceback of the error."""
@@ -148,8 +163,11 @@ class Sandbox:
         )
 
         self._transactions: SandboxTransactions | None = None
+        """Keeps messages back until Django's transaction commits. It is None unless the broker is ``django://``."""
         self._uncommitted: UncommittedSends | None = None
+        """Keeps messages back until a SQLAlchemy transaction commits. It is created for the first such message."""
         self._with_test_connections: Callable[[], AbstractContextManager[None]] = nullcontext
+        """In a Django test, returns a block in which the calling thread uses the test's database connections."""
         self._runner_class = CoroutineRunner
 
         self._crashes = CrashInjector()
@@ -168,6 +186,7 @@ class Sandbox:
         self._node: SandboxNode | None = None
         self._results: SandboxResultConsumer
         self._undo: ExitStack | None = None
+        """Restores the app when it is closed. It is None while the sandbox is not open."""
 
     # ------------------------------------------------------------ context manager
 
@@ -200,7 +219,8 @@ class Sandbox:
             undo.enter_context(use_as_current(app))
             undo.enter_context(brokers_blocked(app))
 
-            # Changing a setting also clears the resolved options that were cached for the previous producer.
+            # The setting `task_always_eager` is changed below and restored at the end, in both cases after the producer
+            # has been swapped. Any change of a setting also clears the options that tasks have cached for the old one.
             undo.callback(self._restore_eager, app.conf.changes.get("task_always_eager"))
             for name, value in {**connections, **others}.items():
                 if name in vars(app._celeriac):
@@ -434,9 +454,9 @@ class Sandbox:
         for position, sent in enumerate(self.sent):
             message = sent.message
             if not is_continuation(message):
-                # A worker delays a unique or debounced call by publishing a copy, which is no further call. Such calls
-                # are keyed by their stamp and headers, so only the first message is kept. Any other message has its
-                # position as a key of its own.
+                # A worker delays a unique or debounced call by publishing a copy, which is no further call. Such a call
+                # has a stamp, which is a message property that its copies keep. These calls are keyed by their
+                # stamp and headers, so only the first message is kept. Any other message has its position as its key.
                 stamp = read_stamp(json.loads(message.properties or b"{}"))
                 calls.setdefault(position if stamp is None else (stamp.token, message.headers), sent)
         return [*calls.values()]
@@ -501,11 +521,16 @@ class Sandbox:
     def run_until(self, poll: Callable[[], Sequence[T]], wait_s: float, mode: WaitMode) -> Sequence[T]:
         """Run tasks and advance the clock until `poll` returns something, for at most `wait_s` virtual seconds.
 
+        The sandbox's result backend calls this wherever a real one would block. `mode` is `TIMEOUT` or `NO_TIMEOUT` for
+        a blocking wait, and `SHARED` for the wait that serves all coroutines and callbacks (see `_run_until`).
+
         Raises:
             RuntimeError: The wait has no timeout and no message is left that could end it.
         """
         found = poll()
-        if found or wait_s <= 0:  # without disturbing a task or a preload on the test's loop
+        # This case needs no node. It avoids `_call_exclusively`, which could disturb a task or a preload that runs on
+        # the test's event loop.
+        if found or wait_s <= 0:
             self._forget_received(found, len(self._failures))
             return found
 
@@ -514,6 +539,7 @@ class Sandbox:
         if mode is WaitMode.SHARED:  # on the thread of the result listener
             run = partial(self._call_for_test, run)
             loop = self._results.awaiting_loop
+            # If the test itself awaits the result, coroutine tasks run on the test's event loop.
             if loop is not None and get_worker_run() is None and running_loop() is None:
                 context = context_with(AwaitingLoop(loop))
 
@@ -600,7 +626,7 @@ class Sandbox:
         return getattr(self._helper, "lock", lock)
 
     def _call_for_test(self, call: Callable[[], R]) -> R:
-        """Return `call()`, on a thread of ours that acts for the test's coroutine."""
+        """Return `call()`, made with the test's database connections. It is for threads other than the test's own."""
         with self._with_test_connections():
             return call()
 
@@ -664,7 +690,11 @@ class Sandbox:
         self.ran.append(SandboxRun(message.task, message.id, state, now, call))
 
     def _unload_preloads_of_other_loop(self) -> None:
-        """Make tasks call their preloads again if they are about to run on another event loop than those did."""
+        """Unload the preloads if tasks are about to run on another event loop than the preloads did.
+
+        A preload is a function that a process calls once before it runs a task. The connections that an async preload
+        opens work only on its event loop. Once it is unloaded, the next task calls it again, on the right loop.
+        """
         loop = preloads.loop
         if loop is None or self._depth:
             return
@@ -728,6 +758,7 @@ class Sandbox:
                 revoke_running(self.app, self._node.running_messages(), set(revoked.ids), terminate=revoked.terminate)
 
     def _worker_node(self) -> SandboxNode:
+        """Return the node. A new one is created on first use and after a crash of the node."""
         if self._undo is None:
             raise RuntimeError("this sandbox is not open: use it as `with Sandbox(app) as sandbox:`")
 
@@ -738,7 +769,8 @@ class Sandbox:
             options = {"hostname": "celery@sandbox", "pool": "prefork", "concurrency": 1, "prefetch_multiplier": 1}
             config = app._celeriac.worker_config(**{**options, **self._worker})
             config = replace(config, results=replace(config.results, is_disabled=False))  # the store is the sandbox's
-            config = replace(config, policy=replace(config.policy, unfit_wait_s=0.0))  # there is no other worker
+            # A call that does not fit its task's parameters usually waits for a worker with other code. There is none.
+            config = replace(config, policy=replace(config.policy, unfit_wait_s=0.0))
             config = with_pools_of(config, (task._celeriac.policy for task in tasks.values()))
             queues = config.queues if "queues" in self._worker else None
 
@@ -800,7 +832,8 @@ def brokers_blocked(app: object) -> Generator[None]:
         yield
 
     finally:
-        is_open = False  # the class may come back if sandboxes end out of order
+        # If sandboxes end out of order, a later one restores the blocking class of this one. It must then not block.
+        is_open = False
         BROKER_HOOKS.remove(block)
         for broker, cls in replaced:
             broker.__class__ = cls

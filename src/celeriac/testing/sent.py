@@ -82,6 +82,7 @@ class SentMessage:
     @property
     def args(self) -> tuple[Any, ...]:
         """Positional arguments."""
+        # The data of a pydantic model has a mark that lists its unset fields. A test should not see that mark.
         return tuple(without_marks(self.fields.args))
 
     @property
@@ -219,12 +220,16 @@ class MessageMatcher:
             return True
         try:
             pairs = self._paired_arguments(self._signature_of(sent.task), sent)
-        except TypeError:  # one of the two does not fit the task
+        except TypeError:  # the expected or the sent arguments do not fit the task's parameters
             pairs = self._paired_arguments(_ANY_ARGUMENTS, sent)
         return all(_is_same(wanted, actual, sent) for wanted, actual in pairs)
 
     def _dumped_arguments(self, sent: SentMessage) -> Any:
-        """Return the expected positional and keyword arguments as the task's annotations would have them sent."""
+        """Return the expected positional and keyword arguments in the form in which a call would send them.
+
+        If the task's annotations name models, such as pydantic's, a message has plain data in place of each model. The
+        expected arguments are converted in the same way, so that the two can be compared.
+        """
         args = self._args or ()
         kwargs = self._kwargs or {}
         task = self._tasks.get(sent.task)
@@ -267,6 +272,7 @@ class MessageMatcher:
         if isinstance(wanted, timedelta):
             wanted = wanted.total_seconds()
         if isinstance(wanted, datetime):
+            # The test has computed this datetime from the real clock, and not from that of the sandbox.
             wanted = aware(wanted).timestamp() - sent.machine_at
             return actual, actual is not None and abs(wanted - actual) < _NEAR_S
         if name == "headers" and isinstance(wanted, Mapping):
@@ -309,6 +315,7 @@ def _is_same(wanted: Any, actual: Any, sent: SentMessage) -> bool:
     if isinstance(wanted, (list, tuple)) and isinstance(actual, (list, tuple)):
         return len(wanted) == len(actual) and all(map(_is_same, wanted, actual, [sent] * len(actual)))
     if isinstance(wanted, Mapping) and isinstance(actual, Mapping):
+        # JSON turns keys into text, so the expected key 1 also matches "1".
         named = {str(key) if str(key) in actual else key: value for key, value in wanted.items()}
         return named.keys() == actual.keys() and all(_is_same(named[key], actual[key], sent) for key in named)
     if wanted is actual or wanted == actual:

@@ -1,4 +1,10 @@
-"""Waiting for results in a sandbox. A wait runs the pending tasks instead of blocking."""
+"""Waiting for results in a sandbox. A wait runs the pending tasks instead of blocking.
+
+A call of ``result.get()`` goes through the app's result consumer to the result backend, and the sandbox replaces both.
+Where a real backend would block, `SandboxBackend` calls the *driver*, which is the sandbox, to run tasks and advance
+the clock. The driver has to know whether the wait has a timeout, but only the consumer is told that. The consumer
+therefore passes it on as a `WaitMode` in a context variable.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +46,7 @@ class WaitMode(Enum):
 
 
 _wait_mode: ContextVar[WaitMode] = ContextVar("celeriac_sandbox_wait_mode", default=WaitMode.SHARED)
+"""The mode of the current wait. Blocking waits set it. The result listener does not, and so has the default."""
 
 
 class SandboxDriver(Protocol):
@@ -115,7 +122,11 @@ class SandboxResultConsumer(ResultConsumer):
 
     @property
     def listener(self) -> ResultListener:
-        """The listener for callers that cannot block. Each running coroutine task has its own."""
+        """The listener for callers that cannot block.
+
+        Each running coroutine task has its own listener. All other callers, such as the test, share one. For them,
+        reading this property also records their event loop as `awaiting_loop`.
+        """
         loop = running_loop()
         if loop is None or get_worker_run() is None:
             self.awaiting_loop = loop or self.awaiting_loop
@@ -124,6 +135,7 @@ class SandboxResultConsumer(ResultConsumer):
 
     @listener.setter
     def listener(self, listener: ResultListener) -> None:
+        # The constructor of the base class assigns the shared listener, so these attributes are initialized here.
         self._listener = listener
         self._loop_listeners: WeakKeyDictionary[object, ResultListener] = WeakKeyDictionary()
 

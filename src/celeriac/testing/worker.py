@@ -89,6 +89,8 @@ def start_worker(
         try:
             if perform_ping_check:
                 _check(app, running.config.queues[0], ping_task_timeout)
+            # The test's own `WorkController` sends this signal itself when it is ready. But if it runs in a fork, that
+            # does not reach the receivers in the test's process.
             if needs_processes or not own_class:
                 test_worker_started.send(app, worker=running, consumer=running)
             yield running
@@ -116,7 +118,7 @@ def _needs_processes(app: Celeriac, pool: str) -> bool:
 
 def _make_embedded(app: Celeriac, own_class: Any, concurrency: int, options: dict[str, Any]) -> EmbeddedWorker:
     """Return a worker that runs on threads of this process. `own_class` is the test's ``WorkController``, or None."""
-    own = own_class and own_class(app=app, **options)  # it sends the signals itself
+    own = own_class and own_class(app=app, **options)  # its constructor sends `worker_init`
     config = own.config if own else app._celeriac.worker_config(**options)
     embedded = EmbeddedWorker(own or WorkController(app, config.hostname), config, concurrency)
     if not own:

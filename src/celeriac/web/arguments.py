@@ -1,4 +1,11 @@
-"""The annotations of an exposed task: as checks of the arguments that clients send, and as JSON Schema."""
+"""The annotations of an exposed task: as checks of the arguments that clients send, and as JSON Schema.
+
+A task is *exposed* if HTTP clients may call it through the gateway. Their arguments arrive as JSON. The gateway checks
+each one against the annotation of its parameter, so that a wrong call is refused before it is sent.
+
+A `Codec` converts between the values of one annotation and plain JSON data: it *loads* plain data as the annotated
+type, and *dumps* a value back. A *model* is a dataclass, an attrs class, a msgspec struct or a pydantic model.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +28,7 @@ from celeriac.app.task import Task
 from celeriac.web.security import RequestError
 
 _THROUGH_JSON = transmit_with(JSON)
+"""A function that encodes a value as JSON and decodes it again, and so returns what a worker would receive."""
 _COMPONENTS = "#/components/schemas/"
 
 
@@ -28,7 +36,7 @@ class _Parameter(NamedTuple):
     declared: Parameter
     annotation: Any = Any
     convert: Converter | None = None
-    """None if the parameter accepts anything."""
+    """Converts plain data to the annotated type, and raises if it does not fit. None if anything is accepted."""
 
     def checked(self, value: Any, serializer: str, name: str = "") -> Any:
         """Check a client's value against the annotation, and return the value to send.
@@ -68,10 +76,11 @@ class TaskParameters:
         function = getattr(task.run, "__func__", task.run)
         self._is_checked = bool(task.app.strict_typing if task.typing is None else task.typing)
         self._serializer = task.serializer or task.app.conf["task_serializer"]
-        if self._serializer == "encrypted":  # it carries the same types
+        if self._serializer == "encrypted":  # it can carry the same types as JSON, so JSON is used for the checks
             self._serializer = "json"
 
         hints = resolved_hints(function) if self._is_checked else {}
+        # A task with ``pydantic=True`` has converters of its own, by parameter name. They take precedence.
         own: Mapping[str, Converter] = {}
         if getattr(task, "pydantic", False):
             own = pydantic_validators(hints, vars(type(task)), {"celery_app": task.app, "celery_task_name": task.name})
@@ -113,7 +122,10 @@ class TaskParameters:
         )
 
     def schemas(self, of_annotation: Mapping[int, dict[str, Any]]) -> dict[str, Any]:
-        """Return the schemas of ``args`` and ``kwargs``, given the first result of `annotation_schemas`."""
+        """Return the JSON schemas of ``args`` and ``kwargs`` in a request for this task.
+
+        `of_annotation` has the schema of each annotation by the annotation's `id`, as `annotation_schemas` returns it.
+        """
 
         def schema(one: _Parameter) -> dict[str, Any]:
             found = of_annotation.get(id(one.annotation), {})
@@ -139,7 +151,11 @@ class TaskParameters:
 
 
 def _converter(annotation: Any) -> Converter | None:
-    """Return what reads a client's value, or None if JSON cannot meet the annotation."""
+    """Return the function that converts a client's value to the annotated type, or None if the value is not checked.
+
+    An annotation with models is checked if it leaves no doubt which model is meant (`is_enforced`). Any other is
+    checked if JSON Schema can describe it, because otherwise no JSON value could satisfy it.
+    """
     codec = Codec(annotation, form_of(annotation, by_schema=True))
     is_checked = codec.is_enforced if codec.names_models else annotation is not Any and _has_schema(annotation)
     return codec.load if is_checked else None
@@ -163,7 +179,9 @@ def _has_schema(annotation: Any) -> bool:
 def annotation_schemas(tasks: Iterable[TaskParameters]) -> tuple[dict[int, dict[str, Any]], dict[str, Any]]:
     """Return the schemas of the tasks' annotations by their `id`, and the components that those refer to.
 
-    Each library gets all of its annotations at once, so that it can tell classes of the same name apart.
+    The *components* are the named schemas that an OpenAPI document shares. pydantic describes the annotations that have
+    pydantic models, and msgspec all others. Each of the two gets all of its annotations at once, so that it can tell
+    classes of the same name apart.
     """
     found = {id(one.annotation): one.annotation for task in tasks for one in task.all if _has_schema(one.annotation)}
     plain = {key: annotation for key, annotation in found.items() if not _uses_pydantic(annotation)}

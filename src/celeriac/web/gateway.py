@@ -1,4 +1,10 @@
-"""The gateway: an ASGI application that sends tasks, reads results and revokes tasks for clients that speak JSON."""
+"""The gateway: an ASGI application that sends tasks, reads results and revokes tasks for clients that speak JSON.
+
+Clients may call only the *exposed* tasks, and may read and revoke only the calls of those. The gateway therefore has to
+tell from an id whether it belongs to an exposed task, although a stored result does not name its task. So the ids that
+it generates are *marked*: they contain a checksum of the task's name. `Exposure` recognizes marked ids, and looks up or
+remembers the task of any other id.
+"""
 
 from __future__ import annotations
 
@@ -160,13 +166,15 @@ class _Gateway:
         body = await read_body(request, CallBody, self._body_bytes_max)
 
         send = partial(_send, task, self._parameters[name], body)
-        # The task's id comes from `send_once`, from the task's own sending code, or from `new_marked_id`. A marked id
-        # contains a checksum of the task's name.
         if key is not None:
+            # The request has an Idempotency-Key. `send_once` sends the task only for the first request with that key,
+            # and chooses the id.
             with server_errors("encryption_digest_key"):
                 keyed = KeyedCall(task, body, self._caller(request), key, self._key_ttl_s)
             result = await send_once(task, keyed, send)
-        elif task._celeriac.policy.compares_calls:  # a given id would leave the comparison of equal calls to workers
+        elif task._celeriac.policy.compares_calls:
+            # The task is unique or debounced, so equal calls share one run. The sender compares the call with earlier
+            # ones only if it is given no id, and otherwise leaves that to a worker. So no marked id is passed.
             result = await send()
         else:
             result = await send(task_id=new_marked_id(name))
@@ -208,7 +216,10 @@ class _Gateway:
         return json_response({"id": task_id}, 202)
 
     async def _require_exposed(self, task_id: str) -> None:
-        """Raise the same RequestError for an unknown id as for that of a task which is not exposed."""
+        """Raise RequestError unless the id belongs to an exposed task.
+
+        An unknown id gets the same error as the id of a task that is not exposed, so a client cannot tell them apart.
+        """
         check_id(task_id)
         with server_errors("broker_url"):
             is_exposed = await run_in_threadpool(self._exposure.contains, task_id)
@@ -239,7 +250,9 @@ async def _send(task: Task[Any, Any], parameters: TaskParameters, body: CallBody
         try:
             return await task.aapply_async(args, kwargs, **options, **own)
         except AccessDenied:
-            raise  # the request is not at fault, and its sender must not see the server's names
+            # The request is not at fault, and the text has names from the broker that a client must not see.
+            # `server_errors` logs it and answers with 503.
+            raise
         except (TypeError, ValueError, OverflowError, EncodeError, BrokerRejected) as exc:
             text = str(exc)
             field = next((name for name in options if text.startswith(name)), None)

@@ -193,11 +193,13 @@ class Access:
 
     def _check_host(self, host: str) -> None:
         name = _host_name(host)
-        # A foreign site can point its own name at this server (DNS rebinding), but not an IP address.
+        # An attacker's site can make its own host name resolve to this server (DNS rebinding), and so get a browser to
+        # send requests here. Unknown names are therefore refused. An IP address cannot be redirected in that way.
         if name != "localhost" and not self._is_allowed_name(name) and _ip_address(name) is None:
             raise RequestError("Host", f"{host[:100]!r} is not allowed; add it with --allow-host or allowed_hosts")
 
     def _check_origin(self, headers: Mapping[str, str]) -> None:
+        """Refuse a request that a browser has made for a page of another site."""
         origin = headers.get("origin")
         if origin is None:
             return
@@ -206,7 +208,8 @@ class Access:
         # Behind a proxy, the Host header may be the internal address while the origin is the public name.
         if authority and authority in {headers.get("host", "").lower(), *self.allowed_hosts}:
             return
-        # Scripts cannot set this header. Browsers send it over HTTPS and to their own machine.
+        # The browser itself may say that the page comes from this server. That can be trusted, because scripts cannot
+        # set this header. Browsers send it only over HTTPS and to their own machine.
         if headers.get("sec-fetch-site") == "same-origin":
             return
 
@@ -321,6 +324,7 @@ def route_path(scope: Scope) -> str:
 
 
 def _enclosing_user(scope: Scope) -> str | None:
+    """Return the name of the user whom the enclosing application, in which this one is mounted, has logged in."""
     user = scope.get("user")
     name = getattr(user, "display_name", None) or getattr(user, "username", None)
     return str(name) if name and getattr(user, "is_authenticated", True) else None
@@ -427,7 +431,9 @@ def serve(
         AccessMiddleware(asgi_app, access),
         log_level="warning",
         server_header=False,
-        proxy_headers=access.user_header is None,  # a proxy is recognized by the address of the connection
+        # With `user_header`, a trusted proxy is recognized by the address of its connection. uvicorn must then not
+        # replace that address with one from X-Forwarded-For.
+        proxy_headers=access.user_header is None,
         ws="none",
         timeout_graceful_shutdown=_SHUTDOWN_TIMEOUT_S,
     )

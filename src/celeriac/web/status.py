@@ -51,7 +51,10 @@ def read_status(app: Celeriac, task_id: str, *, tracebacks: bool = False) -> dic
 
 
 def status_response(app: Celeriac, task_id: str, view: str, *, tracebacks: bool) -> tuple[dict[str, Any], int]:
-    """Return the JSON body and the HTTP status code of the view ``status`` or ``done``, for any framework."""
+    """Return the JSON body and the HTTP status code of a status view, for any framework.
+
+    `view` is ``"status"`` for the whole state, or ``"done"`` for only whether the task has succeeded.
+    """
     try:
         status = read_status(app, task_id, tracebacks=tracebacks)
     except RequestError as error:
@@ -67,13 +70,18 @@ RESPONSE_HEADERS = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosn
 
 def check_id(task_id: str) -> None:
     """Raise RequestError unless `task_id` could be the id of a task."""
+    # `SAVED_GROUP` is the prefix under which the result store keeps the records of groups. No task id begins with it.
     if not 0 < len(task_id) <= _ID_CHARS_MAX or not task_id.isprintable() or task_id.startswith(SAVED_GROUP):
         raise RequestError("task_id", f"expected the id of a task: at most {_ID_CHARS_MAX} printable characters")
 
 
 @contextmanager
 def server_errors(setting: str) -> Generator[None]:
-    """Turn the errors of the broker or result store into RequestError. Their text goes only to the log."""
+    """Turn the errors of the broker or result store into RequestError.
+
+    The text of an outage or of a wrong configuration goes only to the log. `setting` is the name of the setting for the
+    store in use, such as ``result_backend``, which the response gives as the field that is at fault.
+    """
     try:
         yield
     except InvalidArgument as exc:
@@ -94,6 +102,8 @@ def _error_text(error: BaseException, tracebacks: bool) -> str:
     query. Of such a text only the first line is returned, unless `tracebacks` is set.
     """
     text = str(error)
+    # `origin_of` is None unless the error was rebuilt from a stored result as a substitute subclass, which can show the
+    # text that the worker has stored. `BaseException.__str__` gives the text of the exception's arguments alone.
     is_from_arguments = origin_of(error) is None or text == BaseException.__str__(error)
     return text if tracebacks or is_from_arguments else text.partition("\n")[0]
 

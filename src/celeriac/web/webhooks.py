@@ -53,7 +53,9 @@ _TRY_AGAIN = (408, 429)
 """The status codes below 500 after which a request is repeated."""
 
 _in_request = ContextVar("in_webhook_request", default=False)
-for _name in ("httpx", "httpcore.http11"):  # they log the whole URL, and the headers of the response
+# These loggers write the whole URL and the headers of the response, which may contain secrets. They are silenced during
+# the request of a webhook, and only then.
+for _name in ("httpx", "httpcore.http11"):
     logging.getLogger(_name).addFilter(lambda _record: not _in_request.get())
 
 
@@ -117,7 +119,7 @@ class HttpDispatch:
         if self.method not in _METHODS:
             raise ValueError(f"method: expected one of {', '.join(_METHODS)}, not {method!r}")
         for name, value in self.headers.items():
-            # The error of httpx would quote the value.
+            # httpx would refuse such a value too, but its error would quote the value, which may be a secret.
             if not (value.isascii() and value.isprintable() and value == value.strip()):
                 raise ValueError(f"header {name}: use printable ASCII, without line breaks or spaces at either end")
 
@@ -225,7 +227,8 @@ class _Exchange:
                 if self._is_over:
                     stream.close()
                     raise httpx.TimeoutException("connected after the deadline")
-                self._socket = stream.get_extra_info("socket").dup()  # TLS detaches the original
+                # A duplicate is kept, because the start of TLS takes the descriptor away from the original object.
+                self._socket = stream.get_extra_info("socket").dup()
 
 
 @cache

@@ -1,4 +1,11 @@
-"""Loading of new code by a graceful restart of the whole worker: ``--autoreload`` and the command `pool_restart`."""
+"""Loading of new code by a graceful restart of the whole worker: ``--autoreload`` and the command `pool_restart`.
+
+The node notices the changed file or receives the command, and asks the main process to restart. After a warm shutdown,
+that process executes its command line again.
+
+`pool_restart` may name further modules to import. The node appends their names to a file that it shares with the main
+process, which passes the contents of that file to the next run of the program in an environment variable.
+"""
 
 from __future__ import annotations
 
@@ -68,13 +75,14 @@ class Reloader:
         self._loaded_at = loaded_at
         self.main_pid = os.getpid()
         self.modules_fd = modules_fd
-        """A file in which the node lists modules for the main process."""
+        """The descriptor of the file in which the node lists modules for the main process, or -1 if there is none."""
 
     def allow_requests(self) -> None:
         """Enable `restart`, and import the modules that earlier requests named. Call it in the main process."""
         self.modules_fd = anonymous_file("celeriac-modules")
         imported = import_requested_modules()
         os.environ[_MODULES_VARIABLE] = " ".join(imported)  # for spawned processes, which must not repeat the errors
+        # The file starts with these modules, so that they are imported after later restarts too.
         os.write(self.modules_fd, "".join(f"{name}\n" for name in imported).encode())
 
     def restart(self, modules: Sequence[str]) -> None:
@@ -159,6 +167,7 @@ def _loaded_files() -> set[Path]:
 
 
 def _not_installed(names: Iterable[str]) -> set[Path]:
+    """Return the Python files among `names` that are not part of the standard library, Celeriac or a dependency."""
     skipped = (Path(sysconfig.get_path("stdlib")).resolve(), Path(__file__).resolve().parents[1])
     paths = (Path(name).resolve() for name in names if name.endswith(".py") and _NOT_SOURCE.isdisjoint(name.split("/")))
     return {path for path in paths if not any(map(path.is_relative_to, skipped))}

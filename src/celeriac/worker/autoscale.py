@@ -2,6 +2,9 @@
 
 The autoscaler may be the user's code, so it has a thread of its own in the node. It reads the engine's state and changes
 it only by posting events.
+
+A prefork pool is resized by changing its number of children. A *shared* pool, such as threads or asyncio, runs all its
+tasks in one child, and is resized by changing that child's number of slots.
 """
 
 from __future__ import annotations
@@ -67,6 +70,8 @@ class PoolSize:
     @property
     def num_processes(self) -> int:
         """The current size. A pool of size 0 starts one process by itself when a task arrives."""
+        # A pool is `dormant` until the engine starts that process. A shared pool keeps one slot at size 0 in any case,
+        # and that slot is not counted.
         return self._size or int(not self._pool.shared and not self._pool.dormant)
 
     def grow(self, n: int = 1) -> None:
@@ -83,9 +88,12 @@ class PoolSize:
     def count_work(self) -> int:
         """Return the number of tasks that are running, reserved, or ready in the worker's queues.
 
-        Tasks that more slots would not help are left out: those that wait for another task or for a distant turn.
+        Tasks that more slots would not help are left out: those that wait for the result of another task, and those
+        that a limit does not allow to start soon.
         """
         pool = self._pool
+        # The node holds tasks that are in no child yet (`backlog`), tasks in its children (`hosts`), and tasks with
+        # a limit that are waiting for a slot.
         held = len(pool.backlog) + sum(len(child.in_flight) - child.waits for child in tuple(pool.hosts))
         held += pool.limited_ready + len(pool.limited_behind)
 
@@ -146,6 +154,7 @@ class Autoscaler:
         self._last_scale_up = time.monotonic()
         """When the pool last grew, or last needed all its slots."""
         self._size_seen = 0
+        """The size at the end of the previous check."""
 
     @property
     def qty(self) -> int:
@@ -159,7 +168,8 @@ class Autoscaler:
 
     def maybe_scale(self, req: Any = None) -> None:
         """Check once whether to resize the pool. Called twice a second."""
-        if self.processes > self._size_seen:  # an empty pool grows by itself
+        # A pool of size 0 starts a process without `scale_up`. That process is kept for `keepalive` like any other.
+        if self.processes > self._size_seen:
             self._last_scale_up = time.monotonic()
         self._maybe_scale(req)
         self._size_seen = self.processes

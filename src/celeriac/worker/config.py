@@ -56,6 +56,7 @@ class ProbeOptions(Struct, frozen=True):
     host: str
     port: int
     stall_s: float
+    """Seconds for which the worker must have stopped consuming before ``/healthz`` fails."""
 
 
 class WorkerConfig(Struct, frozen=True):
@@ -76,12 +77,19 @@ class WorkerConfig(Struct, frozen=True):
     hidden: HiddenArguments | None = None
     """The arguments that are hidden for every task, or None if there are none."""
     adds_pools: bool = False
-    """True if the user chose no pools, so that `with_pools_of` adds those that tasks request."""
+    """Whether `with_pools_of` adds an asyncio or threads pool if a task requests it.
+
+    That is so if the user has chosen no pools, or if the default pool is green (gevent or eventlet). Coroutines cannot
+    share a thread with greenlets, so a worker with a green pool needs a separate pool for them.
+    """
     added_threads: int = 1
     """Number of slots of an automatically added threads pool."""
     added_async_slots: int = 100
     preloads: dict[str, list[str]] = {}
-    """By pool, the tasks whose preloads its processes call at their start. `with_preloads` chooses them."""
+    """By pool, the names of the tasks whose `preload` function each process of that pool calls at its start.
+
+    `celeriac.worker.preloads.with_preloads` fills it in.
+    """
     pool_restarts: bool = False
     """Whether the remote command `pool_restart` is allowed."""
     autoreload: bool = False
@@ -127,7 +135,10 @@ class WorkerConfig(Struct, frozen=True):
     """The number of log lines that are kept of each run."""
     hijack_root_logger: bool = True
     mails_failures: bool = False
-    """Whether failures are mailed. The server is not named here, because children started by exec get a copy."""
+    """Whether failures are mailed.
+
+    The mail server's settings are left out of this configuration, because it is copied to children started by exec.
+    """
     announces_warnings: bool = False
     """Whether warnings go to mail or a webhook."""
     probes: ProbeOptions | None = None
@@ -184,15 +195,17 @@ class WorkerConfig(Struct, frozen=True):
 def with_pools_of(config: WorkerConfig, policies: Iterable[TaskPolicy]) -> WorkerConfig:
     """Return the configuration with the pools that the tasks request.
 
-    If the user chose the pools, only those of batch tasks are added. An added pool starts no process until its first task
-    arrives. This function is idempotent.
+    An asyncio or threads pool is added only with `WorkerConfig.adds_pools`: if the user has chosen no pools, or if the
+    default pool is green. Each batch task gets a pool of its own in any case, except in a solo worker. An added pool
+    starts no process until its first task arrives. This function is idempotent.
     """
     # `wanted` has the batch options by pool name, and `sizes` the slots of each pool that may be added.
     wanted = {task.pool: task.batch for task in policies}
     there = {pool.name for pool in config.policy.pools}
     pools = list(config.policy.pools)
     sizes = {"asyncio": config.added_async_slots, "threads": config.added_threads} if config.adds_pools else {}
-    if not config.is_solo:  # one batch fills while another runs
+    if not config.is_solo:
+        # Each call in a batch takes a slot. There are slots for two batches, so that one fills while another runs.
         sizes |= {name: 2 * batch.size for name, batch in wanted.items() if name and batch}
     for name, slots in sizes.items():
         if name in wanted and name not in there:
@@ -240,18 +253,24 @@ class WorkerAppInternals(Protocol):
         """Record a revocation in the journals of the app's durable tasks, and wake those that wait.
 
         Args:
-            task_ids: The revoked tasks whose journals the sender has not told. Those without one are left out.
+            task_ids: The ids of revoked tasks for which the sender has not recorded the revocation in a journal. An id
+                without a journal is skipped.
             running: The messages of any tasks that have started. They may not have written a journal yet.
-            revoked_ids: All revoked calls. They reach the running and the suspended tasks that work in their name.
-            terminate: Whether they must not clean up.
+            revoked_ids: The ids of all revoked calls. A running or suspended durable task is revoked too if it is part
+                of one of these calls, for example as a step of a revoked workflow.
+            terminate: Whether the durable tasks must stop without cleaning up.
 
         Returns:
-            Those of `task_ids` that have begun and not ended, or in whose name such a task runs.
+            The ids in `task_ids` that belong to a durable task that has begun and not ended, or to a call that such a
+            task is part of.
         """
         ...
 
     def needs_worker(self, views: Sequence[PeekedMessage]) -> bool:
-        """Return whether one of some waiting messages is neither of a paused task nor a spent timer."""
+        """Return whether any of these waiting messages needs a worker.
+
+        The message of a paused task does not. Nor does the delayed timer of a durable task whose wait is already over.
+        """
         ...
 
     def make_broker(self) -> Broker:
@@ -298,5 +317,5 @@ class WorkerApp(Protocol):
 
 
 def hidden_in_worker(config: WorkerConfig, tasks: Mapping[str, Runnable], name: str) -> HiddenArguments | None:
-    """Return what to hide of a task, also of one that the worker does not know."""
+    """Return which arguments of the task `name` are hidden. For an unknown task, those hidden for all tasks apply."""
     return tasks[name]._celeriac.policy.hidden if name in tasks else config.hidden

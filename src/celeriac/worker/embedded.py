@@ -1,7 +1,10 @@
 """A worker that runs inside another process, such as a test. It uses the ordinary node, with threads as children.
 
-Each child runs one task at a time. A time limit raises an exception in the task. If the task keeps running, its thread
-is abandoned.
+The node starts and signals its children through a *spawner*, which normally passes the requests to the supervisor. Here
+`ThreadSpawner` starts a thread for each child instead, and turns each signal into an exception in that thread.
+
+Each child runs one task at a time. A time limit raises an exception in the task. A thread cannot be killed, so if the
+task keeps running, its thread is *abandoned*: the node is told that the child has exited, and the thread runs on.
 """
 
 from __future__ import annotations
@@ -74,7 +77,9 @@ class _ChildThread:
     def __init__(self, data_socket: socket.socket) -> None:
         self.data_socket = data_socket
         self.guard: ThreadGuard | None = None
+        """The object through which another thread raises an exception in this one. The thread sets it at its start."""
         self.job_slot: JobSlot | None = None
+        """The object that runs the thread's jobs. The thread sets it at its start."""
         self.is_abandoned = False
 
     def send_interrupt(self, error: BaseException) -> None:
@@ -83,6 +88,7 @@ class _ChildThread:
         job_slot = self.job_slot
         if guard is None or job_slot is None:
             return
+        # A step of a durable task that has a time limit of its own may postpone the interrupt.
         if delay_s := job_slot.postponement_s(error):
             timer = threading.Timer(delay_s, self._send_postponed, (job_slot.job, error))
             timer.daemon = True
@@ -99,7 +105,7 @@ class ThreadSpawner:
     """A spawner that starts threads instead of processes."""
 
     slot_table: SlotTable
-    """To be set before the first `spawn`."""
+    """The memory in which children note their running jobs for the node. It must be set before the first `spawn`."""
 
     def __init__(self, config: WorkerConfig, tasks: Mapping[str, Runnable], hub: Hub) -> None:
         self._hub = hub
@@ -120,7 +126,7 @@ class ThreadSpawner:
         """Do nothing, because threads already share the slot table."""
 
     def spawn(self, child: int, pool: str, record: int) -> None:
-        """Start a child thread."""
+        """Start the thread of the child with the index `child`. `record` is the index of its entry in `slot_table`."""
         node_data, child_data = socket_pair()
         node_control, child_control = socket_pair()
         thread = _ChildThread(child_data)
@@ -173,7 +179,9 @@ class ThreadSpawner:
         limits = ChildLimits(config.tasks_per_child_max, config.memory_per_child_max_kib)
 
         def perform(*job: Any) -> Any:
-            if task_received.receivers:  # a test looks at what they did as soon as it has the task's result
+            # The receivers of `task_received` run on the thread for user code (the hub). A test checks their effects
+            # as soon as it has the task's result, so the task first waits for them.
+            if task_received.receivers:
                 barrier = self._hub.submit(lambda: None)  # the hub runs its calls in order
                 futures.wait([barrier], RECEIVERS_WAIT_S)
             return job_slot.perform(*job)
@@ -246,7 +254,7 @@ class EmbeddedWorker:
         return getattr(self.controller, name)
 
     def preload(self) -> None:
-        """Call the preloads of the worker's tasks. If one fails, close the worker and raise CeleriacError."""
+        """Call the `preload` functions of the tasks. If one fails, close the worker and raise CeleriacError."""
         with ExitStack() as on_error:
             on_error.enter_context(self._resources)
             load_preloads(self.config, self.app._celeriac.load_tasks(), "solo")

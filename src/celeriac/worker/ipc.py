@@ -1,7 +1,12 @@
 """Messages between the processes of a worker that are not about single tasks.
 
 Each message is a msgpack value on a stream socket, and may carry descriptors. The supervisor
-starts, signals and reaps processes, and the node schedules the work.
+starts, signals and reaps processes, and the node schedules the work. The *slot table* is the shared memory in which
+children note their running tasks, in one *record* for each slot.
+
+With the solo, threads, gevent and eventlet pools, the main process runs the tasks, and talks to the supervisor too. It
+may have a parent, the *launcher*, which starts it again after a crash (`celeriac.worker.launcher`). The launcher and
+each new main process reach the supervisor through one inherited socket, the *rendezvous*.
 """
 
 from __future__ import annotations
@@ -54,7 +59,10 @@ class Ready(_Message, frozen=True):
 
 
 class ExitChosen(_Message, frozen=True):
-    """A notice from the node that user code has chosen its exit code, which therefore has no other meaning."""
+    """A notice from the node that user code has chosen its exit code.
+
+    The supervisor then ends the worker with that code, even if the code would otherwise ask for a new node.
+    """
 
 
 class PoolsReady(_Message, frozen=True):
@@ -127,12 +135,17 @@ class ForwardedSignal(_Message, frozen=True):
     """A notice from the launcher, the main process or the node that it has received a signal."""
 
     signum: int
+    """The signal's number, or 0 if the message only passes on `exit_code`."""
     exit_code: int | None = None
     """The code with which user code has asked the worker to exit."""
 
 
 class MainExited(_Message, frozen=True):
-    """A notice from the launcher that it has reaped the main process, or from one that is about to replace itself."""
+    """A notice of the end of the main process.
+
+    The launcher sends it when it has reaped that process. A main process without a launcher sends it just before it
+    executes its command line again.
+    """
 
     status: str
 

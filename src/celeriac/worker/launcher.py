@@ -1,7 +1,13 @@
 """The launcher: the parent of a main process that runs tasks, which starts it again after a crash.
 
 The launcher is the process that the user started, so a service manager sees one process id throughout. It never imports
-the app, and decides nothing: it passes signals and exits to the supervisor, and starts a process when that asks it to.
+the app, and decides nothing: it reports signals and the exits of the main process to the supervisor, and starts a new
+main process when the supervisor asks for one. The processes are forked in this order::
+
+    launcher --> main process (imports the app, runs tasks) --> supervisor --> node
+
+The supervisor and the node stay when the main process is replaced. The new main process finds the supervisor through
+the *rendezvous*: a socket that it inherits, and whose descriptor it reads from an environment variable.
 """
 
 from __future__ import annotations
@@ -51,7 +57,7 @@ class Rendezvous(Struct, frozen=True):
     """The descriptors through which each main process of a worker finds the supervisor, which outlives them."""
 
     pid: int
-    """The main process that this is meant for. Programs that it starts inherit the variable too."""
+    """The main process that this is meant for. Programs that it starts inherit the variable, and must ignore it."""
     client_fd: int
     """The end that the launcher and the main process share."""
     server_fd: int
@@ -59,7 +65,7 @@ class Rendezvous(Struct, frozen=True):
     launcher_pid: int = 0
     """0 if there is no launcher."""
     lifeline_fd: int = -1
-    """A pipe whose writing end only the launcher holds."""
+    """The reading end of a pipe that closes when the launcher dies, which kills the main process's group, or -1."""
 
 
 def find_rendezvous() -> Rendezvous | None:
@@ -153,7 +159,9 @@ class _Launcher:
 
     def _on_signal(self, signum: int) -> None:
         if self._ended is not None:
-            if signum in STOP_SIGNALS:  # only exit handlers or threads of the app can be holding it up
+            # The worker has ended, so only exit handlers or threads of the app can be keeping the main process alive.
+            # A stop signal kills that process, and cancels a restart.
+            if signum in STOP_SIGNALS:
                 self._ended = msgspec.structs.replace(self._ended, restart_environment=None)
                 send_signal(self._main_pid, Signals.SIGKILL)
             return
@@ -195,10 +203,12 @@ class _Launcher:
             self._channel.send(MainExited(f"could not be started: {exc}"))
         else:
             if self._main_pid == 0:
-                start_session()  # programs that the import starts must not pile up
+                # The new process leads a group of its own. If it fails, `_reap` kills that group, so that programs
+                # which the import of the app starts do not pile up.
+                start_session()
                 for signum in _FORWARDED:
                     set_handler(signum, signal.SIG_DFL)
-                unblock(*blocked - {Signals.SIGHUP})
+                unblock(*blocked - {Signals.SIGHUP})  # SIGHUP stays blocked until the new program has its handler
                 keep_rendezvous(msgspec.structs.replace(self._rendezvous, pid=os.getpid()))
                 restart_process()
 

@@ -48,8 +48,8 @@ def _print_banner(config: WorkerConfig, part: slice) -> None:
 
 
 def warn_of_single_items(tasks: Iterable[TaskPolicy]) -> None:
-    """Log the batch tasks of a worker that has no pools for them."""
-    # A task whose batches send the signals belongs to another package, whose integration warns by itself.
+    """Warn that batch tasks get their calls one at a time, in a worker that has no pools for them."""
+    # `sends_signals` is False only for the tasks of the package celery-batches, whose integration has its own warning.
     if names := [task.name for task in tasks if task.batch is not None and task.batch.sends_signals]:
         log.warning(
             "Batch tasks get batches of one item, because a solo or embedded worker has no processes for them: %s",

@@ -1,4 +1,16 @@
-"""The supervisor's side of a main process that runs tasks. To the node, that process is a child like any other."""
+"""The supervisor's side of a main process that runs tasks. To the node, that process is a child like any other.
+
+With the solo, threads, gevent and eventlet pools, the main process runs the tasks, and has forked the supervisor. When
+the node requests a child for that pool, the supervisor forks nothing. It lets the main process *serve* as that child.
+When the node wants that child killed, the main process has to be replaced, while the supervisor and the node stay.
+
+The main process may have a parent, the *launcher*, which starts a new one (`celeriac.worker.launcher`). The supervisor
+has two sockets for these processes:
+
+- The *rendezvous* is shared by the launcher and all successive main processes. A main process *attaches* there once it
+  has imported the app, by sending its process id and a new socket.
+- That new socket is the *channel* to the current main process.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +60,11 @@ log = logging.getLogger("celeriac.worker")
 _POLL_S = 1.0
 _FAILED_STARTS_MAX = 3
 _CONTAINER_EXIT_S = 0.1
-"""Seconds in which a container ends with its first process. A node that is killed while it counts a crash may lose it."""
+"""Seconds to wait before the node is told that a main process without a launcher has died.
+
+If that was the first process of a container, all other processes are killed within this time. A node that is killed
+while it counts the crash may lose that count.
+"""
 _QUIT_S = 2.0
 """Seconds that a main process has for `worker_shutdown` and its exit handlers while a task of it is still running."""
 
@@ -82,6 +98,7 @@ class MainChild:
         self._pool = pool
         self._has_launcher = bool(rendezvous.launcher_pid)
         self._public_pid = rendezvous.launcher_pid or rendezvous.pid
+        """The process that the user has started: the launcher, or the main process if there is no launcher."""
         self._rendezvous = ProcessChannel[FromRendezvous](rendezvous.server_fd)
         self._channel: ProcessChannel[FromMain] | None = None
 
@@ -95,6 +112,7 @@ class MainChild:
         self._is_replacing = False
         """Whether the main process has said that it is about to execute its command line again."""
         self._kill_at = inf
+        """The monotonic time at which `check` kills a main process that was asked to quit."""
 
         self._serving: SpawnRequest | None = None
         """The request for the child that the main process stands for now."""
@@ -128,6 +146,8 @@ class MainChild:
 
     def signal(self, child: int, signum: int) -> None:
         """Interrupt or kill a child, if the main process stands for it."""
+        # In the solo pool, SIGKILL only stands for a hard time limit, which is raised in the task. The node sends the
+        # pseudo-signal `ABANDON` when it gives that child up.
         kills = signum == (ABANDON if self._pool == "solo" else Signals.SIGKILL)
         for request in [request for request in self._requests if request.child == child and kills]:
             self._requests.remove(request)
@@ -140,7 +160,8 @@ class MainChild:
             return
 
         if self._pool == "solo" and self._owner.slot_table is not None:
-            # The signal itself would end the process, or be taken for a shutdown.
+            # The signal itself would end the process, or be taken for a shutdown. The process therefore gets
+            # `SOFT_SIGNAL`, and reads the number of the intended signal from shared memory.
             self._owner.slot_table.name_signal(self._serving.record, signum)
         send_signal(self.pid, SOFT_SIGNAL)
 
@@ -154,7 +175,7 @@ class MainChild:
             self._report_exit("left behind")
 
     def on_node_ended(self) -> None:
-        """End the tasks that have lost their leases."""
+        """End the main process if it is serving, because its tasks have lost their leases with the node."""
         self._requests.clear()
         if self._serving is not None:
             self._end_process()
@@ -169,7 +190,11 @@ class MainChild:
             self._read_rendezvous()
 
     def check(self) -> bool:
-        """Kill a main process that has not ended in time. Return False if the launcher is gone."""
+        """Check the main process and the launcher, and return False if the launcher is gone. Call it regularly.
+
+        A main process that has not ended in time is killed. If one without a launcher has died, this begins a cold
+        shutdown and returns True, because the supervisor has to go on until the node has exited.
+        """
         if time.monotonic() > self._kill_at:
             self._kill_at = inf
             log.error("the main process did not end in time; killing it", extra={"action": "main_overdue"})
@@ -241,7 +266,8 @@ class MainChild:
         if self._channel is not None:
             self._channel.send(QuitMain())
         if self._is_stopping and not self._has_launcher:
-            # The worker counts as ended when this process has, so the node must hand its tasks back first.
+            # The user has started the main process, so the worker counts as ended once that has exited. The node must
+            # return the tasks to the broker before then, and is therefore told now that the child is gone.
             self._report_exit("left behind")
         else:
             self._kill_at = time.monotonic() + _QUIT_S

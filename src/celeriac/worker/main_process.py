@@ -2,6 +2,14 @@
 
 It forks the ordinary supervisor before the first task, and then acts as a child of that supervisor's node. So threads
 and connections from the import stay where the tasks are, while leases, time limits and crash counts are kept outside.
+
+A task that ignores its time limit can be ended only by replacing this process, while the supervisor and the node stay.
+If the process has a parent called the *launcher* (`celeriac.worker.launcher`), it exits, and the launcher starts
+another. Otherwise it executes its command line again. The new main process finds the supervisor through an inherited
+socket, the *rendezvous*, and sends it one end of a new socket for all further messages.
+
+The main thread runs the pool. A second thread, the *hub* or thread for user code, reads the supervisor's messages, so
+that they are handled while a task blocks the main thread.
 """
 
 from __future__ import annotations
@@ -82,7 +90,7 @@ def run_in_main(
     gives up the sockets in `listening`, so that the next main process can bind their addresses.
     """
     rendezvous = find_rendezvous() or Rendezvous(os.getpid(), *descriptor_pair())
-    if rendezvous.server_fd >= 0:
+    if rendezvous.server_fd >= 0:  # no supervisor has taken its end of the socket yet
         with patch_suspended(worker.config.green_pool):
             if fork() == 0:
                 os.close(rendezvous.client_fd)
@@ -105,10 +113,12 @@ class _MainProcess:
         self._signals = signals
         self._rendezvous = rendezvous
 
-        ours, self._theirs = descriptor_pair()
+        ours, self._theirs = descriptor_pair()  # `run` sends `_theirs` to the supervisor
         self._channel = ProcessChannel[ToMain](ours)
         self._to_main: queue.Queue[tuple[ServePool | WorkerEnded, list[int]]] = queue.Queue()
+        """The messages that the thread for user code passes to the main thread, each with its descriptors."""
         self._sockets: Sockets | None = None
+        """The sockets to the node from the last time that this process acted as a child."""
 
         self._is_serving = False
         """Whether the process acts as a child, so that the main thread may be running a task."""
@@ -125,6 +135,7 @@ class _MainProcess:
         self._has_ended = False
         """Whether the supervisor's last message has been passed to the main thread."""
         self._is_restart_cancelled = False
+        """Whether a stop signal has arrived, after which the worker must not start again."""
 
     # On the main thread.
 
@@ -132,7 +143,7 @@ class _MainProcess:
         """Serve the pool whenever the node asks for a child, until the worker has ended."""
         self._set_up_process()
 
-        self._hub.clear()  # what steps have scheduled so far runs in the node
+        self._hub.clear()  # the calls that bootsteps have scheduled so far run in the node, which has a copy of them
         self._hub.add_reader(self._channel, self._read)
         self._hub.start(self._request_stop)
         if adopts_orphans():
@@ -175,14 +186,16 @@ class _MainProcess:
             set_handler(CHILD_STACKS_SIGNAL, log_stacks)  # only now, because a terminal sends it too
 
     def _forward(self, signum: int, _frame: FrameType | None) -> None:
-        self._is_restart_cancelled |= signum != Signals.SIGHUP  # the supervisor may have ended already
+        # The supervisor normally cancels a restart, but it may have ended already.
+        self._is_restart_cancelled |= signum != Signals.SIGHUP
         self._channel.send(ForwardedSignal(signum))
 
     def _serve(self, message: ServePool, descriptors: list[int]) -> None:
+        """Act as a child until the node retires it or is gone. If tasks are still running then, end this process."""
         config = self._worker.config
         record = message.request.record
 
-        for sock in self._sockets or ():  # only now is it certain that no thread of the last host uses them
+        for sock in self._sockets or ():  # only now is it certain that no thread of the previous child uses them
             sock.close()
         data_fd, control_fd, table_fd = descriptors
         sockets = Sockets(socket.socket(fileno=data_fd), socket.socket(fileno=control_fd))
@@ -203,8 +216,10 @@ class _MainProcess:
                 self._quit()
         except BaseException as exc:  # noqa: BLE001 - logged, and the process is replaced
             if isinstance(exc, SystemExit) and not self._is_ready:
+                # User code has asked for an exit during the start. `PoolEnded` is not sent, because the node would then
+                # ask for another child.
                 self._hub.on_exit(exc)
-                return  # without a report, at which the node would ask for another child
+                return
             if not isinstance(exc, ConnectionError):  # else the node is gone
                 log_fatal_error(exc)
                 self._quit()
@@ -238,6 +253,7 @@ class _MainProcess:
         if not self._is_quitting:
             reap(ended.pid)  # returns at once if an earlier main process has forked it
         if ended.restart_environment is not None and self._rendezvous.launcher_pid:
+            # The launcher restarts the worker once this process has exited.
             begin_restart()
             exit_with_handlers(0)  # a normal exit would wait for the app's threads
         elif ended.restart_environment is not None and not self._is_restart_cancelled:

@@ -1,4 +1,9 @@
-"""The meaning of the operating system signals that a worker's main process receives."""
+"""The meaning of the operating system signals that a worker's main process receives.
+
+SIGTERM and SIGINT begin a *warm* shutdown, which lets running tasks finish. SIGQUIT, or a second stop signal, makes the
+shutdown *cold*, which interrupts them. SIGHUP begins a warm shutdown after which the worker starts again. As in Celery,
+the environment variable ``REMAP_SIGTERM=SIGQUIT`` gives SIGTERM the meaning of SIGQUIT.
+"""
 
 from __future__ import annotations
 
@@ -67,13 +72,16 @@ class MainSignals:
 
     @property
     def restarts(self) -> bool:
-        """Whether the worker starts again after its shutdown. A closed terminal also sends SIGHUP; that ends it."""
+        """Whether the worker starts again after its shutdown.
+
+        A terminal also sends SIGHUP when it is closed. A worker that has lost its terminal therefore does not restart.
+        """
         if self._phase is not _Phase.RESTARTING or not can_restart():
             return False
         return not self._had_terminal or has_terminal()
 
     def translate(self, signum: int, source: str = "") -> str | None:
-        """Return the name of the shutdown signal to report to the node, or None if there is nothing to report.
+        """Record a signal, and return the name of the shutdown signal to report to the node, or None if there is none.
 
         A terminal or a service manager sends one signal to several processes of the worker, and each reports it under
         its own `source`. So a signal is a second one only if the same source has reported it before.

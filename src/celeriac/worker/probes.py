@@ -1,7 +1,11 @@
 """The HTTP server of a worker (``--http-port``): ``/healthz``, ``/readyz`` and ``/metrics``.
 
-It runs on threads of the node, where no task runs. Requests read only memory: one thread samples the broker, so that an
-unresponsive broker cannot delay a probe and requests cannot load the broker. It counts the queues only for a scrape.
+A *probe* is a request to ``/healthz`` or ``/readyz``, and a *scrape* is one to ``/metrics``. ``/healthz`` fails if the
+node has *stalled*, for example if a slot is free and messages are waiting, but none has arrived for some time.
+
+The server runs on threads of the node, where no task runs. Requests read only memory, so that an unresponsive broker
+cannot delay a probe and requests cannot load the broker. One thread, the *sampler*, regularly asks the broker whether
+messages are waiting. It counts the messages in the queues only for a scrape.
 """
 
 from __future__ import annotations
@@ -36,7 +40,7 @@ T = TypeVar("T")
 
 _SAMPLE_MAX_S = 5.0
 _IDLE_INTERVALS = 2
-"""Between the samples of a worker that waits on empty queues, whose consumer notices an outage by itself."""
+"""The intervals between two samples while the worker waits on empty queues. It then notices an outage by itself."""
 _SAMPLES_PER_STALL = 6
 _COUNT_WAIT_S = 2.0
 """How long a scrape waits for new counts before it gets the previous ones."""
@@ -68,7 +72,9 @@ class ProbeServer:
         self._wakeup = threading.Event()
         """Set to make the sampler count the queues, or stop."""
         self._counted = threading.Event()
+        """Set by the sampler when `_queues` has the new counts."""
         self._count_at = 0.0
+        """The monotonic time from which a scrape asks for new counts."""
         self._sampler: threading.Thread | None = None
 
         try:
@@ -176,10 +182,16 @@ class ProbeServer:
 
 
 def _claimable(broker: Broker, consumer: ConsumerStatus) -> Sequence[Depth]:
-    """Return the queues from which a message should arrive. One in a lane may be waiting for a limit or its turn."""
+    """Return the queues from which the node should be receiving a message now.
+
+    Queues with lanes are left out. A message in a lane may be waiting for a limit or for an earlier call with its key,
+    so it is no sign of a stall.
+    """
     if broker.admin is None or not consumer.queues:
         return ()
-    depths = broker.admin.depth_up_to(consumer.queues, CountLimits(ready=1))  # it also shows a busy worker an outage
+    # Counting up to 1 shows whether any message is ready. The request is made even if the node wants no messages,
+    # because its failure is how the probes of a busy worker learn of an outage.
+    depths = broker.admin.depth_up_to(consumer.queues, CountLimits(ready=1))
     waiting = [each for each in depths if each.ready and not each.paused and consumer.wants_messages]
     return [each for each in waiting if not _has_lanes(broker, each.queue)]
 

@@ -1,8 +1,16 @@
 """The signal handlers of a process that runs user code.
 
-User code may install a handler at any time, even for the length of one task. `signal.set_wakeup_fd` would not do:
-asyncio replaces that descriptor, and it cannot keep a handler's exception out of the node. So the function behind
-`signal.signal` is replaced by one that wraps each handler.
+User code may install a handler at any time, even for the length of one task, and so displace the worker's handler for
+a signal such as SIGTERM. `signal.signal` calls a function of the C module ``_signal``, and this module offers two
+replacements for that function:
+
+- `restored_on_reset` brings the worker's handler back when user code resets a signal to its default.
+- `SharedSignals` wraps each handler, so that the worker learns of its signals even while user code handles them. It is
+  for ``--single-process``, where the node's loop shares the main thread with the tasks. The wrapper also keeps a
+  handler's exception out of that loop.
+
+`signal.set_wakeup_fd` could not take the place of the wrapper: asyncio replaces that descriptor, and it does nothing
+about a handler's exception.
 """
 
 from __future__ import annotations
@@ -98,7 +106,8 @@ class SharedSignals:
             self._on_signal(signum)
         self._handling.add(signum)
         try:
-            if callable(handler) and handler is not signal.default_int_handler:  # which asyncio leaves behind
+            # asyncio leaves Python's default handler for SIGINT behind, which would raise `KeyboardInterrupt`.
+            if callable(handler) and handler is not signal.default_int_handler:
                 handler(signum, frame)
         except BaseException as exc:
             if not self._absorb(exc):

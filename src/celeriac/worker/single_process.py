@@ -1,7 +1,8 @@
 """A solo worker in one process. The main thread is the ordinary child of the ordinary node.
 
-That child cannot be replaced. If it ends or is abandoned, the node shuts down, with threads as children for the failure
-hooks that remain, and the process runs its command line again.
+That child cannot be killed or replaced. If a task ignores an interrupt, the child is *abandoned*: the node is told that
+it has exited, although the task goes on. If the child ends or is abandoned, the node shuts down, and the process runs
+its command line again. Any failure hooks that have to run before then get a new thread as their child.
 
 The node has a thread too, but only one of the two threads runs the node's loop at a time (`InlineSelector`). The main
 thread runs it while it waits for a job, so that a short task wakes no other thread. If a task keeps the main thread
@@ -47,6 +48,8 @@ log = logging.getLogger("celeriac.worker")
 class SingleProcessWorker(ThreadSpawner):
     """The worker, which is also its node's spawner. Create and run it on the main thread.
 
+    A *spawner* is the object that a node asks to start and to signal children, as the supervisor does in other workers.
+
     Args:
         restart_if_asked: Replaces the process if `signals` says so. It is called if `run` cannot return.
     """
@@ -68,14 +71,20 @@ class SingleProcessWorker(ThreadSpawner):
         self._main_child: int | None = None
         """The child that the main thread is, until its exit has been reported."""
         self._main_record: Future[int] = Future()
-        """That child's record in the slot table. The main thread waits here until the node requests a child."""
+        """The index of that child's entry in the slot table, the memory in which children note their running jobs.
+
+        The main thread waits for this future until the node requests a child.
+        """
         self._node_control, self._main_control = socket_pair()
         self._exit_lock = threading.Lock()
 
         self._is_connected = False
+        """Whether the node has been built, which includes the wait for the broker."""
         self._is_ready = False
+        """Whether `worker_ready` has been sent."""
         self._was_signalled = False
         self._has_ended_cleanly = False
+        """Whether the main thread has stopped serving without an error, and no task has left a blocked thread."""
         self._exit_code = EXIT_GIVEN_UP
 
     def run(self) -> int:
@@ -138,6 +147,8 @@ class SingleProcessWorker(ThreadSpawner):
         elif signum == ABANDON:
             self._report_exit("left behind")
         else:
+            # The signal itself would shut the worker down or end the process. The main thread therefore gets
+            # `SOFT_SIGNAL`, and reads the number of the intended signal from the slot table.
             self.slot_table.name_signal(self._main_record.result(), signum)
             signal_main_thread(self._main_thread, SOFT_SIGNAL)
 
@@ -203,7 +214,8 @@ class SingleProcessWorker(ThreadSpawner):
         if name := self._signals.translate(signum):
             self.signalled(name)
         if not self._is_connected and threading.get_ident() == self._main_thread:
-            raise SystemExit(0 if name == "SIGTERM" else 1)  # it may be waiting for the broker
+            # There is no node yet to act on the signal, and the main thread may be waiting for the broker.
+            raise SystemExit(0 if name == "SIGTERM" else 1)
 
     def _on_shutting_down(self, sig: str, how: str, exitcode: int) -> None:
         self._hub.call_soon(

@@ -38,7 +38,10 @@ _PROGRAM = (
 
 
 class Launch(Struct, frozen=True, kw_only=True):
-    """What a spawned process needs to know. Values are pickled one by one, and those that cannot be are None."""
+    """What a spawned process needs to know.
+
+    Each value in `settings` and `options` is pickled by itself, and is None if it cannot be pickled.
+    """
 
     config: WorkerConfig
     app_path: str
@@ -47,16 +50,17 @@ class Launch(Struct, frozen=True, kw_only=True):
     settings: dict[str, bytes | None]
     parent_pid: int = 0
     options: dict[str, bytes | None] = {}
-    """For the node: the worker's options, and its class under an empty name."""
+    """For the node: the worker's options by name. The key ``""`` has the class of the `WorkController` to create."""
     child: tuple[ChildPosition, ShareSlotTable] | None = None
-    """None for the node."""
+    """For a child, its index and pool, and where it finds the shared memory for its running jobs. None for the node."""
 
 
 class ProcessStarter:
     """The supervisor's way to start processes as new interpreters. It may be created before the supervisor is forked.
 
     Args:
-        known_servers_fd: The descriptor from `celeriac._core.runtime.known_servers.create_known_servers`.
+        known_servers_fd: The descriptor of the memory in which a worker's processes share the addresses of a cluster's
+            servers (`celeriac._core.runtime.known_servers`).
 
     Raises:
         ImproperlyConfigured: Another process could not import the app.
@@ -64,6 +68,8 @@ class ProcessStarter:
 
     def __init__(self, worker: WorkController, known_servers_fd: int) -> None:
         app_path = worker.config.app_path or _find_path(worker)
+        # If the app was found without ``-A``, the user's own program has started the worker. A new process then imports
+        # that program's main module too, as with `multiprocessing`.
         is_own_program = bool(app_path) and not worker.config.app_path
         main_module = _main_module() if is_own_program else {}
         if app_path.startswith("__main__:") and not main_module:
@@ -78,14 +84,18 @@ class ProcessStarter:
             settings=pickle_each(worker.app.conf.without_defaults()),
         )
         self._kept: dict[int, ExitStack] = {}
-        """Copies of each child's own sockets. Windows resets the connections of a process that dies, which would discard
-        the outcomes that the node has not read yet."""
+        """By the index of a child, this process's copies of the child's sockets.
+
+        Windows resets the connections of a process that dies, which would discard the outcomes that the node has not
+        read yet. The copies keep those connections open.
+        """
 
     def start_node(self) -> tuple[int, ProcessChannel[FromNode]]:
         """Start a node, and return its process id and the channel to it."""
         options = pickle_each({**self._worker.options, "": type(self._worker)})
         launch = replace(self._launch, parent_pid=os.getpid(), options=options)
-        # The app is imported with a green pool's patch, as in the main process, because it may apply that itself.
+        # With gevent or eventlet, the node imports the app with a patched standard library, as the main process does,
+        # because the app may apply that patch itself.
         pid, channel = _start("celeriac-node", launch.config.green_pool or "")
         assert self._worker.reloader is not None
         files = [self._worker.reloader.modules_fd] if launch.config.pool_restarts else []

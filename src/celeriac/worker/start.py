@@ -21,6 +21,9 @@ role depends on the pool and on the system. The first of these cases applies:
 
 In the last two cases, the supervisor starts its children as new interpreters instead of forking them if
 `starts_by_exec` says so.
+
+The gevent and eventlet pools are called *green*, and need a monkey-patched standard library. The supervisor and the
+node need real threads, so they run with that *patch* suspended.
 """
 
 from __future__ import annotations
@@ -68,8 +71,9 @@ def run_worker(
     """Run a worker until it is told to stop, and return its exit code. Call this on the main thread.
 
     After SIGHUP this does not return: the process runs its command line again. `after_logging` is called once logging
-    is set up, and returns the final configuration. `beside` is entered for as long as the worker runs, without a green
-    pool's patch, and may fork. Exceptions raised while importing the app's tasks propagate.
+    is set up, and returns the final configuration. `beside` runs something beside the worker, such as an embedded beat
+    scheduler. It is entered for as long as the worker runs, without a green pool's patch, and may fork. Exceptions
+    raised while importing the app's tasks propagate.
 
     Raises:
         ImproperlyConfigured: The limit on open files is too low, or a bootstep is invalid.
@@ -117,7 +121,9 @@ def run_worker(
         with patch_suspended(config.green_pool), beside:
             code = Supervisor(worker, tasks, signals, starter=spawner).run()
     else:
-        listening = listening_descriptors()  # not those of steps, which the node needs
+        # If the main process runs the tasks, the supervisor gives up its copies of these listening sockets. They are
+        # listed before the bootsteps are created, because the node needs the sockets that bootsteps open.
+        listening = listening_descriptors()
         worker.create_steps(config, tasks)
         with patch_suspended(config.green_pool):
             execs = starts_by_exec(config)
@@ -163,11 +169,12 @@ def _supervise(
     beside: AbstractContextManager[None],
     starter: ProcessStarter | None,
 ) -> int:
-    """Be the supervisor for a main process that runs tasks."""
+    """Be the supervisor for a main process that runs tasks. `rendezvous` has the socket that connects the two."""
     name_process("celeriac-super")
     setup_logs(worker.config.log_options("Supervisor"))
     assert worker.reloader is not None
-    worker.main_pid = worker.reloader.main_pid = os.getpid()  # the main process may be replaced
+    # The main process may be replaced by one with another id, so signals for the whole worker go to the supervisor.
+    worker.main_pid = worker.reloader.main_pid = os.getpid()
     with beside:
         supervisor = Supervisor(worker, tasks, signals, rendezvous=rendezvous, starter=starter)
         code = supervisor.run()

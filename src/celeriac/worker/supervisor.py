@@ -99,6 +99,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("celeriac.worker")
 
 _GIVEN_UP = (EXIT_GIVEN_UP, EXIT_FATAL)
+"""The exit codes of a node that cannot go on, and has logged why."""
 _RESPAWN_FIRST_S = 0.1
 _RESPAWN_MAX_S = 10.0
 _RESPAWN_RESET_S = 30.0
@@ -115,12 +116,17 @@ keeps restarting its node until an operator fixes the problem.
 
 
 def starts_by_exec(config: WorkerConfig) -> bool:
-    """Choose fork or exec for the children. A fork can deadlock on locks held by threads that were started at import."""
+    """Return whether children start as new interpreters, and warn if importing the app has started threads.
+
+    A forked child can deadlock on a lock that such a thread held at the time of the fork.
+    """
     before_worker_fork()  # ends the threads of connection pools
     names = thread_names()
     wants_exec = config.start == "exec" or (config.start == "auto" and bool(names))
     has_children = not all(pool.in_main for pool in config.policy.pools)
-    execs = wants_exec and (has_children or bool(config.app_path))  # else the app need not be importable
+    # A new interpreter has to import the app. That is not demanded of a worker that runs all its tasks in the main
+    # process, unless ``-A`` shows that it is possible.
+    execs = wants_exec and (has_children or bool(config.app_path))
 
     if names and config.start != "exec" and has_children:
         if execs:
@@ -189,11 +195,13 @@ class Supervisor:
         """Whether any node has been ready."""
         self._has_announced_pools = False
         self._is_exit_chosen = False
+        """Whether user code in the node has chosen the exit code, which then ends the worker whatever its value."""
 
         self._adopts_orphans = adopts_orphans()
         self._lifeline, self._lifeline_writer = os.pipe()
-        """A pipe whose writing end only this process holds, so that it closes when this process dies."""
+        """A pipe that closes when this process dies, at which Linux kills the process group of each child."""
         self.main = None if rendezvous is None else MainChild(self, rendezvous, self._config.policy.pools[0].name)
+        """The connection to a main process that acts as the default pool's child. None if this is the main process."""
 
     def run(self) -> int:
         """Run and restart nodes until the worker ends, and return the exit code."""
@@ -382,7 +390,9 @@ class Supervisor:
             if self.main is not None:
                 self.main.on_shutting_down(message)
         elif isinstance(message, ForwardedSignal):
-            if not self._stops:  # a timer that repeats its signal must not turn a warm shutdown into a cold one
+            # User code in the node may signal its own process again and again, as from a timer. A second signal would
+            # make the shutdown cold, which interrupts the running tasks, so only the first is passed on.
+            if not self._stops:
                 self.on_signal(message.signum, "node")
         elif isinstance(message, ExitChosen):
             self._is_exit_chosen = True
@@ -416,7 +426,7 @@ class Supervisor:
     def _on_node_ready(self) -> None:
         self._node_ready = True
         if self._stops:
-            # The node may have claimed work before it received the stop signal.
+            # The node may have claimed work before it received the stop signal, so it gets the full time to stop.
             self._stopping_at = time.monotonic() + self._stop_timeout_s()
         if not self._announced:
             self._announced = True

@@ -1,6 +1,11 @@
 """Support for the tasks of the celery-batches package, whose `Strategy` needs Celery's worker.
 
-The messages wait in the buffer of Celeriac's batch tasks, and the package's own function runs each batch.
+Such a task handles many messages in one call. Here each message counts as a running task while it waits in a
+`BatchBuffer`, as the messages of Celeriac's own batch tasks do. The package's function `apply_batches_task` then runs
+the batch.
+
+A `Batches` task stores the results of its messages itself. So a message never ends by returning a value, but always by
+raising the exception that `_ending` returns.
 """
 
 from __future__ import annotations
@@ -43,7 +48,11 @@ _starting = threading.Lock()
 
 
 def adapt(task: Any) -> None:
-    """Make a `Batches` task buffer its messages. One that overrides `Strategy` too gets a warning when it is bound."""
+    """Make a `Batches` task buffer its messages.
+
+    Celeriac never calls `Strategy`, and warns of a task that has one. The package's own `Strategy` is therefore
+    removed, so that only a task which overrides it gets the warning.
+    """
     task._celeriac.__class__ = _Buffering
     if task.__class__.Strategy is Batches.Strategy:
         task.Strategy = None
@@ -140,7 +149,7 @@ def _background_loop() -> asyncio.AbstractEventLoop:
 def _can_wait() -> bool:
     """Return whether this run may wait for other tasks without blocking the worker."""
     try:
-        waiting()
+        waiting()  # it raises at once if no other slot could run a task, so the context need not be entered
     except RuntimeError:
         return False
     return True
@@ -172,5 +181,8 @@ def _run_batch(task: Any, requests: list[SimpleRequest]) -> BaseException | None
 
 
 def _ending(error: BaseException | None) -> Exception:
-    """Return the exception that ends a message. Without an `error`, its result is whatever the batch has stored."""
+    """Return the exception that ends a message, given the `error` that has ended its batch, if any.
+
+    Without an error this is `Ignore`, so the worker stores no result and leaves whatever the batch has stored.
+    """
     return Ignore("processed in a batch") if error is None else CeleriacError(f"its batch ended with {error!r}")

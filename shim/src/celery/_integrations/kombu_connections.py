@@ -1,4 +1,10 @@
-"""The connections and producers of an app: kombu's on Redis and RabbitMQ, and look-alikes on other brokers."""
+"""The connections and producers of an app: kombu's on Redis and RabbitMQ, and look-alikes on other brokers.
+
+Programs for Celery expect ``app.connection()`` to return a connection of kombu. On Redis and RabbitMQ, kombu and
+Celeriac use the same queues, so the program gets a `KombuConnection`. On any other broker, on a Redis cluster, or if
+kombu's driver is not installed, it gets an `AdapterConnection`, which offers a part of kombu's API on top of Celeriac's
+adapter.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +32,7 @@ _KOMBU_SCHEMES = {"amqp": "amqp", "amqps": "amqp", "pyamqp": "amqp"}
 _KOMBU_SCHEMES |= dict.fromkeys(("redis", "rediss", "redis+socket", "sentinel"), "redis")
 """The schemes for which kombu reads and writes the same queues as Celeriac, with the driver that it needs."""
 _URL_PARTS = frozenset({"userid", "password", "virtual_host", "port", "transport"})
+"""The options of a kombu connection that stand for a part of its URL."""
 
 
 def connect(app: Celeriac, url: str | None, for_writing: bool, options: Mapping[str, Any]) -> Any:
@@ -65,6 +72,7 @@ class KombuConnection(kombu.Connection):
     can_consume = True
     """False if the program expects the worker to read this connection, which it does not do."""
     _address: BrokerAddress | None = None
+    """The URL and the options with which Celeriac's adapter reaches the same broker, if they were recorded."""
     _original_parts: tuple[Any, ...] = ()
     """The value of `_parts` when `_address` was recorded. A difference shows that a program has changed one."""
 
@@ -75,7 +83,7 @@ class KombuConnection(kombu.Connection):
 
     @property
     def broker_address(self) -> BrokerAddress | None:
-        """That address, or None if a program has since pointed the connection elsewhere."""
+        """The address that `set_address` has recorded, or None if a program has since changed the connection's own."""
         return self._address if self._parts() == self._original_parts else None
 
     def _parts(self) -> tuple[Any, ...]:
@@ -84,7 +92,10 @@ class KombuConnection(kombu.Connection):
 
     @contextmanager
     def _keeping_address(self) -> Iterator[None]:
-        """Ignore the changes that kombu makes itself: it fills in defaults, and fails over."""
+        """Keep `broker_address` valid across a block in which kombu itself changes the connection's attributes.
+
+        kombu does that when it fills in defaults and when it fails over. Only a change by the program should count.
+        """
         address = self.broker_address
         try:
             yield
@@ -102,6 +113,7 @@ class KombuConnection(kombu.Connection):
 
     @cached_property
     def _own(self) -> Connection:
+        """Celeriac's connection to the same broker, which is separate from kombu's."""
         address = address_of("connection", self)
         return Connection(self.make_own(address), mask_url(address.url))
 
@@ -124,6 +136,8 @@ class KombuConnection(kombu.Connection):
         channel = super().channel()
         if not self.can_consume:
             channel.basic_consume = _refuse_consumer
+        # On Redis, kombu knows only the lists of a queue. Celeriac keeps some of the queue's tasks in other keys, such
+        # as its lanes, so these three methods have to ask Celeriac's adapter as well.
         if self.transport.driver_type == "redis" and self.make_own is not None:
             channel.queue_declare = partial(self._declare_with_lanes, channel.queue_declare)
             channel.queue_purge = partial(self._purge_with_lanes, channel.queue_purge)
@@ -190,7 +204,7 @@ def _refuse_consumer(*_args: Any, **_options: Any) -> NoReturn:
 
 
 def _refuse_in_sandbox() -> None:
-    if BROKER_HOOKS:
+    if BROKER_HOOKS:  # only an open sandbox adds such a hook
         raise RuntimeError("kombu cannot use the real broker while a sandbox is open; use app.producer_or_acquire()")
 
 

@@ -1,7 +1,9 @@
 """Support for the serializers that a program registers with kombu. It is imported with ``kombu.serialization``.
 
-As in kombu, a name selects an encoder, and a content type selects a decoder. Where the program has registered neither,
-Celeriac's own stays.
+Celeriac does not use kombu's registry, so each registration is copied into Celeriac's tables of serializers. As in
+kombu, a name selects an encoder, and a content type selects a decoder. kombu itself registers functions for JSON,
+msgpack, pickle and YAML. Those are not copied: Celeriac's built-in serializers stay in use, unless the program has
+registered another function in their place.
 """
 
 from __future__ import annotations
@@ -20,7 +22,10 @@ _BUILT_IN_TYPES = {one.content_type: one for one in _BUILT_IN.values()}
 
 
 class _Overlay:
-    """The entries that this module has put into one of Celeriac's tables, and those that they hide."""
+    """The changes that this module has made to one of Celeriac's tables of serializers.
+
+    It remembers each entry that it overwrites, so that the entry comes back when the program unregisters its own.
+    """
 
     def __init__(self, table: dict[str, Serializer]) -> None:
         self._table = table
@@ -28,7 +33,7 @@ class _Overlay:
         """For each key that `show` has set, the entry that the table had before, or None if it had none."""
 
     def show(self, entries: Mapping[str, Serializer]) -> None:
-        """Replace the earlier entries with these."""
+        """Put `entries` into the table, and undo the entries of earlier calls that are not among them."""
         for key in self._hidden.keys() - entries.keys():
             hidden = self._hidden.pop(key)
             if hidden is None:
@@ -96,6 +101,7 @@ def _serializer(name: str, content_type: str) -> Serializer:
 
 
 def _copy_registrations() -> None:
+    """Bring Celeriac's two tables, by name and by content type, up to date with kombu's registry."""
     by_name = {
         name: _serializer(name, content_type)
         for name, content_type in registry.name_to_type.items()

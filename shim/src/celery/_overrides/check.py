@@ -1,4 +1,13 @@
-"""Finding the replaced and overridden methods that have no effect, for a starting worker and for ``doctor``."""
+"""Finding the replaced and overridden methods that have no effect, for a starting worker and for ``doctor``.
+
+A program can change a method of Celery in two ways: it *overrides* the method in a subclass, or it *replaces* the
+method by assigning to the class itself. Celeriac never calls some of the methods that Celery calls, so such a change
+would be ignored silently. `celery._overrides.inventory` lists those methods, and this module searches the loaded
+classes for them.
+
+A class is *own* if Celeriac or this package defines it. A method is *foreign* if it was written anywhere else. A class
+is *used* if the app selects it or one of its subclasses, for example as the class of a task or of a pool.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +35,10 @@ from celery._refused import rule_for
 logger = logging.getLogger("celery.worker")
 
 _SELECTED = (Celeriac, TaskBase, Request, BasePool, ResultStore)
-"""A subclass of these counts only if the app uses it. Packages define several, of which an app selects one or none."""
+"""The classes whose subclasses are checked only if the app uses them.
+
+A package often defines several such subclasses, of which an app selects one or none.
+"""
 _COMPONENTS = ("amqp_cls", "control_cls", "events_cls", "loader_cls", "log_cls")
 _NEVER = "Celery calls it, and Celeriac never does"
 _ONLY_IN_SUBCLASS = "it is called only in a subclass that the app selects; override it there"
@@ -89,6 +101,7 @@ def find_overrides(app: Celeriac, worker_classes: Iterable[Any]) -> list[Overrid
 
 
 def _classes(references: Iterable[Any]) -> Iterator[type]:
+    """Yield the classes among `references`, and those that their paths name. Paths inside ``celery.`` are skipped."""
     for given in references:
         reference = POOL_ALIASES.get(given, given)
         is_path = isinstance(reference, str) and {":", "."} & {*reference} and not reference.startswith("celery.")
@@ -123,25 +136,30 @@ def _foreign_in(classes: Iterable[type], names: Iterable[str]) -> Iterator[tuple
 
 
 def _uncalled(base: type, owner: type, name: str, method: Any) -> Override:
+    """Return the finding for a method that Celeriac never calls. `owner` defines it, and `base` selects the advice."""
     rule = None if name.startswith("_") else rule_for(base, name)
     return Override(owner, name, method, f"{_NEVER}; {rule.advice}" if rule and rule.advice else _NEVER)
 
 
 def _provided_below(base: type, cls: type) -> set[str]:
-    """Return the methods that Celeriac's own subclasses of `base` add for `cls`, as the app's worker adds `start`."""
+    """Return the names that are defined by the own classes between `cls` and its base class `base`.
+
+    The inventory may list a method as missing from `base` although an own subclass provides it, as the app's worker
+    provides `start`. An override of such a method is not reported.
+    """
     between = [one for one in cls.__mro__ if one is not base and base in one.__mro__ and _is_own(one)]
     return {name for one in between for name, value in vars(one).items() if not is_foreign(value)}
 
 
 def _in_classes(used: set[type]) -> Iterator[Override]:
-    """Yield what is defined for an uncalled method, in a class of the inventory or in a subclass.
+    """Yield the foreign methods that Celeriac never calls, from the classes of the inventory and their subclasses.
 
     The inventory lists, for each class, the methods that Celery calls and Celeriac never does. `used` has the classes
     that the app selects, with their bases. An unused subclass of a class in `_SELECTED` is skipped. Any other unused
     subclass is reported with ``is_used=False``, so that it causes only a warning.
     """
     for base, names in inventory.uncalled_by_class().items():
-        if issubclass(base, ResultStore):
+        if issubclass(base, ResultStore):  # `_in_result_backend` checks these
             continue
         for cls in _descendants(base):
             is_used = cls in used or _is_own(cls)
@@ -155,7 +173,12 @@ def _in_classes(used: set[type]) -> Iterator[Override]:
 
 
 def _in_place_of_subclasses(used: set[type]) -> Iterator[Override]:
-    """Yield the methods that are replaced in a class which only serves as a base, unless a subclass inherits them."""
+    """Yield the methods that a program has replaced in an own class, although only a subclass has them called.
+
+    Celeriac calls the methods in `ONLY_IN_SUBCLASSES` only if the app selects a subclass. Replacing one in the own
+    class therefore has no effect, unless the program also has a subclass that inherits it. Nothing is reported if there
+    is such a subclass. For the classes in `_SELECTED`, the app must also use that subclass.
+    """
     for base, names in inventory.loaded(inventory.ONLY_IN_SUBCLASSES).items():
         for cls in filter(_is_own, _descendants(base)):
             subclasses = [one for one in _descendants(cls) if not _is_own(one)]
@@ -165,7 +188,7 @@ def _in_place_of_subclasses(used: set[type]) -> Iterator[Override]:
 
 
 def _in_result_backend(app: Celeriac) -> Iterator[Override]:
-    """Yield what has no effect in the class of the app's result backend, or in those that stand for its store."""
+    """Yield the methods without effect in the app's result backend, which is a built-in store or a program's class."""
     if "celery.backends.base" not in sys.modules:
         return
 
@@ -179,8 +202,9 @@ def _in_result_backend(app: Celeriac) -> Iterator[Override]:
         return
 
     cls = type(backend)
-    # The app has a backend class of its own. Celeriac calls its methods for storing. A backend for a new store also has
-    # to implement some methods only for Celery's sake, and those are not reported either.
+    # The app has a backend class of its own. Celeriac calls its methods for storing, so those are not reported. A class
+    # that extends neither `DatabaseBackend` nor `RedisBackend` supports a new store. For Celery, it has to implement
+    # the methods that wait for results and count chords. Celeriac does both itself, so those are not reported either.
     names = inventory.uncalled_methods(cls) - {*results.STORING}
     is_new_store = not any(one.__name__ in {"DatabaseBackend", "RedisBackend"} and _is_own(one) for one in cls.__mro__)
     for owner, name, method in _foreign_in(cls.__mro__, names):
@@ -204,7 +228,7 @@ def _in_built_in_store(app: Celeriac, stand_in: type) -> Iterator[Override]:
     if results.stores_through_class(app.conf):
         applied.update(results.STORING)
 
-    # Programs reach these through `app.backend`.
+    # `of_app` is the class of `app.backend`, which may differ from `stand_in`. A program can replace methods in either.
     of_app = STORE_CLASSES.get(results.store_name(app.conf), ResultStore)
     uncalled = (inventory.uncalled_methods(stand_in) | inventory.uncalled_methods(of_app)) - {*results.STORING}
     names = {*uncalled, *results.ENCODING, *results.STORING}
@@ -234,10 +258,14 @@ def _replaced_too_late(app: Celeriac, config: WorkerConfig) -> Iterator[Override
 
 
 def require_effect(worker: Any, logged: Mapping[str, Override]) -> dict[str, Override]:
-    """Log each method without effect that is not in `logged`, and return all by name.
+    """Log the methods without effect, and return all of them by name.
+
+    Args:
+        worker: The starting worker.
+        logged: The result of an earlier call. The methods in it are not logged again.
 
     Raises:
-        ImproperlyConfigured: One that the worker uses is not in `worker_allowed_overrides`.
+        ImproperlyConfigured: Such a method is in a class that the app uses, and not in `worker_allowed_overrides`.
     """
     app = worker.app
     config = worker.config

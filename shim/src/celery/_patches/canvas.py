@@ -1,4 +1,11 @@
-"""The attributes of Celery's signatures that Celeriac's lack."""
+"""The attributes of Celery's signatures that Celeriac's lack.
+
+Each class with ``@extends(target)`` is only a list of attributes, which the decorator moves to `target`.
+
+A signature of Celeriac keeps its contents in an immutable value, its *node*. The node of a single task is a `Leaf`, and
+that of a workflow contains the nodes of its parts. To change a signature is to give it a new node. Celery's programs
+change signatures in place, so most attributes here are setters that build such a node.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +64,13 @@ class _Parts(ObservedList):
 
 
 def _tasks(attribute: Any, field: str, build: Callable[[Any], Any]) -> property:
-    """Return `tasks` as a list that can be changed or assigned. `build` makes the value of the node's `field`."""
+    """Return a property ``tasks`` whose list can be changed or assigned.
+
+    Args:
+        attribute: Celeriac's read-only property ``tasks``.
+        field: The field of the workflow's node that holds the tasks, such as ``steps``.
+        build: Makes the value of that field from the nodes of the tasks.
+    """
 
     def assign(self: Any, tasks: Iterable[Any]) -> None:
         parts = list(tasks)
@@ -65,8 +78,8 @@ def _tasks(attribute: Any, field: str, build: Callable[[Any], Any]) -> property:
         own_parts = {id(part) for part in attribute.fget(self)}
         rearrange(self, replace(self.node, **{field: build(nodes)}))
 
-        # Each signature that is new in the workflow becomes a source of it. Its position is the number of tasks before
-        # it.
+        # Each signature that is new in the workflow becomes a *source* of it, which means that later changes to the
+        # signature also apply to the workflow. Its position is the number of tasks before it.
         position = 0
         for part, node in zip(parts, nodes, strict=True):
             if id(part) not in own_parts:
@@ -85,6 +98,7 @@ class _Signature:
     id = _option("task_id", Signature.id)
     parent_id, root_id = _option("parent_id", Signature.parent_id), _option("root_id", Signature.root_id)
     _was_frozen = False
+    """Whether `freeze` has been called on this workflow object. It decides the type of a chord's ``tasks``."""
 
     @wraps(_freeze)
     def freeze(self: Any, *args: Any, **options: Any) -> Any:
@@ -131,7 +145,11 @@ class _Chain:
     id = _option("task_id", chain.id)
 
     def __call__(self: Any, *args: Any, **kwargs: Any) -> Any:
-        """Send the chain. If it begins with a group, it is a chord in Celery, whose keywords are call options."""
+        """Send the chain.
+
+        The keyword arguments usually go to the first task. But Celery turns a chain that begins with a group into a
+        chord, and calling a chord takes them as call options. The same is done here.
+        """
         steps = self.node.steps
         if steps and not isinstance(steps[0], Leaf):
             return self.apply_async(args, **kwargs)
@@ -154,7 +172,11 @@ class _Group:
 @extends(chunks)
 class _Chunks:
     def group(self: Any) -> Any:
-        """Return the chunks as a plain `group`. As in Celery, it does not get their destination."""
+        """Return the chunks as a plain `group`.
+
+        As in Celery, the group does not get a queue, exchange or routing key that was set on the chunks. It keeps them
+        only if the chunks are expanded (`_is_expanded`).
+        """
         node = self.node
         if any(map(node.options.get, ADDRESS)) and not _is_expanded(self):
             warn_no_effect(
@@ -170,7 +192,10 @@ class _Chunks:
 
 
 def _is_expanded(workflow: Any) -> bool:
-    """Return whether the items of chunks become calls, because their task has an option that Celery lacks."""
+    """Return whether the worker will send a separate call for each item of these chunks.
+
+    It does so if their task has an option that works only for a call with its own message, such as `unique_for`.
+    """
     members = workflow.node.members
     task = workflow.app.tasks.get(members[0].kwargs["task"]["task"]) if members else None
     return task is not None and expands(task)
@@ -180,7 +205,10 @@ _header_members = _tasks(chord.tasks, "header", build_header_group)
 
 
 def _header(workflow: Any) -> Any:
-    """Return the header of a chord. As in Celery, freezing makes it a group, and in a copy it is a list again."""
+    """Return ``chord.tasks``, which is the header of the chord.
+
+    As in Celery, it is a list at first, and a group once the chord has been frozen. In a copy, it is a list again.
+    """
     # Look for a frozen signature among the chord and the workflows that contain it. None means that there is none.
     holder = workflow
     while holder is not None and not holder._was_frozen:  # noqa: SLF001

@@ -1,4 +1,13 @@
-"""Signatures that accept what Celery's accept when they are built. An invalid one raises when it is sent."""
+"""Signatures that accept what Celery's accept when they are built. An invalid one raises when it is sent.
+
+In Celery, a signature is a plain dictionary, so it can have further keys, lack a task, or contain mocks. In Celeriac,
+it is a view of an immutable value, its *node*, which is checked when it is built. This module allows those three forms.
+
+If a value is refused as a signature, `_repair` builds a node for it anyway, and keeps the error in the option
+`_INVALID`. The check of that option raises the error when the signature is sent.
+
+Each class with ``@extends(target)`` is only a list of attributes, which the decorator moves to `target`.
+"""
 
 from __future__ import annotations
 
@@ -79,6 +88,8 @@ class _NodeMapping:
 @extends(Signature)
 class _Signature:
     def __init__(self: Any, task: Any = None, *args: Any, **options: Any) -> None:
+        # `kind` is the name under which a program has registered this subclass. The original constructor knows only the
+        # built-in types, so it gets `base_kind()`, the type that the subclass extends.
         if self.kind and options.get("subtask_type") == self.kind:
             options["subtask_type"] = self.base_kind()
         elif self.kind and isinstance(task, Mapping) and task.get("subtask_type") == self.kind:
@@ -122,7 +133,10 @@ def _is_mock(value: object) -> bool:
 
 
 def _unless_mocked(send: Callable[..., Any]) -> Callable[..., Any]:
-    """Return an `apply_async` that sends nothing for a workflow of mocks, which has taken its app from the first."""
+    """Return an `apply_async` that sends nothing for a workflow of mocks.
+
+    A workflow takes its app from its first member. If that member is a mock, the app is therefore a mock too.
+    """
 
     @wraps(send)
     def apply_async(self: Any, *args: Any, **options: Any) -> Any:
@@ -158,7 +172,10 @@ def _repair(given: Any, error: TypeError) -> Node:
 
 
 class _Reason:
-    """The value of the option `_INVALID`. It cannot be serialized, which also stops an invalid callback."""
+    """The value of the option `_INVALID`: the text of the error that is raised when the signature is sent.
+
+    Serializing it raises that error too. So a call also fails if it only carries the invalid signature as a callback.
+    """
 
     def __init__(self, text: str) -> None:
         self._text = text

@@ -1,4 +1,11 @@
-"""The attributes of Celery's `Task` and `Context` that exist only for programs and packages that extend them."""
+"""The attributes of Celery's `Task` and `Context` that exist only for programs and packages that extend them.
+
+Each class with ``@extends(target)`` is only a list of attributes, which the decorator moves to `target`. An attribute
+that is `derived` is computed on each read, until the instance is given a value of its own.
+
+`Context` is the class of ``task.request``. Its ``__getattr__`` computes each attribute from the message on first use.
+`TaskInternals` is the class of ``task._celeriac``, which holds the logic that is not part of a task's public API.
+"""
 
 from __future__ import annotations
 
@@ -39,10 +46,12 @@ _SAME_NAME = (
     "root_id", "parent_id", "group_index", "shadow", "chord", "chain", "expires", "reply_to", "retries",
     "replaced_task_nesting", "origin",
 )  # fmt: skip
+"""The attributes of a request that have the same name as their call option."""
 _CALL_OPTIONS = (  # in Celery's order
     "queue", "routing_key", "exchange", "priority", "expires", "serializer", "delivery_mode", "compression",
     "time_limit", "soft_time_limit", "immediate", "mandatory",
 )  # fmt: skip
+# Celeriac's original methods, which the code below calls.
 _compute_attribute = Context.__getattr__
 _bind = Task.bind
 _read_options = TaskInternals.read_options
@@ -58,7 +67,7 @@ class _Context:
 
     @derived
     def stamps(self: Any) -> dict[str, Any] | None:
-        """The stamps by name. In an eager run, as in Celery's, each value is a list, and no stamps are None."""
+        """The stamps by name. As in Celery, an eager run has a list for each name, and None if there are no stamps."""
         stamps = self.__getattr__("stamps")
         if self.is_eager:
             self.stamps = {name: list(as_signatures(value)) for name, value in (stamps or {}).items()} or None
@@ -78,6 +87,7 @@ class _Context:
         options["time_limit"], options["soft_time_limit"] = self.timelimit or (None, None)
         options.update(task_id=self.id, group_id=self.group, link=self.callbacks, link_error=self.errbacks)
         options["headers"] = strip_broker_headers(self.headers or {})
+        # The owners are the other calls whose revocation also ends this one. The repeated call has to keep them.
         if decode_scope(self.cancel_scope).owners:
             options["cancel_scope"] = self.cancel_scope
         if self.stamps:
@@ -86,7 +96,11 @@ class _Context:
 
 
 class _RequestDefault:
-    """An attribute of `Context` that the class has too, as in Celery, so that a test can replace it there."""
+    """The class attribute for one field of `Context`, such as ``id`` or ``retries``.
+
+    In Celery, the defaults of a request are class attributes, and tests replace them there with mocks. Celeriac's class
+    has no such attributes, so these descriptors add them. `WITHOUT_MESSAGE` has the default of each field.
+    """
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -121,7 +135,7 @@ class _Setting:
 
 
 class _Bind:
-    """``bind``, which Celery's programs call on the class."""
+    """The method ``bind``. It also works on the class, because in Celery it is a class method."""
 
     def __get__(self, task: Any, cls: Any) -> Callable[[Any], Any]:
         return functools.partial(_bind_class, cls) if task is None else functools.partial(_bind_task, task)
@@ -194,7 +208,9 @@ class _TaskInternals:
             self.checks_arguments = False
 
     def apply_eagerly(self: Any, *args: Any) -> Any:
-        with denied_join_result():  # unlike `apply`, this stands for a run in a worker
+        # This is `delay()` in eager mode, which stands for a run in a worker. So the task must not wait for results,
+        # although it may in a direct `apply()`.
+        with denied_join_result():
             return _apply_eagerly(self, *args)
 
     def pydantic_options(self: Any) -> Any:
@@ -213,7 +229,9 @@ class _TaskInternals:
         self.bind(self.task.app)
 
     def end_direct_call(self: Any, exc: BaseException | None, current: BaseException | None) -> None:
-        raise_original(exc, None if exc is None else current)  # without `exc`, Retry also while an error is handled
+        # This is `retry()` in a task that was called as a plain function. Without `exc`, Celeriac would raise
+        # `current`, the exception that is being handled. Here `Retry` is raised instead.
+        raise_original(exc, None if exc is None else current)
 
 
 @extends(Task)
@@ -282,12 +300,14 @@ _default_on_replace = Task.on_replace
 for _name in WITHOUT_MESSAGE.keys() - vars(Context).keys():
     setattr(Context, _name, _RequestDefault(_name))
 
-# A program for Celery may use an optional header `due_at`, and expects None without it.
+# Celeriac's `request.due_at` is the current time for a call that no schedule has sent. But a program for Celery may use
+# an optional header of its own with that name, and expects None without it.
 Context._unscheduled_due_time = lambda _: None  # type: ignore[assignment, return-value]  # noqa: SLF001 - our own class
 
 for _option, _setting in FROM_SETTINGS.items():
     setattr(Task, _option, _Setting(_setting))
 
-# A default that Celery's class lacks would hide a mixin's attribute, and mislead ``getattr(self, "queue", "default")``.
+# Celery's `Task` has no class attributes for these options, so Celeriac's defaults are deleted. Such a default would
+# hide the attribute of a program's mixin, and ``getattr(self, "queue", "default")`` would return it instead.
 for _option in {*ADDED_OPTIONS, *AUTORETRY_DEFAULTS, "batching", "queue"}.intersection(vars(TaskOptions)):
     delattr(TaskOptions, _option)

@@ -1,4 +1,8 @@
-"""The attributes of Celery's worker, consumer and request that Celeriac's lack. It is imported with the worker."""
+"""The attributes of Celery's worker, consumer and request that Celeriac's lack. It is imported with the worker.
+
+Each class with ``@extends(target)`` is only a list of attributes, which the decorator moves to `target`. An attribute
+that is `derived` is computed on each read, until the instance is given a value of its own.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,8 @@ from celery._attributes import derived, extends
 from celery._state import get_current_app
 from celery.utils.time import maybe_iso8601
 
-# A child gives billiard its name and index only if that is loaded, and a task may import it later.
+# A starting child tells billiard its name and index, but only if billiard is loaded by then. A task may import billiard
+# later and read them, so it is loaded now.
 with suppress(ModuleNotFoundError):
     importlib.import_module("billiard.process")
 
@@ -67,7 +72,11 @@ class _WorkController:
     min_concurrency = derived(lambda self: self.autoscale[1] if self.autoscale else self.concurrency)
 
     def create_steps(self: Any, config: Any, tasks: Any) -> None:
-        """Create the app's steps. Raises ImproperlyConfigured also if a replaced method would have no effect."""
+        """Create the app's bootsteps, and check that the methods which the program has replaced take effect.
+
+        The check raises ImproperlyConfigured. It is repeated in each child, because the app's receivers of
+        `worker_process_init` may replace further methods.
+        """
         from celery._overrides.check import require_effect  # it imports this module's classes
 
         _create_steps(self, config, tasks)
@@ -79,8 +88,8 @@ class _WorkController:
             except ImproperlyConfigured as error:
                 raise SystemExit(str(error)) from None  # the signal would only log an `Exception`
 
-        if self.main_pid:
-            worker_process_init.connect(check_child, weak=False)  # after the app's receivers, which may replace more
+        if self.main_pid:  # it is 0 for an embedded worker
+            worker_process_init.connect(check_child, weak=False)  # after the app's receivers, so it sees their changes
 
     @derived
     def autoscale(self: Any) -> list[int] | None:
@@ -200,7 +209,11 @@ _start_consumers = ConsumerStep.start
 @extends(ConsumerStep)
 class _ConsumerStep:
     def start(self: Any, parent: Any) -> None:
-        """Start consuming, and let kombu's consumers know it. Otherwise `cancel_by_queue` would silently do nothing."""
+        """Start consuming, and mark the queues of each `kombu.Consumer` as consumed.
+
+        The worker reads those queues itself, and never calls the consumer's `consume`. Without the mark, the consumer's
+        `cancel_by_queue` would silently do nothing.
+        """
         import kombu
 
         _start_consumers(self, parent)
@@ -287,10 +300,11 @@ class _Request:
         links = {name: self.context.get(name) for name in ("callbacks", "errbacks", "chain", "chord")}
         return [self.args, self.kwargs, links]
 
-    _Request__payload = _payload
+    _Request__payload = _payload  # the mangled name of Celery's private attribute `__payload`
     _init_from_delivery = Request.__init__
 
     def __init__(self: Any, message: Any, **options: Any) -> None:
+        # Celeriac's worker passes a `Delivery`. A test for Celery passes an object like kombu's message.
         if isinstance(message, Delivery):
             self._init_from_delivery(message, **options)
         else:

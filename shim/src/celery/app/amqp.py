@@ -1,4 +1,9 @@
-"""``app.amqp``: the app's queues and router as kombu objects, and task messages as dictionaries."""
+"""``app.amqp``: the app's queues and router as kombu objects, and task messages as dictionaries.
+
+In Celery, every call is routed, built and sent by this object. Celeriac normally does all that without it, and the
+classes here only present the app's settings in Celery's form. But a program may subclass `AMQP` to change its messages.
+For such an app, `send_through_amqp` makes every call pass through the methods of `AMQP`.
+"""
 
 from __future__ import annotations
 
@@ -41,6 +46,7 @@ _IN_V1_BODY = ("task", "id", "group", "group_index", "retries", "eta", "expires"
 _AS_TASK_V2 = """task_id name args kwargs countdown eta group_id group_index expires retries chord callbacks errbacks
 reply_to time_limit soft_time_limit create_sent_event root_id parent_id shadow chain now timezone origin ignore_result
 argsrepr kwargsrepr stamped_headers replaced_task_nesting"""
+"""The parameters of Celery's `as_task_v2` in their order, so that programs can pass them by position."""
 
 
 class task_message(NamedTuple):  # noqa: N801 - Celery's name
@@ -84,12 +90,12 @@ class Queues(dict[str, kombu.Queue]):
 
     @property
     def aliases(self) -> dict[str, kombu.Queue]:
-        """The queues that have an alias, by that."""
+        """The queues that have an alias, with the alias as the key."""
         return {queue.alias: queue for queue in self.values() if queue.alias}
 
     def __missing__(self, name: str) -> kombu.Queue:
         if name in self.aliases or not self.create_missing:
-            return self.aliases[name]
+            return self.aliases[name]  # raises KeyError if the name is no alias either
         return self.setdefault(name, self.new_missing(name))
 
     def new_missing(self, name: str) -> kombu.Queue:
@@ -100,6 +106,7 @@ class Queues(dict[str, kombu.Queue]):
         return self._completed(kombu.Queue(name, exchange, name, queue_arguments=arguments))
 
     def _completed(self, queue: kombu.Queue) -> kombu.Queue:
+        """Give `queue` the default exchange, routing key and maximum priority where it has none, and return it."""
         if self.default_exchange is not None and not (queue.exchange and queue.exchange.name):
             queue.exchange = self.default_exchange
         queue.routing_key = queue.routing_key or self.default_routing_key
@@ -139,6 +146,7 @@ class Queues(dict[str, kombu.Queue]):
         return {name: self.get(name) or self.new_missing(name) for name in self._selection.apply(self._unselected())}
 
     def _unselected(self) -> Iterable[str]:
+        """Return the names in `consume_from` before `select`, `deselect` and `select_add` are applied to them."""
         return self
 
     def format(self, indent: int = 0, indent_first: bool = True) -> str:
@@ -370,6 +378,7 @@ class AMQP:
 
 
 def _queues_of(conf: Any) -> Queues:
+    """Return new queues for the app of these settings. `conf.derived` keeps them until a setting changes."""
     return _AppQueues(conf.owner)
 
 
@@ -398,9 +407,13 @@ def _overridden(cls: Any, *names: str) -> list[str]:
 
 
 def send_through_amqp(app: Celery) -> None:
-    """Make an app send through ``app.amqp``. Apps without a subclass of `AMQP` keep the faster direct path."""
+    """Make an app send through ``app.amqp``. Apps without a subclass of `AMQP` keep the faster direct path.
+
+    The app's class is replaced with a subclass that overrides `send_task`. Tasks pass their calls to such an override.
+    """
     cls = type(app)
     if not issubclass(cls, _SendingThroughAmqp):
         bases = (_SendingThroughAmqp,) if cls is Celery else (cls, _SendingThroughAmqp)
         app.__class__ = type(cls.__name__, bases, {"__module__": cls.__module__})
-        app.add_defaults({})  # a change of the settings, after which tasks look up `send_task` again
+        # Tasks cache whether `send_task` is overridden until a setting changes. This counts as such a change.
+        app.add_defaults({})

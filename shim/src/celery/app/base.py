@@ -64,10 +64,14 @@ _DEFAULT_LOG = "celery.app.log:Logging"
 _STORE_MODULES = {"redis": "celery.backends.redis", "rpc": "celery.backends._rpc", "sql": "celery.backends.database"}
 
 _shared: dict[tuple[int, Any], tuple[Callable[..., Any], dict[str, Any]]] = {}
-"""The functions and options given to ``@app.task``. As in Celery, an app that is finalized later gets these tasks too."""
+"""The functions and options given to ``@app.task`` of any app, by the `id` of the function and the given name.
+
+As in Celery, an app that is finalized later gets these tasks too.
+"""
 
 _CONNECTION = """hostname userid password virtual_host port ssl connect_timeout transport transport_options heartbeat
 login_method failover_strategy"""
+"""The parameters of Celery's ``app.connection`` in their order, so that programs can pass them by position."""
 
 
 class _TaskProxy(PromiseProxy):
@@ -119,6 +123,8 @@ def _make_configured_backend(conf: Settings) -> Any:
 
 
 class _Internals(AppInternals):
+    """The class of ``app._celeriac``, through which the rest of Celeriac uses an app. It adds Celery's hooks."""
+
     app: Celery
     follows_celery = True
 
@@ -134,8 +140,8 @@ class _Internals(AppInternals):
             return _make_configured_backend(app.conf)
         choose = app._get_backend  # noqa: SLF001 - Celery's hook
         backend = choose()
-        # The override has returned a disabled backend, the object for a built-in store, or a class that needs an
-        # adapter.
+        # The override has returned one of three things: a disabled backend, the object for a built-in store, or an
+        # instance of a backend class that is written for Celery. Only the last has to be wrapped in an adapter.
         if isinstance(backend, DisabledBackend):
             return None
         if type(backend) in (ResultStore, *STORE_CLASSES.values()):
@@ -146,7 +152,8 @@ class _Internals(AppInternals):
 
     def register(self, task: Any, schedule: Any) -> None:
         task.__class__._app = self.app  # noqa: SLF001 - what `cls.app` reads
-        if isinstance(inspect.getattr_static(task.__class__, "bind"), classmethod):  # an override in Celery's form
+        # In Celery, `bind` is a class method. An override in that form binds only the class, so the task is bound here.
+        if isinstance(inspect.getattr_static(task.__class__, "bind"), classmethod):
             TaskBase.bind(task, self.app)
         if isinstance(task, getattr(sys.modules.get("celery_batches"), "Batches", ())):
             from celery._integrations import batches
@@ -163,10 +170,15 @@ class _Internals(AppInternals):
         return app.prepare_config(settings)
 
     def _chooses_backend(self) -> bool:
+        """Return whether the program has overridden or replaced the app's method `_get_backend`."""
         return has_foreign(type(self.app), ["_get_backend"])
 
     def with_backends(self, backends: Sequence[Any]) -> Any:
-        """Return the app, or a view of it if some of `backends` are not its own."""
+        """Return the app through which results in `backends` are read, as for a task with a `backend` of its own.
+
+        A result reaches its store through its app. If some of `backends` are not the app's own, this returns a view of
+        the app in which only the result store differs. In a sandbox, it always returns the app itself.
+        """
         others = [
             backend for backend in backends if isinstance(backend, ResultStore) and backend is not self.app.backend
         ]
@@ -178,7 +190,11 @@ class _Internals(AppInternals):
         return view_with_backends(self.app, tuple(dict.fromkeys(others)))
 
     def worker_config(self, **options: Any) -> Any:
-        """Return the configuration of one worker. A replaced method for storing runs in the process of the task."""
+        """Return the configuration of one worker.
+
+        Normally the node writes the results. A backend class that is written for Celery needs the task's request, and
+        so does a replaced method for storing. With either, `written_by_task` makes the task's process write them.
+        """
         if options.get("mingle") is None:
             options["mingle"] = broker_row(broker_address(self.app.conf).url).name in _MINGLING_BROKERS
         config = super().worker_config(**native_worker_options(options))
@@ -246,6 +262,7 @@ class Celery(celeriac.Celeriac):
         """The proxies of the tasks that `finalize` has to create, by the `id` of the function and the given name."""
         self._finalize_mutex = threading.RLock()
         self._is_creating_all = False
+        """True while `finalize` creates the tasks, so that a nested call of `finalize` does nothing."""
         self.set_as_current = set_as_current
 
         super().__init__(main, backend=backend or self.backend_cls, set_as_current=set_as_current, **options)
@@ -271,7 +288,11 @@ class Celery(celeriac.Celeriac):
 
     @property
     def integration(self) -> Any:
-        """As `Celeriac.integration`. A value of another type is the program's own."""
+        """The integration with a web framework, as in `Celeriac.integration`.
+
+        Celery has no such attribute, so a program may use the name for a value of its own. A value that is not an
+        `Integration` can be read back, but has no effect on tasks.
+        """
         return vars(self).get("integration", self._celeriac.integration)
 
     @integration.setter
@@ -320,7 +341,7 @@ class Celery(celeriac.Celeriac):
             if self.finalized or not lazy:
                 return create()
 
-            # A shared task is declared again each time that it is used.
+            # A shared task is declared again each time that it is used, so a proxy that exists already is returned.
             key = (id(function), options.get("name"))
             if key not in self._pending:
                 self._pending[key] = _TaskProxy(create)
@@ -341,7 +362,7 @@ class Celery(celeriac.Celeriac):
     def finalize(self, auto: bool = False) -> None:
         """Create the declared tasks, then finish as `Celeriac.finalize` does."""
         with self._finalize_mutex:
-            if self._is_creating_all:  # a task's `on_bound` reads `tasks`
+            if self._is_creating_all:  # a task's `on_bound` has read `app.tasks`, which calls this method again
                 return
             if not self.finalized and (self.autofinalize or not auto):
                 self._is_creating_all = True
@@ -420,7 +441,7 @@ class Celery(celeriac.Celeriac):
 
     @property
     def AsyncResult(self) -> Any:  # noqa: N802 - Celery's public name
-        """The class of results, with this app as the default. Calls return a class that is put in its place."""
+        """The class of results, with this app as the default. Calls use any class that is assigned in its place."""
         return vars(self).get("AsyncResult", self._bound_async_result)
 
     @AsyncResult.setter
@@ -449,7 +470,7 @@ class Celery(celeriac.Celeriac):
     @property
     def backend(self) -> Any:
         """The result store. On Redis, it is a `celery.backends.redis.RedisBackend`."""
-        self.conf.derived(_import_store_class)
+        self.conf.derived(_import_store_class)  # `derived` calls the function again only after a setting has changed
         return super().backend
 
     def _get_backend(self) -> Any:

@@ -77,12 +77,20 @@ class Logging(log.Logging):
 
 
 def _known(options: dict[str, Any], other: str) -> dict[str, Any]:
-    """Leave out the keyword arguments that Celery's methods accept and ignore."""
+    """Return the four options that all setup methods take, and the one named `other`. Celery ignores the rest."""
     return {name: options[name] for name in ("loglevel", "logfile", "format", "colorize", other) if name in options}
 
 
 def call_overrides(app: Celeriac) -> None:
-    """Make a worker of `app` call the methods of a subclass of `Logging` that set up loggers."""
+    """Make a worker of `app` call the methods of a subclass of `Logging` that set up loggers.
+
+    Celeriac's worker sets up logging without ``app.log``, so an override would never run. Three hooks call them:
+
+    - `configure_root` takes the place of the worker's setup of the root logger. It returns False, which leaves that
+      to the worker, unless `_configure_logger` or `setup_handlers` is overridden.
+    - `replace_task_handlers` lets an override of `setup_handlers` create the handlers of the task logger anew.
+    - `set_up` calls `setup` after the worker's own setup.
+    """
 
     def configure_root(logger: logging.Logger, **given: Any) -> bool:
         if not has_foreign(type(app.log), ["_configure_logger", "setup_handlers"]):

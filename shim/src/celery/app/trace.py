@@ -1,7 +1,11 @@
 """The functions through which Celery runs a task, which monitoring agents such as Sentry's replace.
 
-If `build_tracer` has been replaced, a worker builds a tracer for each task and runs the task inside it. Coroutine tasks
-are not traced. Called in any other way, a tracer runs its task eagerly.
+A *tracer* is the function that `build_tracer` returns for a task, and a call of it is one run of that task. An agent
+replaces `build_tracer` in order to wrap each tracer in its own code.
+
+Celeriac's worker needs no tracers. But if `build_tracer` has been replaced, it builds a tracer for each task and runs
+the task inside it (`_run_traced`). Coroutine tasks are not traced. Called in any other way, a tracer runs its task
+eagerly.
 """
 
 from __future__ import annotations
@@ -29,6 +33,7 @@ logger = logging.getLogger(__name__)
 # The formats of the worker's lines, which programs replace.
 LOG_RECEIVED, LOG_SUCCESS, LOG_RETRY = lines.LOG_RECEIVED, lines.LOG_SUCCESS, lines.LOG_RETRY
 LOG_FAILURE, LOG_IGNORED, LOG_REJECTED = lines.LOG_FAILURE, lines.LOG_IGNORED, lines.LOG_REJECTED
+# For the `action` of a log record, the name of the variable above that holds its format.
 _FORMATS = {
     "task.received": "LOG_RECEIVED",
     "task.succeeded": "LOG_SUCCESS",
@@ -58,7 +63,11 @@ class _OwnFormats(logging.Filter):
         return True
 
     def admits(self, _level: int, action: str) -> bool:
-        """Return whether the line has its usual format, so that it may be written without a record."""
+        """Return whether the program has left the format of this line unchanged.
+
+        Celeriac's logging asks this too. If a filter would change nothing, it may write the line without creating a
+        log record and calling `filter`.
+        """
         name = _FORMATS.get(action)
         return name is None or globals()[name] is getattr(lines, name)
 
@@ -71,7 +80,7 @@ _REQUEST_FIELDS = (
     "expires", "reply_to", "correlation_id", "origin", "properties",
 )  # fmt: skip
 _worker_run: ContextVar[Callable[[], JobResult] | None] = ContextVar("celery_traced_run", default=None)
-"""The run that the next call of a tracer carries out."""
+"""The function that carries out the worker's run. `_run_traced` sets it, and the next call of a tracer calls it."""
 
 
 class TraceInfo(NamedTuple):
@@ -145,7 +154,9 @@ def _tracer_of(task: Any) -> Callable[..., Any]:
         # `builder` is None only for the task's first tracer, so `run` is wrapped once.
         if builder is None and task._celeriac.retried_errors and not task_has_custom(task, "__call__"):
             task.run = _retrying(task, task.run)
-        if task_has_custom(task, "__call__"):  # looked up for each run, because an agent may wrap it in the class
+        # An agent may wrap `__call__` in the class. The worker therefore calls the task object itself, which makes
+        # Python look up that method for each run.
+        if task_has_custom(task, "__call__"):
             task._celeriac.call_through(task)
         tracer = build_tracer(task.name, task, task.app.loader, app=task.app)
         task._tracer = (build_tracer, tracer)  # noqa: SLF001 - this module's own attribute

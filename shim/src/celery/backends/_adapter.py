@@ -1,4 +1,8 @@
-"""The adapter through which Celeriac uses a result backend that is written for Celery."""
+"""The adapter through which Celeriac uses a result backend that is written for Celery.
+
+Celeriac reads and writes results as encoded *records*. A backend for Celery, here called the *user backend*, takes
+decoded values in methods such as `store_result` and `get_task_meta`. The adapter converts between the two.
+"""
 
 from __future__ import annotations
 
@@ -54,8 +58,12 @@ _MARKING = {
 class CeleryBackendAdapter(KeyValueBackend):
     """Passes records to a `BaseBackend`.
 
-    Chords are counted in the app's state store. Without one they are polled, and their keys are stored as saved groups,
-    because Celery's interface has no other place for them. ``django-db`` and Redis also have Celery's counters.
+    The results of a chord's header are counted in the app's state store. Without a state store, chords are polled, and
+    that needs some keys and values in this backend. Celery's interface can store only results and groups, so `_set`
+    stores each such value as a saved group.
+
+    For ``django-db`` and Redis, a chord can also be counted where Celery's workers count it, so that workers of both
+    kinds can complete it. The chords for which that is not done are the `unshared` ones.
     """
 
     def __init__(self, cls: Any, url: str, options: Mapping[str, Any]) -> None:
@@ -108,6 +116,7 @@ class CeleryBackendAdapter(KeyValueBackend):
         self._thread = threading.local()
 
     def _translate(self, exc: Exception) -> type[CeleriacError]:
+        """Return the class of the error to raise for an exception of the user backend. An unknown one is an outage."""
         if "django.db" in sys.modules and type(exc).__module__.startswith("django.db"):
             close_broken_connections()  # so that the next attempt reconnects
         if self.user_backend().exception_safe_to_retry(exc):
@@ -134,14 +143,16 @@ class CeleryBackendAdapter(KeyValueBackend):
                 _store(backend, meta, request)
 
     def _replaces_success(self, task_id: str) -> bool:
-        """Return whether the writer is a new call, so that a stored success belongs to an earlier use of its id.
+        """Return whether a record for `task_id` may overwrite a stored success.
 
-        A run that is repeated after a kill must not undo a success, nor may a header task, whose chord reads it later.
+        That is so only if the running task writes its own record in its first attempt. A stored success then belongs to
+        an earlier call with the same id. In a later attempt, the success may be that of this call, whose process was
+        killed afterwards. A task in the header of a chord never overwrites a success, because the chord reads it later.
         """
         from celery.backends.base import BaseKeyValueStoreBackend  # imported lazily: it imports this module
 
         run = get_current_run()
-        if run is None or issubclass(self._cls, BaseKeyValueStoreBackend):  # these keep it in Celery too
+        if run is None or issubclass(self._cls, BaseKeyValueStoreBackend):  # in Celery too, these keep a success
             return False
         request = run.context
         return request.id == task_id and request.attempt == 1 and not request.chord
@@ -239,7 +250,11 @@ class _ChordsInStateStore(ChordStore):
 
 
 class _WithoutWorkflow:
-    """A request for the ``mark_as`` methods, which would otherwise continue a workflow that the worker continues."""
+    """A view of a request without its chord, chain and error callbacks, for the ``mark_as`` methods.
+
+    Given the real request, those methods would count the chord or call the error callbacks. The worker does that
+    itself, so it would happen twice.
+    """
 
     chord = chain = errbacks = None
 
@@ -271,6 +286,7 @@ def _store(backend: Any, meta: ResultMeta, request: Context) -> None:
 
 
 def _group_id(key: str) -> str:
+    """Return the id of the saved group that holds the value of a key."""
     return f"celeriac-{sha256(key.encode()).hexdigest()}"
 
 

@@ -1,8 +1,10 @@
 """Chords in the table `ChordCounter` of django-celery-results, where Celery's workers count too.
 
-A row has the ids of a header and the number of its unfinished tasks. Whoever counts the last one deletes the row and
-reads their stored results. The row does not tell which tasks were counted, so ours note that in a `_Progress`, in the
-same transaction.
+Each chord has a row, its *counter*, with the ids of the header's tasks and the number of those that are unfinished. The
+worker that counts the last task deletes the row and reads the stored results of all the tasks.
+
+A task may run twice, and the row does not tell which tasks have been counted. Celeriac's workers ("our workers" below)
+therefore record that in a `_Progress`, which they write in the same transaction as the counter.
 """
 
 from __future__ import annotations
@@ -39,13 +41,19 @@ class _Progress(msgspec.Struct):
     completed_by: str = ""
     """The id of the task that has deleted the counter, if one of ours has."""
     header: Any = None
-    """The tree of ids, once the counter is deleted. The completing task needs it if it runs again."""
+    """The header's ids as a saved group, ``((group id, None), members)``, or None while the counter exists.
+
+    The task that has completed the chord needs the ids if it runs again, and by then the counter is gone.
+    """
 
 
 class DjangoChords(ChordStore):
     """Counts the chords that have a `ChordCounter`, and leaves the others to `unshared`.
 
     Args:
+        app: The app.
+        backend: The adapter of the result backend. It stores the results and each `_Progress`.
+        unshared: The store for the chords that are not counted together with Celery's workers.
         calling: Encloses queries, and translates their errors.
     """
 
@@ -65,7 +73,11 @@ class DjangoChords(ChordStore):
         self._formats = ResultFormats(formats.written, formats.accepted | {formats.written})
 
     def shared_form(self) -> SharedForm:
-        """Poll a chord that is sent in a transaction, because its tasks could end before a counter is committed."""
+        """Return how the workers of both Celery and Celeriac are to complete a chord that is sent now.
+
+        Usually they use a counter. Inside a transaction, the header's tasks could end before the counter is committed,
+        so their results are polled instead.
+        """
         connection = transaction.get_connection(router.db_for_write(self._model))
         return SharedForm.POLLING if connection.in_atomic_block else SharedForm.COUNTER
 
@@ -102,6 +114,7 @@ class DjangoChords(ChordStore):
 
     @contextmanager
     def _locked_counter(self, group_id: str) -> Iterator[Any]:
+        """Begin a transaction, and yield the chord's locked row, or None if it has none."""
         database = router.db_for_write(self._model)
         rows = self._model.objects.using(database).filter(group_id=group_id)
         with self._calling(), transaction.atomic(using=database):
@@ -139,7 +152,11 @@ class DjangoChords(ChordStore):
         return self._completed(part.group_id, header, records)
 
     def _ensure_stored(self, part: HeaderResult) -> None:
-        """Store an outcome that was left to the node. Celery drops a chord in which a counted task has no result."""
+        """Store the result of a header task, unless it is stored already.
+
+        A result may be left for the node to write, which happens only after the task is counted. That would be too
+        late, because Celery drops a chord in which a counted task has no result.
+        """
         (record,) = self._backend.read([part.task_id])
         if _is_ready(record):
             return
@@ -157,6 +174,7 @@ class DjangoChords(ChordStore):
         self._backend.write([record])
 
     def _completed(self, group_id: str, header: Any, records: Sequence[Record | None]) -> CompletedHeader:
+        """Return the results of a header. If one is missing, return no entries, which means that results were lost."""
         serializer = result_serializer(self._app.conf)
         entries = []
         for record in records:

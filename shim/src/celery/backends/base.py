@@ -1,9 +1,12 @@
 """The base classes of result backends that are written for Celery.
 
-A subclass stores and loads results. For methods that are replaced in these classes, see `celery._overrides.results`.
+The module has two parts. `ResultStore` is the class of ``app.backend`` for Celeriac's built-in stores, and the first
+part adds the methods of Celery's backends to it. The second part is `BaseBackend` and its subclasses, which a program
+extends in order to store and load results itself. Celeriac uses such a class through a `CeleryBackendAdapter`. For
+methods that are replaced in these classes, see `celery._overrides.results`.
 
-Celeriac waits for results and counts chords itself, so its clients and workers never call Celery's
-methods for those, such as ``apply_chord``.
+Celeriac waits for results and counts chords itself, so its clients and workers never call Celery's methods for those,
+such as ``apply_chord``.
 """
 
 from __future__ import annotations
@@ -60,7 +63,11 @@ class _NoCache(dict[str, Any]):
 
 @extends(ResultStore)
 class _ResultStore:
-    """What does not depend on the store, so that ``app.backend`` has it for every URL."""
+    """The attributes of Celery's backends that do not depend on the store.
+
+    The decorator moves them to `ResultStore`, so that ``app.backend`` has them for every URL. One that is `derived` is
+    computed on each read, until the instance is given a value of its own.
+    """
 
     READY_STATES, UNREADY_STATES = states.READY_STATES, states.UNREADY_STATES
     EXCEPTION_STATES = states.EXCEPTION_STATES
@@ -289,7 +296,10 @@ class BaseBackend(ResultStore, ABC):
         return self._get_task_meta_for(task_id)
 
     def _meta(self, task_id: str) -> Any:
-        """Read from this instance, which need not be the app's backend."""
+        """Return the record of a task for the methods of `ResultStore`.
+
+        The inherited method reads from the app's backend. This instance may be another backend, so it is asked itself.
+        """
         return SimpleNamespace(**{"traceback": None, "children": None, **self.get_task_meta(task_id)})
 
     def mark_as_done(
@@ -314,7 +324,11 @@ class BaseBackend(ResultStore, ABC):
         self._count(request, state, exc)
 
     def _count(self, request: Any, state: str, result: Any) -> None:
-        """Let a subclass count a chord that was begun with its `apply_chord`. It knows none that Celeriac has sent."""
+        """Pass a finished member of a chord to `on_chord_part_return`, if the subclass has that method.
+
+        This serves a program that begins chords itself, with the subclass's `apply_chord`. The chords that Celeriac
+        sends are counted by the worker, and the subclass does not know them.
+        """
         if getattr(request, "chord", None) and hasattr(type(self), "on_chord_part_return"):
             self.on_chord_part_return(request, state, result)
 
@@ -357,7 +371,8 @@ class BaseKeyValueStoreBackend(BaseBackend):
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
-        # Programs search the store with these, so an instance has them as its keys begin.
+        # Programs use these attributes to search the store for keys. So an instance has them exactly as its keys begin:
+        # with the global prefix, and in the type of `key_t`.
         prefix = self.app.conf["result_backend_transport_options"].get("global_keyprefix") or ""
         prefix += "_" if prefix and prefix[-1] not in ":_-." else ""
         for name in "task_keyprefix", "group_keyprefix", "chord_keyprefix":

@@ -1,4 +1,9 @@
-"""The Redis result backend as a class that programs extend, or whose client they use. It needs ``celery[redis]``."""
+"""The Redis result backend as a class that programs extend, or whose client they use. It needs ``celery[redis]``.
+
+`RedisBackend` stores results through redis-py, as Celery's class does, and is the base for a program's own backend. An
+app with a plain Redis URL stores results through Celeriac's adapter instead. Its ``app.backend`` is a
+`BuiltInRedisBackend`, which is an instance of `RedisBackend` and has its `client`.
+"""
 
 from __future__ import annotations
 
@@ -115,7 +120,11 @@ class RedisBackend(KeyValueStoreBackend):
         return self.client.expire(key, value)
 
     def _unpack_chord_result(self, tup: Any, decode: Callable[[Any], Any], *_states: Any, **_named_states: Any) -> Any:
-        """Return the value of a header task for the chord's body. Raises ChordError if the task did not succeed."""
+        """Return the value of a header task for the chord's body. Raises ChordError if the task did not succeed.
+
+        ``decode(tup)`` gives ``[1, task id, state, value]``, the form in which Celery stores the task's outcome.
+        Celeriac calls this method only if a program has overridden or replaced it (`_replaced_unpacking`).
+        """
         _, task_id, state, value = decode(tup)
         if state in EXCEPTION_STATES:
             value = self.exception_to_python(value)
@@ -164,7 +173,7 @@ def _replaced_unpacking() -> UnpackEntry | None:
 
     def unpack(entry: HeaderEntry) -> Any:
         value = instance.prepare_exception(entry.value) if isinstance(entry.value, BaseException) else entry.value
-        # The row has been decoded already, so `decode` only copies it.
+        # The entry has been decoded already, so `list` is passed as `decode`, and only copies it.
         return instance._unpack_chord_result([1, entry.task_id, entry.state, value], list)  # noqa: SLF001
 
     return unpack

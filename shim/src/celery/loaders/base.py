@@ -1,4 +1,8 @@
-"""The base class of loaders."""
+"""The base class of loaders.
+
+A loader is Celery's component that reads an app's default configuration and imports its task modules. It also has hooks
+that Celery's worker calls. Celeriac's worker does not know those hooks, so the loader connects them to signals.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +47,8 @@ class BaseLoader:
             ("on_task_init", signals.task_prerun, self._on_prerun),
             ("on_process_cleanup", signals.task_postrun, self._on_postrun),
         ):
-            if getattr(type(self), hook) is not getattr(BaseLoader, hook):  # a receiver slows every task down
+            # A receiver slows every task down, so only the hooks that a subclass overrides are connected.
+            if getattr(type(self), hook) is not getattr(BaseLoader, hook):
                 signal.connect(receiver)
 
     def on_worker_init(self) -> None:
@@ -126,6 +131,7 @@ class BaseLoader:
 
     def import_default_modules(self) -> list[ModuleType]:
         """Import all task modules, and return those in `default_modules`."""
+        # The app's own `load_tasks` calls this method, so the version of the base class is called.
         AppInternals.load_tasks(self.app._celeriac)
         return [self.import_task_module(module) for module in self.default_modules]
 
@@ -167,7 +173,10 @@ class BaseLoader:
 
 
 def find_related_module(package: str, related_name: str | None) -> ModuleType | None:
-    """Import and return a package's module with this name, or the package itself for None. None if there is none."""
+    """Import and return the module `related_name` of a package, or return None if the package has no such module.
+
+    If `related_name` is None, the package itself is imported.
+    """
     TaskDiscovery([package], related_name).load()
     return sys.modules.get(f"{package}.{related_name}" if related_name else package)
 

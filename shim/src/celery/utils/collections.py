@@ -130,6 +130,7 @@ class LimitedSet:
     def purge(self, now: float | None = None) -> None:
         """Drop the items that exceed `maxlen` or have expired."""
         deadline = (now or time.monotonic()) - self.expires
+        # The oldest item is dropped while the set is too large, or while it has expired and more than `minlen` remain.
         while 0 < self.maxlen < len(self) or (
             self.expires and len(self) > self.minlen and next(iter(self._added_at.values())) <= deadline
         ):

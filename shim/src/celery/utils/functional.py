@@ -101,7 +101,11 @@ def arity_greater(fun: Callable[..., Any], n: int) -> bool:
 
 
 def fun_takes_argument(name: str, fun: Callable[..., Any], position: int | None = None) -> bool:
-    """Return whether a function takes any arguments, or else one at `position` (from 1) or, without that, `name`."""
+    """Return whether a function can take an argument.
+
+    A function with ``*args`` or ``**kwargs`` always can. Any other must have a parameter at `position`, counted from 1.
+    If no position is given, it must have a parameter called `name`.
+    """
     spec = inspect.getfullargspec(fun)
     return bool(spec.varargs or spec.varkw) or (len(spec.args) >= position if position else name in spec.args)
 

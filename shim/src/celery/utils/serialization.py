@@ -85,7 +85,7 @@ def create_exception_cls(name: str, module: str, parent: type[BaseException] | N
 
 
 def ensure_serializable(items: Iterable[Any], encoder: Callable[[Any], object]) -> tuple[Any, ...]:
-    """Return the items, with its `repr` in place of each that `encoder` refuses."""
+    """Return the items as a tuple. An item that `encoder` refuses is replaced with its `repr`."""
     return tuple(item if _survives(item, encoder) else safe_repr(item) for item in items)
 
 
@@ -95,7 +95,10 @@ def itermro(cls: type, stop: Collection[type]) -> Iterator[type]:
 
 
 def find_pickleable_exception(exc: BaseException, loads: Any = pickle.loads, dumps: Any = pickle.dumps) -> Any:
-    """Return an exception with the same arguments, of the nearest class that can be pickled. None if that is Exception."""
+    """Return an exception with the same arguments that can be pickled, or None.
+
+    The class of `exc` is tried first, and then its bases. `Exception` and `BaseException` are not tried.
+    """
     for base in itermro(type(exc), unwanted_base_classes):
         with suppress(Exception):  # constructors and reduce hooks are user code
             similar = base(*exc.args)
@@ -117,7 +120,7 @@ def get_pickleable_etype(cls: type, loads: Any = pickle.loads, dumps: Any = pick
 
 
 def get_pickled_exception(exc: BaseException) -> BaseException:
-    """Return an exception with the name and arguments that a wrapper holds, or any other unchanged."""
+    """Rebuild the exception that an `UnpickleableExceptionWrapper` describes. Any other is returned unchanged."""
     if isinstance(exc, UnpickleableExceptionWrapper):
         return create_exception_cls(exc.exc_cls_name, exc.exc_module)(*exc.exc_args)
     return exc
@@ -132,6 +135,7 @@ def raise_with_context(exc: BaseException) -> NoReturn:
 
 
 def _survives(value: Any, dumps: Callable[[Any], Any], loads: Callable[[Any], object] = id) -> bool:
+    """Return whether a value can be encoded and decoded. The default `loads` never fails, so it tests only encoding."""
     try:
         loads(dumps(value))
     except Exception:  # noqa: BLE001 - encoders and reduce hooks are user code

@@ -76,7 +76,10 @@ def make_aware(dt: datetime, tz: tzinfo) -> datetime:
 
 
 def maybe_make_aware(dt: datetime, tz: tzinfo | None = None, naive_as_utc: bool = True) -> datetime:
-    """Return a naive datetime in the zone `tz`, by default UTC. It is read as UTC if `naive_as_utc`, else as in `tz`."""
+    """Convert a naive datetime to an aware one in the zone `tz`, by default UTC. An aware one is returned unchanged.
+
+    The naive time is taken to be in UTC if `naive_as_utc` is true, and otherwise in `tz`.
+    """
     if not is_naive(dt):
         return dt
     return localize(to_utc(dt) if naive_as_utc else dt, timezone.get_timezone(tz or timezone.utc))
@@ -103,7 +106,10 @@ def maybe_iso8601(dt: datetime | str | None) -> datetime | None:
 
 
 def remaining(start: datetime, ends_in: timedelta, now: datetime | None = None, relative: bool = False) -> timedelta:
-    """Return the time left until ``start + ends_in``, which is negative if that has passed."""
+    """Return the time left until ``start + ends_in``, which is negative if that has passed.
+
+    With `relative`, that end is rounded down to the greatest of day, hour and minute that `ends_in` reaches.
+    """
     if relative:
         end = next_rounded(start.timestamp(), ends_in, start.tzinfo or timezone.local)
         return timedelta(seconds=end - (now or datetime.now(start.tzinfo)).timestamp())
@@ -200,4 +206,4 @@ class ffwd:  # noqa: N801 - Celery's name
         self.days = weeks * 7
 
     def __radd__(self, other: datetime) -> datetime:
-        return other + relativedelta(**{**vars(self), "weeks": 0})
+        return other + relativedelta(**{**vars(self), "weeks": 0})  # `days` already includes the weeks

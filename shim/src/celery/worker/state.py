@@ -1,5 +1,8 @@
 """What the worker is doing, and the tasks that it must not run.
 
+In Celery, these are plain sets and dictionaries that programs read and change. In Celeriac, the worker's node has this
+state, so the objects here ask the node on each use, and turn a change into a remote command for it.
+
 `revoked` and `revoked_stamps` can be changed in every process of a worker, also before it starts. The views of requests
 are read-only, and are empty in child processes and before the worker has started.
 """
@@ -42,12 +45,13 @@ def _worker_with_node() -> Any:
 
 
 def _ask(read: Callable[[Any], Any]) -> Any:
-    """Return what `read` returns for that worker, or an empty mapping."""
+    """Return ``read(worker)``, or an empty mapping if this process cannot reach the worker's node directly."""
     worker = _worker_with_node()
     return {} if worker is None else read(worker)
 
 
 def _has_started() -> bool:
+    """Return whether there is a node to ask. `parent_node` holds the worker's name if this process is a child."""
     return bool(parent_node) or _worker_with_node() is not None
 
 
@@ -93,6 +97,8 @@ def _withdraw(name: str, is_meant: Callable[[dict[str, Any]], bool]) -> None:
 
 
 class _SetView(AbstractSet[Any]):
+    """A read-only set of the requests that ``read(worker)`` returns. ``in`` takes a request or a task id."""
+
     def __init__(self, read: Callable[[Any], Any]) -> None:
         self._read = read
 
@@ -131,6 +137,8 @@ class _MappingView(Mapping[str, Any]):
 
 
 class _Revoked(MutableSet[str]):
+    """The revoked ids: those that the node reports or, before the worker has started, those in `_unsent`."""
+
     _from_iterable = set
 
     def __iter__(self) -> Iterator[str]:

@@ -1,4 +1,9 @@
-"""Sending of control requests over a `Bus`, and collection of the replies."""
+"""Sending of control requests over a `Bus`, and collection of the replies.
+
+The *bus* is the broadcast channel of a broker. All nodes listen on one topic of it for requests, such as ``ping``. A
+caller that wants replies subscribes to a topic of its own, and names that topic in the request. The request also has a
+random *ticket*, which each reply repeats.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +59,11 @@ class ControlChannel(Struct, frozen=True):
 
 
 def _stamped(channel: ControlChannel, request: Request, life_s: float) -> Request:
-    """Return the request with the logical clock and its expiry."""
+    """Return the request with the next value of the logical clock, and with an expiry `life_s` seconds from now.
+
+    The expiry is given by this machine's clock and, if possible, also by the clock of the bus's server. A node can read
+    the server's clock too, so that second time holds even if the clocks of the two machines differ.
+    """
     bus_clock = channel.bus.clock
     on_bus = None
     if bus_clock is not None:

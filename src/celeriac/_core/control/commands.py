@@ -334,7 +334,10 @@ def check_argument(command: Command, argument: Argument, value: Any) -> Any:
 
 
 def _pairs(value: Any, wrong: str) -> dict[str, list[Any]]:
-    """Convert a mapping, or a list of ``name=value`` strings, to lists of values by name."""
+    """Convert a mapping, or a list of ``name=value`` strings, to lists of values by name.
+
+    `wrong` is the beginning of the error message, which names the command, the argument and its value.
+    """
     if isinstance(value, (list, tuple)):
         pairs: dict[str, list[Any]] = {}
         for text in value:

@@ -73,7 +73,10 @@ class Request(Struct, frozen=True, omit_defaults=True):
     expires_at: float | None = None
     """The time in POSIX seconds after which nodes ignore the request."""
     expires_at_on_bus: float | None = None
-    """The same time on `Bus.clock`, if the sender has read that clock. Celery does not send it."""
+    """The same time by the clock of the broker's server (`Bus.clock`), if the sender has read that clock.
+
+    Unlike `expires_at`, it holds even if the clocks of the sender and the node differ. Celery does not send it.
+    """
     clock: int = 0
     """The sender's logical clock."""
 
@@ -193,6 +196,7 @@ def decode_request(data: bytes, accept: Collection[str] = ACCEPT_DEFAULT) -> Req
 
 
 def _time_in(headers: Mapping[str, Any], name: str) -> float | None:
+    """Return the POSIX time in a header, or None if the header is missing or is 0, which stands for no expiry."""
     value = headers.get(name)
     if value is None:
         return None
@@ -222,7 +226,8 @@ def encode_reply(reply: Reply, reply_to: str, accept: Collection[str] = ACCEPT_D
         TypeError, ValueError: The answer cannot be serialized.
     """
     exchange, _, key = reply_to.partition("/")
-    # Encode twice, because only this encoder converts unsupported values to text and refuses invalid text.
+    # The answer passes through msgspec's JSON before the chosen serializer encodes it. Only that first pass converts
+    # unsupported values to text and refuses invalid text.
     body = msgspec.json.decode(msgspec.json.encode({reply.node: reply.answer}, enc_hook=_as_text))
     headers = {"ticket": reply.ticket, "clock": reply.clock}
     return encode_broadcast_envelope(

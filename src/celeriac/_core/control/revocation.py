@@ -1,4 +1,14 @@
-"""Revoked tasks that wait in the broker: which can be marked REVOKED at once, and which must not wait until they are due."""
+"""The handling of revoked tasks whose messages still wait in the broker.
+
+A revocation only stores an id, which is then called *revoked* or *cancelled*. The message stays in its queue until a
+node claims it, sees the revocation and stores the state REVOKED. That can take long, so two things are done earlier:
+
+- `unclaimed_unfinished_ids` finds the calls whose state can safely be set to REVOKED at once.
+- `make_revoked_due` ends the delay of the revoked messages that other tasks wait for.
+
+A message runs *in the name of* a call if revoking that call also revokes the message. For example, a step runs in the
+name of its workflow. Such calls are the *owners* of the message (`celeriac._core.model.marks.cancel_scope`).
+"""
 
 from __future__ import annotations
 
@@ -35,19 +45,21 @@ def can_revoke_waiting(broker: Broker) -> bool:
 
 
 def make_revoked_due(broker: Broker, ids: Sequence[str]) -> None:
-    """Make those delayed messages of the already cancelled `ids` due for which a workflow or an ordered lane waits.
+    """End the delay of the revoked messages that a workflow or an ordered lane waits for.
 
-    A node then ends them like any revoked call, with its signals, its chord and its durable caller.
+    The caller has already stored the revocation of `ids`. Once such a message is due, a node ends it like any revoked
+    call: it sends the signals, and informs the call's chord or the durable task that waits for the call.
     """
     backlog = broker.backlog
     if backlog is None or not ids:
         return
+    # Any call can hold up an ordered lane. If none of these does, only the ids that may belong to a workflow matter.
     wanted = set(ids) if backlog.queues_held_up_by(ids) else set(filter(_may_be_step, ids))
     make_due(broker, wanted, _holds_up_others)
 
 
 def make_due(broker: Broker, wanted: set[str], is_urgent: Callable[[Message], bool]) -> None:
-    """Make those delayed messages of the `wanted` calls due that are urgent, if the broker can find them."""
+    """End the delay of each message of the `wanted` calls that `is_urgent` accepts, if the broker can find it."""
     backlog = broker.backlog
     if backlog is None or not wanted:
         return
@@ -62,14 +74,18 @@ def make_due(broker: Broker, wanted: set[str], is_urgent: Callable[[Message], bo
 
 
 def _may_be_step(task_id: str) -> bool:
-    """Return False for the id that a single call gets, whose revocation is frequent and needs no search."""
+    """Return whether an id may be that of a workflow step: it has the form of a step's id, or is of unknown origin.
+
+    Any other id was generated for a single call. Such calls are revoked often, and this check saves a search for each.
+    """
     return is_derived(task_id) or created_at(task_id) is None
 
 
 def _holds_up_others(message: Message) -> bool:
+    """Return whether a message is in an ordered lane, has an owner, or may have callbacks, a chain or a chord."""
     try:
         return message.ordered or bool(scope_of(message).owners) or decode_head(message).linked
-    except CeleriacError:  # a node may be able to read it
+    except CeleriacError:  # this process cannot decode the message, but a node may, and may find that others wait
         return True
 
 
@@ -78,10 +94,12 @@ def unclaimed_unfinished_ids(
 ) -> list[str]:
     """Return those of the already cancelled `ids` for which no work is under way, and that have no final result.
 
-    A call is left to the workers while one of them holds a message in its name. That may be running, and may still
-    succeed or fail, which must not change a final state. An unclaimed message can no longer start because it is
-    cancelled. A result is written before its claim is released, so the claims must be read before the records, and
-    after the cancellation.
+    The caller stores REVOKED for these ids. A call is left out while a worker has claimed a message in its name. That
+    message may be running and may still succeed or fail, and its result must not replace a final state.
+
+    The order of the steps matters. The revocation is stored first, so a message that is unclaimed afterwards can no
+    longer start. The claims are read next and the results last. A worker writes a result before it releases the claim,
+    so a task that finishes meanwhile is seen in one of the two reads.
 
     Args:
         admin: The broker's admin.

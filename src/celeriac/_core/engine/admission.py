@@ -1,14 +1,18 @@
 """Admission of limited jobs. A node holds only those that it expects to start within `_HOLD_S`.
 
-On a broker with lanes, the others wait in a lane, which the node leaves out of its claims while it holds enough. On
-any other broker they are deferred: they return with a delay, and keep their ticket in case they come back to this node.
+A *limited job* is a claimed message of a task with a rate limit or a concurrency limit. To *hold* it is to keep it in
+the node until it may start. A *limiter* is the waiting line of one task's jobs with equal keys, and a *ticket* is a
+job's number in that line. `celeriac._core.engine.limiter` has this state.
 
-Thousands of limiters may wait for one bucket, as the customers of one provider do. Only a few of them hold jobs. The
-others are *suspended*, and get their lanes back in turn.
+On a broker with lanes (parts of a queue), the jobs that are not held wait in a lane of their limiter. While the limiter
+holds enough jobs, the node *skips* its lanes: it leaves them out of its claims. When it has room again, the lanes
+*reopen*, and the limiter is *refilling* until they are empty or skipped again. On any other broker the jobs are
+*deferred*: they return with a delay, and keep their ticket in case they come back to this node.
 
-A *limiter* is the waiting line of one task's jobs with equal keys, and a *ticket* is a job's place in that line. A
-bucket is *scarce* if it has recently allowed no further start, and its *crowd* is the number of limiters that hold
-jobs which wait for it. `celeriac._core.engine.limiter` has this state.
+A *bucket* is the record in the state store that enforces one cluster-wide limit for one key. It is *scarce* if it has
+recently allowed no further start, and its *crowd* is the number of limiters that hold jobs which wait for it. Thousands
+of limiters may wait for one bucket, as the customers of one provider do. Only a few of them hold jobs. The others are
+*suspended*: their lanes stay skipped, and are reopened a few at a time, the oldest first.
 """
 
 from __future__ import annotations
@@ -139,7 +143,7 @@ def _sweep(state: EngineState, now_s: float) -> None:
         if is_used:
             continue
 
-        # One whose lanes have just reopened is about to receive their messages.
+        # A limiter whose lanes have just reopened is about to receive their messages, so it is kept a little longer.
         kept_for_s = _SWEEP_S if limiter.lanes else 0.0
         if limiter.closed_until <= now_s - kept_for_s:
             del state.limits.limiters[name]
@@ -210,9 +214,13 @@ def _admit_with_lanes(
 def _may_wait_in_lane(state: EngineState, delivery: Delivery, limiter: Limiter, *, is_in_lane: bool) -> bool:
     """Return whether a message that cannot be held may be left in a lane of its limiter, instead of being deferred."""
     lane = delivery.message.lane
+    # A durable task can keep its places under a concurrency limit from one run to the next. If its message waits in
+    # this lane, a call that stayed in front of it would block it, and would itself wait for one of those places.
     if any(lane in lanes for lanes in state.limits.holder_lanes.values()):
-        return False  # it would hide the durable task whose place it waits for
-    if is_kept_lane(lane):  # unless its task is paused, it has turned out to have no places
+        return False
+    # The *kept lane* is for the messages of durable tasks that still have their places. A message from there gets here
+    # if its task is paused, or if it has turned out to have no places and must wait for its limit after all.
+    if is_kept_lane(lane):
         return not (limiter.limits.is_paused or delivery.crashes or delivery.history)
     return is_in_lane or _may_move(delivery)
 
@@ -291,7 +299,10 @@ def _bucket_with_suspended(state: EngineState, limiter: Limiter) -> Bucket | Non
 
 
 def note_claim(state: EngineState, event: Delivered) -> None:
-    """Learn from a claim that is about to be admitted. If it is short, the lanes that it could take from are empty."""
+    """Learn from a claim whose messages are about to be admitted. Call it before `state.asked` is reset.
+
+    If the claim has fewer messages than were requested, the lanes that it could take from are empty now.
+    """
     limits = state.limits
     limits.passed += len(event.arrivals)
     limits.is_active = True
@@ -314,7 +325,8 @@ def update_lanes(state: EngineState, now: Now, out: StepOutput) -> None:
     limits = state.limits
     counts = Counter(job.limiter for job in state.limited if job.limiter is not None)
 
-    # Only these can have changed, of perhaps many thousands.
+    # There may be many thousands of limiters, so only those that can have changed are examined: the limiters that hold
+    # jobs or did so in the last step, those that other code has put into `changed`, and those whose timer is due.
     changed = limits.changed.union(counts)
     limits.changed = set(counts)
     while limits.reopenings and limits.reopenings[0].at <= now_s + EPSILON_S:
@@ -337,8 +349,9 @@ def update_lanes(state: EngineState, now: Now, out: StepOutput) -> None:
     if limits.reopenings:
         limits.wake_at = min(limits.wake_at, limits.reopenings[0].at)
 
-    # Each lane may get an equal share of a claim, or all of it. Other messages enlarge the claim as they come, so
-    # that a lane that has turned out to be empty does not slow them down.
+    # A claim should not bring more jobs than the refilling limiters can hold. The broker may give each of their lanes
+    # an equal share of the claim, or one lane all of it, so the size follows the limiter with the least room. Each
+    # message from another lane (`passed`) enlarges the claim, so that an empty lane does not slow other tasks down.
     limits.claim_max = state.policy.batch_max
     if limits.refilling and max(len(limits.refilling), limits.passed) < limits.claim_max:
         room = min(_held_max(state, limiter, counts[limiter], now_s) - counts[limiter] for limiter in limits.refilling)

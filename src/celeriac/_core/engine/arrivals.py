@@ -19,8 +19,9 @@ The other messages are examined one by one, and these do not run:
 
 If a task ends here and its hooks or other tasks depend on that, the engine queues its *failure path*: a job in which a
 child records the state without running the body (`celeriac._core.engine.settle`). A job with a rate limit or a
-concurrency limit goes to `celeriac._core.engine.admission` instead of the backlog, unless its durable task has kept its
-places (`celeriac._core.engine.kept_places`). A node that is stopping returns all messages to the broker.
+concurrency limit goes to `celeriac._core.engine.admission` instead of the backlog, unless its durable task has *kept
+its places*, which means that it still has its share of the concurrency limits from an earlier run
+(`celeriac._core.engine.kept_places`). A node that is stopping returns all messages to the broker.
 
 This module also tracks which share of the recent jobs must wait for an idle slot, as at-most-once jobs do.
 `celeriac._core.engine.demand` requests fewer messages if that share is large.
@@ -83,8 +84,8 @@ def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput
 
     release_at = _release_time(state, now)
     state.limits.paused_arrivals = 0
-    first_seq = state.next_seq
-    once_count = 0
+    first_seq = state.next_seq  # the jobs of this claim get this number and higher ones
+    once_count = 0  # the new jobs that need an idle slot, most of which run at most once
     limited: list[InFlightJob] = []
 
     for part in split_claim(state, event.arrivals, release_at):
@@ -121,6 +122,11 @@ def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput
 
 
 def _is_limited(job: InFlightJob) -> bool:
+    """Return whether a job must wait for its task's limits, of which a pause is one.
+
+    A unique or debounced call may first go to a child only to be compared with equal calls. Its body does not run
+    then, so only a pause holds it back.
+    """
     limits = job.task.limits
     return limits is not None and (limits.is_paused or not job.is_only_compared)
 
@@ -133,10 +139,12 @@ def _is_resuming(state: EngineState, job: InFlightJob) -> bool:
 def on_places_found(state: EngineState, event: PlacesFound, now: Now, out: StepOutput) -> None:
     """Queue a durable job for a slot if its task has kept its places, and otherwise for its limits."""
     job = next((job for job in state.resuming if job.seq == event.seq), None)
-    if job is None or state.stopping:  # a renewal is answered too
+    # The node also renews the places of jobs that are no longer in `resuming`. The answer to that finds no job here.
+    if job is None or state.stopping:
         return
 
     state.resuming.remove(job)
+    # `buckets` names the limits under which the task has kept a place. It is None if the state store has not answered.
     if event.buckets is None:
         out.items.append(SettleItem(job.receipt, UNANSWERED))
     elif not event.buckets and _is_limited(job):
@@ -146,7 +154,7 @@ def on_places_found(state: EngineState, event: PlacesFound, now: Now, out: StepO
             note_holder(state, job, event.buckets, now)
         is_suspect = state.is_suspect(job, state.pool_of(job.task))
         job.release_at = now.monotonic + ALONE_WAIT_S if is_suspect else _release_time(state, now)
-        state.backlog_of(job).appendleft(job)  # other calls wait for its places
+        state.backlog_of(job).appendleft(job)  # it goes first, because other calls wait for its places
 
 
 def _pools_with_work(state: EngineState, limited: list[InFlightJob]) -> list[PoolState]:
@@ -177,7 +185,11 @@ def _queue_batch(state: EngineState, batch: DeliveryBatch) -> None:
 
 
 def _release_time(state: EngineState, now: Now) -> float:
-    """Return when a job that arrives now is handed back if it has found no slot."""
+    """Return when a job that arrives now is handed back if it has found no slot.
+
+    If the user has fixed the prefetch (`pinned`), a job waits without limit. The exception is a job that could keep the
+    node from claiming for another pool (`mixed`), or from claiming past the messages of a paused task.
+    """
     if not state.pinned:
         return now.monotonic + state.policy.hand_back_s - state.policy.overrun_s
     if state.mixed or state.limits.paused_arrivals:
@@ -237,7 +249,9 @@ def _first_message_state(state: EngineState, job: InFlightJob) -> MessageState:
         return "needs_start_record"
     if job.is_at_most_once:
         return "needs_early_ack"
-    # A task that kills its worker at once is in no periodic report, so its crashes would never be counted.
+    # Some brokers learn which tasks are running only from the node's periodic reports (`reports_runs`). A task that
+    # kills its worker at once is in no such report, so its crashes would never be counted. If the message comes from a
+    # lost worker, its start is therefore recorded before it runs.
     may_have_killed_worker = delivery.history and state.policy.reports_runs and is_from_lost_worker(delivery.history)
     if may_have_killed_worker:
         return "needs_start_record"
@@ -245,10 +259,14 @@ def _first_message_state(state: EngineState, job: InFlightJob) -> MessageState:
 
 
 def _in_served_pool(state: EngineState, task: TaskPolicy, delivery: Delivery) -> TaskPolicy:
-    """Return the policy of an internal task with the pool of the task that this message works for."""
+    """Return the policy of an internal task with the pool of the task that this message works for.
+
+    An internal task is a built-in one that works for another task, as ``celery.map`` calls a task for each item.
+    """
     served = served_by(delivery.message)
     served_task = None if served is None else state.tasks.get(served.name)
-    # The slots of a batch's pool are for its items, and the jobs under one limit share a pool.
+    # The internal task stays in its own pool in two further cases. The pool of a batch task is only for the calls of
+    # that task. And if the internal task has limits, all jobs under one limit have to be in the same pool.
     if served_task is None or served_task.batch is not None or task.limits is not None:
         return task
     return replace(task, pool=served_task.pool)
@@ -262,7 +280,7 @@ def _queue_crashed(state: EngineState, job: InFlightJob, now: Now) -> None:
 
 
 def _moves_into_order(state: EngineState, delivery: Delivery, rule: LaneRule, out: StepOutput) -> bool:
-    """Move a message of an ordered task to its lane, if its sender did not know of that. Return whether it was moved."""
+    """Move a message of an ordered task to its lane, if it was sent to another lane. Return whether it was moved."""
     if not rule.is_ordered or delivery.cancelled or is_lane_of(rule, delivery.message.lane):
         return False
     move_to_lane(out, delivery, state.limits.lane_of(delivery.message, rule))

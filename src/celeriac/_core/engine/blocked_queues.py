@@ -1,13 +1,19 @@
 """Flow control for several pools on a broker that cannot be searched (see `celeriac._core.engine.deferral` for the others).
 
+The pools of a worker take their messages from the same queues, so a claim may bring a message for a pool that is full.
+Most brokers let the node *search*: it claims past such messages, and returns them. On the others, that is too costly.
+
 While one pool is full and another has room, the node asks for one message at a time. A message for the full pool
 *blocks* its queue: the node releases it, and takes only from its other queues until that pool has room.
 
-A pool that has not started may never get a task. The node asks for its sake only after the others have been full for
-some seconds, or from other queues than the one that filled them.
+A *streak* is a run of consecutive messages that were all for one pool. The longer it is, the more likely the next
+messages are for that pool too, so the node asks for more of them at once.
+
+A pool that starts on demand, and has not started yet, may never get a task. While all other pools are full, the node
+therefore blocks the queue that has filled them for some seconds, and claims for the unused pool only from other queues.
 
 A pool whose tasks wait for results may need the very tasks behind that message, and a pool whose children cannot start
-may never have room. Their messages block nothing, and return with a delay.
+may never have room. Such a pool is *stalled*. Its messages block nothing, and return to the broker with a delay.
 """
 
 from __future__ import annotations
@@ -55,7 +61,10 @@ def request_size(state: EngineState, least_capacity: int) -> int:
 
 
 def block_last_queue(state: EngineState, now: Now) -> None:
-    """Assume for a while that the queue which has filled the last pool in use has more for that pool."""
+    """Block the queue of the latest message for a while. Call it when all pools that have started are full.
+
+    That queue has just filled a pool, so its next message is probably for the same pool.
+    """
     if state.last_queue is not None:
         block = QueueBlock(state.streak_pool, now.monotonic, recheck_at=now.monotonic + _UNUSED_POOL_WAIT_S)
         state.blocks.setdefault(state.last_queue, block)
@@ -89,7 +98,11 @@ def update_blocks(state: EngineState, now: Now) -> frozenset[str]:
 
 
 def block_or_delay(state: EngineState, job: InFlightJob, now: Now) -> float:
-    """Return the delay in seconds with which a job of a full pool goes back. Without one, the job blocks its queue."""
+    """Block the queue of a job that found its pool full, or delay the job if the pool is stalled.
+
+    Returns:
+        The delay in seconds with which the caller releases the job's message. It is 0 if the queue was blocked.
+    """
     pool = state.pool_of(job.task)
     if _is_stalled(pool):
         delay_s = _clamp(pool.delayed_until - now.monotonic + _DELAY_STEP_S, _DELAY_MIN_S, _DELAY_MAX_S)

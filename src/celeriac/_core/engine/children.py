@@ -1,4 +1,15 @@
-"""The life cycle of a node's children: starting, retiring and killing them."""
+"""The life cycle of a node's children: starting, retiring and killing them.
+
+A child that is *leaving* gets no more jobs. To *retire* it is to ask it to exit, which the engine does once it has no
+jobs. A child also retires by itself when it reaches its task or memory limit. It is killed if it does not exit in time,
+or if one of its jobs is *stuck*, which means that the job ignores an interrupt.
+
+`ChildState.replace` says that a successor is started when the child dies. A leaving child may take long to finish its
+jobs, so its successor is sometimes started earlier, and `replace` is then set to False.
+
+A pool has three lists of children. The `hosts` receive ordinary jobs, and the `spares` are surplus and receive none.
+Each child in `alone` runs one job at a time, for jobs that may have crashed a process.
+"""
 
 from __future__ import annotations
 
@@ -104,7 +115,7 @@ def unmark_for_kill(state: EngineState, child: ChildState, seq: int) -> None:
 
 
 def leave_if_empty(state: EngineState, child: ChildState, now: Now, out: StepOutput) -> None:
-    """Retire a leaving child that is empty, or kill a condemned one that has only interrupted jobs left."""
+    """Retire a leaving child that is empty, or kill a child with a stuck job if all its jobs are interrupted."""
     if child.stuck_seqs and all(job.interrupted for job in child.in_flight.values()):
         kill(child, out)
         return
@@ -121,7 +132,7 @@ def begin_retirement(state: EngineState, child: ChildState, now: Now, out: StepO
     child.leaving = True
     child.retired = True
     state.alarm(now.monotonic + RETIRE_WAIT_S, END, child.id)
-    if not child.pool_state.shared:
+    if not child.pool_state.shared:  # it runs one job at a time, and that job has just finished
         return
     # The child returns the jobs that it had when it decided. Those still in transit must be recalled.
     unstarted = unstarted_jobs(child)
@@ -160,7 +171,7 @@ def resize_child(state: EngineState, child: ChildState, slots: int, now: Now, ou
     child.depth = first_depth(state, child)
     child.lead = 0
     if child.in_flight:
-        # Queued jobs may start now, and their time limits begin only when they are seen to start.
+        # Queued jobs may start now. Their time limits begin only when the node sees that, so it must look again soon.
         child.check_at = min(child.check_at, now.monotonic + state.policy.overrun_s)
     out.effects.append(ResizeChild(child.id, slots))
 

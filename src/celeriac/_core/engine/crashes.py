@@ -1,4 +1,15 @@
-"""Handling of a child's death: crashed jobs, unstarted jobs and the replacement child."""
+"""Handling of a child's death: crashed jobs, unstarted jobs and the replacement child.
+
+A *job* is a message that the node has claimed. The jobs that the dead child had not started wait for another child. A
+job that was running has *crashed*. Its message normally returns to the broker with one more crash counted, and becomes
+a dead letter at the crash limit. `_crash` has the exceptions.
+
+If a crashed task is to fail, the engine queues its *failure path*: a further job, in which a child calls the task's
+hooks and records the failure without running the body. A child can die in a failure path too.
+
+A pool is *shared* if one of its children runs several jobs at once. It is then unknown which job has caused a crash, so
+on its last attempt a job is a *suspect*, and runs alone in a child of its own.
+"""
 
 from __future__ import annotations
 
@@ -56,6 +67,7 @@ def on_died(state: EngineState, event: ChildDied, now: Now, out: StepOutput) -> 
     crashed, unstarted = _sort_out(child, event, out)
     is_blameless = child.killed or _died_of_interrupt(child, now)
     dispositions = [_crash(state, job, event.reason, now, out, is_blameless=is_blameless) for job in crashed]
+    # A durable task that will run again keeps its share of concurrency limits. This reads the verdicts of `_crash`.
     keep_if_repeated(state, crashed, now, out)
     requeue_jobs(state, out, now, unstarted)
     _note_death(state, child, event, crashed, dispositions, now, out)
@@ -93,11 +105,12 @@ def _sort_out(child: ChildState, event: ChildDied, out: StepOutput) -> tuple[lis
             if job.interrupted or job.seq in running:
                 out.effects.append(OutcomeDropped(job.head, was_stopped=job.interrupted))
             continue
-        if job.phase == "confirming":  # it only awaits its confirmation
+        if job.phase == "confirming":  # it was not sent to the child yet, and goes on when the broker confirms it
             continue
 
         # A job that started but is no longer in its body was about to report, which is not a crash. It still cannot be
         # run again if it is at-most-once or was being stopped.
+        # If the child's output was corrupt (`garbled`), any of its jobs may have run without the node knowing.
         has_started = job.started_at is not None and (job.acked or job.final is not None)
         has_crashed = has_started or job.seq in running or (event.garbled and job.acked)
         if has_crashed:
@@ -112,8 +125,9 @@ def _sort_out(child: ChildState, event: ChildDied, out: StepOutput) -> tuple[lis
 def _died_of_interrupt(child: ChildState, now: Now) -> bool:
     """Return whether a child died because one of its jobs was interrupted.
 
-    A process signal can arrive after the job has finished and hit the next one. An interrupt that names the job by its
-    number can affect only that job.
+    In a shared pool, an interrupt names its job and can affect only that job, so the job must still be in the child.
+    Any other child is interrupted with a signal, which can arrive after the job has finished and hit the next one.
+    There, any death soon after an interrupt counts.
     """
     if child.pool_state.shared:
         return any(job.interrupted for job in child.in_flight.values())

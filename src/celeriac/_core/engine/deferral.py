@@ -1,22 +1,26 @@
 """Flow control for several pools that share one message request.
 
-A full pool must neither starve the other pools nor make the node loop. A message for a full pool is set aside: it is
-held briefly and then returned without penalty to its position in the queue, where other nodes can take it at once. The
-node can therefore reach as many messages past those of a full pool as it may hold. It searches only for
-the pools that are in use (`celeriac._core.engine.pool_use`).
+The pools of a worker take their messages from the same queues, so the messages for a full pool may be in front of those
+for an idle one. The node then *searches*: it claims further messages, and *sets aside* those for the full pool. Such a
+message is held briefly and then returned without penalty to its position in the queue, where other nodes can take it at
+once. A search therefore reaches only as far as the number of messages that the node may hold. The node searches only
+for the pools that are in use (`celeriac._core.engine.pool_use`).
 
-A budget limits the rate. The node never requests more messages than it could set aside, and starts to search past a
-full pool only when the budget is full. It does not search while the full pools take messages faster than that.
+A *budget*, which refills over time, says how many messages may be set aside. The node never requests more messages than
+it could set aside, and starts a search only when the budget is full. It does not search while the full pools take
+messages faster than the budget refills, because the queue then advances faster without a search.
 
-A limited job is set aside with the messages before it. It would otherwise get the next idle slot, and the pool would run
-only the limited jobs that its searches find.
+A job with a rate limit or a concurrency limit is set aside together with the jobs that arrived before it. It would
+otherwise get the next idle slot, and the pool would run only the limited jobs that the searches find.
 
-Lanes take turns, so one round through them reaches the first message of each. If the backlog is in lanes that hold only
-the tasks of one pool, a search therefore goes no further.
+A queue may be divided into *lanes*, such as one for each tenant. The broker serves them in turn, so one round reaches
+the first message of each. If the backlog is in lanes that hold only the tasks of one pool, a search therefore claims
+only about one round (`LaneSearch`).
 
-A *search* is a request for messages past those of a full pool. Two kinds of job are released in their own way. A
-*suspect* may have crashed a child, and so waits for a process of its own (`EngineState.is_suspect`). A *failure path*
-is a job that only ends its task in a final state, without running the body.
+In any worker, also with one pool, `release_overdue` hands back the jobs that have found no slot in time. Two kinds of
+job are released in their own way. A *suspect* may have crashed a child, and so waits for a process of its own
+(`EngineState.is_suspect`). A *failure path* is a job that only ends its task in a final state, without running the
+body.
 """
 
 from __future__ import annotations
@@ -82,8 +86,9 @@ def limit_request(
 ) -> int:
     """Return how many messages to request.
 
-    `total_capacity` is the free capacity of all pools, `least_capacity` that of the fullest pool, and `surplus` the number of held jobs
-    beyond capacity.
+    `total_capacity` is the free capacity of all pools, `least_capacity` that of the fullest pool, and `surplus` the
+    number of held jobs beyond capacity. If a search has to wait and a pool wants messages (`has_demand`), this sets
+    `state.refill_at`, so that the node wakes up for the search.
     """
     now_s = now.monotonic
     if not total_capacity or not can_take_messages(state):
@@ -111,12 +116,16 @@ def limit_request(
 
 
 def can_take_messages(state: EngineState) -> bool:
-    """Return whether a child is up, or the first one waits for a message."""
+    """Return whether a child is ready, or the default pool starts its children only when a message arrives."""
     return state.default_pool.dormant or any(child.up for child in state.children.values())
 
 
 def _within_lane_search(state: EngineState, wanted_count: int) -> int:
-    """Reduce a request that would only go deeper into the lanes of one pool than that has room for."""
+    """Return the size of a request, reduced if the whole backlog is in the lanes of one pool.
+
+    The request then covers that pool's room and one round through the lanes, because any more would only bring further
+    messages for that pool. The round is left out while the pool has room and the last claim had nothing else.
+    """
     search = state.lane_search
     if search is None:
         return wanted_count
@@ -171,7 +180,8 @@ def _only_pool_of_lane(state: EngineState, arrival: Arrival) -> PoolState | None
 def postpone_search(state: EngineState, now: Now, taken_count: float) -> None:
     """Postpone the next search after every full pool has just been refilled with at least `taken_count` messages.
 
-    The queue has advanced by that much, which a search would have needed part of its budget for.
+    The queue has then advanced by that many messages without a search. The search is postponed by the time in which the
+    budget would allow setting as many aside.
     """
     if state.lane_search is not None:  # its size does not depend on how far the lanes have advanced
         return
@@ -193,6 +203,7 @@ def expected_capacity(pool: PoolState, now: Now) -> int:
 
 def release_overdue(state: EngineState, pool: PoolState, out: StepOutput, now: Now) -> None:
     """Hand back jobs that found no slot in time, and settle failure paths that found no child."""
+    # An on-demand pool that is still starting gets some time for its first child.
     if pool.started_at > -inf and not any(child.up for child in pool.hosts):
         for job in pool.backlog:
             job.release_at = max(job.release_at, pool.started_at + START_WAIT_S)
@@ -259,7 +270,11 @@ def _release_limited_behind(state: EngineState, released_job: InFlightJob, now: 
 
 
 def _note_skipped(state: EngineState, jobs: Sequence[InFlightJob], now_s: float) -> None:
-    """Remember the size of a search, so that the counts of a queue need not drop while it lasts."""
+    """Remember how many messages of each queue a search holds. This is only for monitoring.
+
+    The broker does not count a claimed message as waiting. The node therefore reports this number, so that the counts
+    of a queue do not drop during each search.
+    """
     for queue, messages in Counter(job.arrival.delivery.message.queue for job in jobs).items():
         skipped = state.skipped.get(queue, Skipped())
         if now_s > skipped.since_at + _SKIPPED_PERIOD_S:

@@ -36,7 +36,11 @@ from celeriac._core.engine.prefetch import prefetch_count
 from celeriac._core.engine.state import EngineState, PoolState, StepOutput
 
 _LIMITED_PER_SLOT = 3
-"""The prefetch while limited jobs wait for a slot, besides their reserve. It is small because every step scans them."""
+"""The depth for each slot while jobs with a rate limit or a concurrency limit wait for an idle slot.
+
+It is small because every step scans those jobs. `PoolState.limited_reserve` is added, for the limited jobs that will
+probably get their permits in advance and can then be prefetched.
+"""
 
 
 class _Room(Struct, frozen=True, gc=False):
@@ -47,7 +51,10 @@ class _Room(Struct, frozen=True, gc=False):
     idle_slots: int
     """The number of additional jobs that fit in idle slots."""
     needs_refill: bool
-    """Whether a claim is due: a slot is idle, or a child holds less than half of its depth or less than its lead."""
+    """Whether a claim is due: a slot is idle, or a child holds less than half of its depth or less than its lead.
+
+    The *lead* is the number of queued jobs that keep a child's slots busy while a distant broker answers.
+    """
 
 
 def request_messages(state: EngineState, now: Now, out: StepOutput) -> None:
@@ -83,12 +90,15 @@ def request_messages(state: EngineState, now: Now, out: StepOutput) -> None:
     wanted_count = total_capacity
     state.refill_at = inf
     if len(pools) > 1:
+        # Every full pool had room at the previous step, so it has just taken at least `least_refill` messages.
         if 0 < least_refill < inf:
             postpone_search(state, now, least_refill)
         wanted_count = limit_request(state, now, total_capacity, least_capacity, surplus_jobs, has_demand=has_demand)
-        # The budget refills continuously, so the request would otherwise be enlarged at every step.
+        # The size of a search is bounded by a budget that refills continuously. With all idle slots counted, the open
+        # request would be too small for them, and would be replaced by a slightly larger one at every step.
         idle_slots //= 2
 
+    # The messages of paused tasks take no slot, so the request grows by as many as the last claim had.
     if wanted_count:
         wanted_count += state.limits.paused_arrivals
     limit = min(wanted_count, state.limits.claim_max)
@@ -98,7 +108,11 @@ def request_messages(state: EngineState, now: Now, out: StepOutput) -> None:
 
 
 def _request_without_search(state: EngineState, now: Now, out: StepOutput) -> None:
-    """Request messages for several pools, as `celeriac._core.engine.blocked_queues` describes."""
+    """Request messages for several pools, as `celeriac._core.engine.blocked_queues` describes.
+
+    A *dormant* pool starts its children only when its first task arrives. For its sake, the node asks for a message
+    even if all other pools are full, but for a while not from the queue that has filled them.
+    """
     rooms: list[_Room] = []
     has_unused_pool = False
     for pool in state.pools.values():

@@ -148,7 +148,10 @@ def _ask_broker(state: EngineState, job: InFlightJob, out: StepOutput) -> None:
 
 
 def on_confirmed(state: EngineState, event: Confirmed, now: Now, out: StepOutput) -> None:
-    """Run the jobs that the broker has acknowledged early or recorded as starting, and drop the stale ones."""
+    """Run the jobs that the broker has acknowledged early or recorded as starting, and drop the stale ones.
+
+    A job is *stale* if the broker has answered that this node no longer holds its message.
+    """
     for receipt in event.stale:
         job = state.confirming.pop(receipt, None)
         if job is not None:
@@ -188,7 +191,11 @@ def _start_confirmed(state: EngineState, job: InFlightJob, now: Now, out: StepOu
 
 
 def _stop_awaiting(state: EngineState, job: InFlightJob, *, keep: bool) -> ChildState | None:
-    """Return the child that reserved a slot for the job. If it cannot run the job, free the slot and return None."""
+    """End a job's wait for its confirmation, and return the child that has reserved a slot for it.
+
+    The result is None if that child has died. If the child is leaving or `keep` is False, the slot is freed, and the
+    result is None too.
+    """
     job.phase = "pending"
     for child in state.children.values():
         if job.seq in child.in_flight:

@@ -1,7 +1,14 @@
 """Shutdown: take no new messages, hand back unstarted jobs, and let running jobs finish in the grace period.
 
-After the grace period, running jobs are interrupted and have `UNWIND_WAIT_S` before their children are killed. Failure
-paths may run until `EXIT_WAIT_S` after the grace period.
+After the grace period, running jobs are interrupted and have `UNWIND_WAIT_S` before their children are killed.
+
+A *failure path* is a job in which a child only calls the hooks of a task and records how it has ended, without running
+the body. An interrupted task that cannot return to the broker needs one, so failure paths may run until `EXIT_WAIT_S`
+after the grace period.
+
+A job is *confirming* while it waits for the broker to confirm its early acknowledgement or the record of its start. It
+has a slot in a child, but has not been sent to that child. The node waits for such confirmations until `CONFIRM_WAIT_S`
+after the grace period.
 """
 
 from __future__ import annotations
@@ -107,7 +114,9 @@ def _has_sent_jobs(child: ChildState) -> bool:
 def _must_conclude_here(state: EngineState, job: InFlightJob) -> bool:
     """Return whether a job is a failure path that must not return to the broker.
 
-    A single process shuts down whenever it loses its child, so the task's next run would end in the same way.
+    There are two cases. If the message is already acknowledged, no other node can get it. And a solo worker that runs
+    in a single process shuts down whenever it loses its child. If it returned the message, the task's next run would
+    end in the same way, and the failure would never be recorded.
     """
     return job.is_local_failure_path or (state.policy.single_process and job.is_failure_path)
 
@@ -143,7 +152,11 @@ def _stop_jobs(state: EngineState, child: ChildState, now: Now, out: StepOutput,
 
 
 def _empty_backlogs(state: EngineState, out: StepOutput) -> None:
-    """Hand back the jobs that are in no child, except those that must finish on this node and still can."""
+    """Hand back the jobs that are in no child, except those that must finish on this node and still can.
+
+    During the grace period, failure paths and acknowledged jobs stay if a child is there to run them. After it, only
+    the failure paths of `_must_conclude_here` stay.
+    """
     for pool in state.pools.values():
         _spawn_for_failure_paths(state, pool, out)
         for queue, children in ((pool.backlog, pool.hosts), (pool.suspects, pool.alone)):

@@ -8,6 +8,12 @@ A *job* is a message that the node has claimed and not yet settled. In all effec
 `child` is the number of a child. A *settlement* holds what is committed for one message: the *verdict* (acknowledge,
 release or bury it), the result records, and the *follow-ups*, which are new messages such as a retry or the next step
 of a chain. `celeriac._core.engine.state` defines the engine's other terms.
+
+Several effects concern cluster-wide limits, which the state store enforces. A *bucket* is the record of one such limit
+for one key. A *turn* is the right to one start under a rate limit, and a *place* is the right to one run under a
+concurrency limit. A *permit* consists of the turns and places that one job needs. Places normally belong to the node,
+but a durable task can *keep* them from one run to the next. Its `holder` is the name under which the store records
+them.
 """
 
 from __future__ import annotations
@@ -43,9 +49,9 @@ class FinalState(Struct, frozen=True, gc=False):
     unsent: tuple[Message, ...] = ()
     """Follow-ups that the broker has refused. If there are any, the state is theirs and not that of the job's task."""
     are_unsent_kept: bool = False
-    """Whether they are stored as failures, so that a retry does not need the job's message."""
+    """Whether the `unsent` messages are stored as failures, so that a retry does not need the job's message."""
     discard_reason: DiscardReason | None = None
-    """Set if this state takes the place of a run."""
+    """Why the task is discarded instead of run, such as ``expired``. None for any other end."""
 
 
 class Job(Protocol):
@@ -76,7 +82,10 @@ class SettleItem(Settlement, frozen=True, gc=False):
     ended: FinalState | None = None
     """The final state that the engine decided, for task events. Unlike `final`, it is set even if it is not stored."""
     is_move: bool = False
-    """Whether the message is only set aside, in another lane or as unfit, so that the task has neither run nor ended."""
+    """Whether the message is only moved, so that the task has neither run nor ended.
+
+    It goes to another lane, or is parked because its arguments do not fit the task's signature in this worker.
+    """
 
 
 class RecordStart(Struct, frozen=True, gc=False):
@@ -114,12 +123,12 @@ class BucketRequest(Struct, frozen=True, gc=False):
     """
 
     limit: SharedLimit
-    """As this node's code defines it."""
+    """The limit as this node's code defines it, without the overrides of operators."""
     key: Key
     waited_s: float = 0.0
-    """For how long it has refused this node."""
+    """For how long the bucket has been refusing this node's requests."""
     costs: tuple[float, ...] = ()
-    """Under a limit with a cost, that of each job."""
+    """How many turns each job takes, if the limit has a `cost`."""
 
 
 class RequestPermits(Struct, frozen=True, gc=False):
@@ -159,13 +168,14 @@ class KeepPlaces(Struct, frozen=True, gc=False):
     holder: str
     places: KeptPlaces
     is_new: bool
-    """Whether the places have been the node's so far."""
+    """True if the places pass from the node to the task now, and False if the task had already kept them."""
 
 
 class FindPlaces(Struct, frozen=True, gc=False):
     """Look for the places that the task of a job has kept, and renew them. `PlacesFound` follows.
 
-    See `KeptPlaces` for `lane` and `due_at`.
+    `lane` is the lane of the job's message if other calls may wait in front of it there, and otherwise empty. If the
+    places are not renewed again by the POSIX time `due_at`, other nodes assume that the message is back in that lane.
     """
 
     seq: int
@@ -179,7 +189,7 @@ class FreePlaces(Struct, frozen=True, gc=False):
 
     holder: str
     only_of: str | None = None
-    """If set, they are freed only if this is their `KeptPlaces.interrupted`."""
+    """If set, it identifies one message of the task. The places are freed only if they were kept for that message."""
 
 
 class SpawnChild(Struct, frozen=True, gc=False):

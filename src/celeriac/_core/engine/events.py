@@ -8,6 +8,11 @@ answers with the effects in `celeriac._core.engine.effects`.
 A *job* is a message that the node has claimed and not yet settled with the broker. In all events, `seq` is the number
 that the engine has given to a job, and `child` is the number that it has given to a child. A *slot* is a child's
 capacity for one running job. `celeriac._core.engine.state` defines the engine's other terms.
+
+Several events concern cluster-wide limits, which the state store enforces. A *bucket* is the record of one such limit
+for one key. A *turn* is the right to one start under a rate limit, and a *place* is the right to one run under a
+concurrency limit. A *permit* consists of the turns and places that one job needs. Places normally belong to the node,
+but a durable task can *keep* them from one run to the next.
 """
 
 from __future__ import annotations
@@ -49,7 +54,7 @@ class Delivered(Struct, frozen=True, gc=False):
 
     arrivals: tuple[Arrival, ...]
     refill_s: float = 0.0
-    """How long it takes at present to commit an outcome and get the next message, mostly because of the distance."""
+    """How long it takes at present to commit an outcome and get the next message, which is mostly network latency."""
 
 
 class ChildReady(Struct, frozen=True, gc=False):
@@ -80,7 +85,7 @@ class JobFinished(Struct, frozen=True, gc=False):
     retiring: bool = False
     """Whether the child has reached its task or memory limit. It then returns its unstarted jobs and exits."""
     is_superseded: bool = False
-    """Whether the child has revoked the call in favor of a later one, and has already run its failure path."""
+    """Whether the child has revoked the call in favor of a later one, and has already called its hooks."""
 
 
 class RunReport(Protocol):
@@ -243,15 +248,18 @@ class BucketAnswer(Struct, frozen=True, gc=False):
 
     id: str
     limit: SharedLimit
-    """With the overrides."""
+    """The limit, with the changes that operators have made to it."""
     has_refused: bool = False
-    """Whether it allowed no start."""
+    """Whether the bucket allowed no start."""
     retry_at: float | None = None
     """When to ask again, or None if it allows further starts now."""
     due_at: float = -inf
-    """When to ask again if a place is released before `retry_at`."""
+    """When the rate alone allows asking again. It applies instead of `retry_at` if the node releases a place."""
     holder_lanes: frozenset[str] = frozenset()
-    """The lanes in which durable tasks that have kept its places wait among other calls."""
+    """The lanes (parts of a queue) that hold the message of a durable task which has kept a place in this bucket.
+
+    The node must go on claiming from them, because the place is not freed before that message has run.
+    """
 
 
 class PermitsAnswered(Struct, frozen=True, gc=False):
@@ -262,7 +270,7 @@ class PermitsAnswered(Struct, frozen=True, gc=False):
     starts: tuple[float, ...] = ()
     """One start time, in POSIX seconds, for each permit that was granted."""
     rare_turns: tuple[Turn, ...] = ()
-    """The turns that have to be given back if no job uses the last of the permits."""
+    """The turns of the last permit that close their buckets for long. They are given back if no job uses the permit."""
 
 
 class PlacesFound(Struct, frozen=True, gc=False):
@@ -277,7 +285,10 @@ class OverridesChanged(Struct, frozen=True, gc=False):
     """An operator has changed cluster-wide limits."""
 
     buckets: frozenset[str] | None
-    """The ids of the buckets, in which an empty digest stands for all keys. None if they are not known."""
+    """The ids of the changed buckets, or None if any bucket may have changed.
+
+    An id is ``NAME:DIGEST``, with the name of the limit and the digest of a key. ``NAME:`` stands for all keys.
+    """
 
 
 class ResizeRequested(Struct, frozen=True, gc=False):

@@ -1,4 +1,9 @@
-"""Time limits and interruption of running jobs."""
+"""Time limits and interruption of running jobs.
+
+The engine interrupts a *job* (a claimed message) at a time limit, on a revocation, at a shutdown, or because its lease
+is lost. The task only sees an exception, so the engine notes in `job.final` the state with which the job is to end. A
+job may ignore an interrupt, so most interrupts also set a `KILL` alarm, which is a timer for killing the child.
+"""
 
 from __future__ import annotations
 
@@ -100,7 +105,8 @@ def stop_revoked(
     if not (revocation.terminate or _is_interruptible(job)):
         return
 
-    # One user's Stop button must not restart the tasks of others, so it does not kill a shared process.
+    # `terminate` kills the child if the job ignores the signal. In a process that runs several jobs, that would restart
+    # the other jobs too. A plain revocation, as from one user's Stop button, therefore only sends the signal there.
     if revocation.terminate or not child.pool_state.shared:
         terminate(state, child, job, revocation.signal, now, out)
     else:
@@ -108,7 +114,9 @@ def stop_revoked(
 
 
 def _is_interruptible(job: InFlightJob) -> bool:
-    # A durable task has to clean up. A batch would go on for its other calls, and the caller would not wait for it.
+    """Return whether the job's caller has asked that a revocation also stops it while it runs."""
+    # Two kinds of task are never stopped in this way. A durable task has to run its clean-up. A batch would go on for
+    # its other calls, and the caller would not wait for it.
     if job.task.is_durable or job.task.batch is not None:
         return False
     return scope_of(job.arrival.delivery.message).is_interruptible

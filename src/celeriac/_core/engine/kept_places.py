@@ -1,18 +1,25 @@
 """When a durable task keeps its places under concurrency limits, and when it gives them up.
 
-A durable task gives up its places only where it waits or ends. If its run *pauses* (it ends by itself, to go on at
-once in a new message), or is interrupted and will be repeated, the places pass from the node to the task
-(`celeriac._core.limits.kept_places`). That is written before the message returns to the broker.
+A *place* is the share of a concurrency limit that one run takes, and a *bucket* is the record in the state store that
+counts the places of one limit and key. A place normally belongs to the node, and is released when the run ends. Users
+rely on such a limit as a lock, however, and a durable task can consist of several runs.
+
+A durable task therefore gives up its places only where it waits or ends. Its run may *pause*, which means that it ends
+by itself, to go on at once in a new message, the *continuation*. A run may also be interrupted, and then be repeated.
+In both cases the places pass from the node to the task (`celeriac._core.limits.kept_places`). That is written before
+the message returns to the broker.
 
 When such a message arrives, its job waits in `EngineState.resuming` while the node looks for the places. If they are
-there, it runs like a job without limits, and the node renews them. Otherwise it waits for its limits like any other.
+there, the job is a *holder*: it runs like a job without limits, and the node renews the places. Otherwise it waits for
+its limits like any other.
 
-The calls that wait for those places must not hide the message:
+Other calls wait for those places, often in a lane (a part of the queue) that nodes *skip*, which means that they do not
+claim from it. The task's message must not be stuck behind those calls, because only its run frees the places:
 
-- On a broker without lanes they are deferred, so every message reaches a node.
+- On a broker without lanes the waiting calls are *deferred* (returned with a delay), so every message reaches a node.
 - With lanes, the continuation of a pause goes to a lane that no node skips.
-- An interrupted message has to stay in its lane, because a move would erase its count of crashes. The state store names
-  that lane to the nodes that it refuses. They then keep the lane open, and defer the other calls in it.
+- An interrupted message has to stay in its lane, because a move would erase its count of crashes. When the state store
+  refuses a node a place, it names that lane. The node then goes on claiming from it, and defers the other calls in it.
 """
 
 from __future__ import annotations
@@ -39,7 +46,10 @@ _SLOT_KEPT_S = 1.0
 """For this part of the wait, the node claims no other message for the job's slot."""
 _RENEW_S = KEPT_S / 60
 _RENEW_IN_LANE_S = 5.0
-"""For a message from a lane of waiting calls. After twice this time without a renewal, nodes look for it there."""
+"""The interval between renewals if the holder's message is from a lane that nodes may skip.
+
+After twice this time without a renewal, other nodes assume that the message is back in that lane, and claim from it.
+"""
 
 
 def may_have_places(job: InFlightJob) -> bool:
@@ -68,6 +78,7 @@ def note_holder(state: EngineState, job: InFlightJob, buckets: tuple[str, ...], 
     """Record that a job runs in the places that its task has kept."""
     message = job.arrival.delivery.message
     state.limits.holders[job.seq] = Holder(message, buckets, renew_at=now.monotonic + _renew_s(message))
+    # The holder's message has arrived, so this node no longer has to claim from a skipped lane to find it.
     for bucket in buckets:
         state.limits.keep_open(bucket, frozenset())
 
@@ -121,7 +132,7 @@ def keep_or_free(state: EngineState, job: InFlightJob, event: JobFinished, out: 
     is_postponed = isinstance(event.verdict, Release) and event.verdict.cause is not Cause.REQUEUED
     if job.seq in state.limits.holders and not is_postponed:
         # If this message was skipped without a follow-up, another message carries the task on and needs the places.
-        # They are then freed only if they were kept for this very message, which its stamp tells.
+        # They are then freed only if they were kept for this very message. Its *stamp* tells it from the task's others.
         is_spent = event.state == SKIPPED and not event.follow_ups
         own_stamp = stamp_of(job.arrival.delivery.message) if is_spent else None
         _free(state, job, out, only_of=own_stamp)
@@ -129,7 +140,10 @@ def keep_or_free(state: EngineState, job: InFlightJob, event: JobFinished, out: 
 
 
 def keep_if_repeated(state: EngineState, interrupted: Sequence[InFlightJob], now: Now, out: StepOutput) -> None:
-    """Keep the places of those interrupted durable jobs that this step returns to their queues."""
+    """Keep the places of those interrupted durable jobs that this step returns to their queues.
+
+    Call it after the verdicts of the jobs have been added to `out.items`.
+    """
     jobs = {job.arrival.delivery.receipt: job for job in interrupted if _buckets_of(state, job)}
     if not jobs:
         return

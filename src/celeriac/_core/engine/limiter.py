@@ -1,7 +1,19 @@
 """The state that a node keeps for limited tasks.
 
 A `Limiter` is the line of one task's jobs with equal keys. It has a `Bucket` for each cluster-wide limit of the task,
-which the limiters of other tasks and keys may share.
+which the limiters of other tasks and keys may share. A *bucket* is the record in the state store that enforces one
+such limit for one key.
+
+These terms are used (`celeriac._core.engine.limits` and `celeriac._core.engine.admission` have the rules):
+
+- A *turn* is the right to one start under a rate limit, and a *place* is the right to one run under a concurrency
+  limit. A *permit* consists of the turns and places that one job needs from all its buckets.
+- A *reserve* consists of further permits, beyond those for the idle slots, so that limited jobs can be prefetched.
+- The node *holds* the jobs that it expects to start soon. A *ticket* is a job's number in the line of its limiter.
+- The other messages wait in *lanes*, which are parts of a queue. The node *skips* a limiter's lanes, which means that
+  it leaves them out of its claims, until the limiter has room again and *refills*. On a broker without lanes, the
+  messages are *deferred*: they return to the broker with a delay.
+- An *override* is a change that an operator has made to a limit.
 """
 
 from __future__ import annotations
@@ -43,7 +55,10 @@ class Reopening(NamedTuple):
 
 
 class Holder(Struct):
-    """A job that has the places which its durable task has kept (`celeriac._core.engine.kept_places`)."""
+    """A job that needs no permit, because its durable task has kept its places from an earlier run.
+
+    The node renews the places at `renew_at` (`celeriac._core.engine.kept_places`).
+    """
 
     message: Message
     buckets: tuple[str, ...]
@@ -72,18 +87,19 @@ class Bucket:
         self.id = bucket_id(limit.name, key.digest)
         self.key = key
         self.limit = limit
-        """With the overrides, if `is_known`."""
+        """The limit, which includes the overrides if `is_known`."""
 
         self.is_known = False
+        """Whether the state store has answered for this bucket since the limit last changed."""
         self.used_up_at = -inf
-        """When it last allowed no further start."""
+        """When the bucket last allowed no further start."""
         self.is_scarce = False
-        """Whether that was at, or shortly before, its last answer. Its limiters then ask one at a time."""
+        """Whether it was used up at, or shortly before, its last answer. Its limiters then ask one at a time."""
 
         self.ask_at = -inf
         """The earliest time for the next request."""
         self.due_at = -inf
-        """The same if this node releases a place."""
+        """The earliest time that the rate alone allows. `ask_at` moves up to it when this node releases a place."""
         self.refused_since = inf
         """When its current series of refusals began, or infinity if its last answer was no refusal."""
 
@@ -119,7 +135,10 @@ class Bucket:
         self.refused_since = inf
 
     def pace_s(self, now_s: float) -> float:
-        """Return the least time to expect between two starts on this node."""
+        """Return the least time to expect between two starts on this node.
+
+        That is the interval of the rate or, while the bucket refuses this node, the wait so far for each of its places.
+        """
         return max(self.interval_s, (now_s - self.refused_since) / max(1, self.limit.concurrency_max))
 
 
@@ -182,7 +201,7 @@ class Limiter:
         self.charged_seqs: list[int] = []
         """The jobs whose costs were in the last request. No other job can use their permits."""
         self.has_reserve = False
-        """Whether the last answer granted any of those."""
+        """Whether the last answer granted any permits of the reserve."""
         self.asked_at = now_s
         self.answer_s = 0.0
         """How long the state store took to answer the last request."""
@@ -224,7 +243,10 @@ class Limiter:
         return max(self.limits.interval_s, self.observed_s, *(bucket.pace_s(now_s) for bucket in self.buckets))
 
     def awaited_bucket(self, now_s: float) -> Bucket | None:
-        """Return the scarce bucket that opens last. Of several open ones, one without a key is shared by more limiters."""
+        """Return the bucket that this limiter mainly waits for, which is the scarce one that allows a request last.
+
+        If several allow a request now, a bucket without a key is chosen, because more limiters share it.
+        """
         scarce = [bucket for bucket in self.buckets if bucket.is_scarce]
         return max(scarce, key=lambda bucket: (max(now_s, bucket.ask_at), not bucket.key.digest), default=None)
 
@@ -298,7 +320,7 @@ class LimitState:
         self.late_answer_s = 0.0
         """How long the store took to grant the last permit that found no slot, or a later one if that was faster."""
         self.rare_turns: dict[int, tuple[Turn, ...]] = {}
-        """The turns to give back if a job does not start with its permit, by the job's `seq`."""
+        """The turns that close their buckets for long, by the job's `seq`. They go back if the job does not start."""
         self.permits: dict[int, tuple[Bucket, ...]] = {}
         """The buckets in which a job holds a place, by its sequence number."""
         self.holders: dict[int, Holder] = {}
@@ -307,7 +329,7 @@ class LimitState:
         self.paused = frozenset[str]()
         """The names of the paused tasks."""
         self.paused_arrivals = 0
-        """Their messages in the last claim. The next one is larger by as many, to get past their backlog."""
+        """How many messages of paused tasks the last claim had. The next is larger by as many, to get past them."""
 
         self.defers_cheaply = True
         """False if the broker must publish a copy to delay a message. Deferred messages then return less often."""
@@ -323,7 +345,10 @@ class LimitState:
         self.skipped: set[str] = set()
         """The names of the lanes that are left out of this node's claims."""
         self.holder_lanes: dict[str, frozenset[str]] = {}
-        """By bucket, its last `BucketAnswer.holder_lanes`. They stay open even if they are in `skipped`."""
+        """By bucket, the lanes that hold the message of a durable task which has kept a place in that bucket.
+
+        The node claims from them even if they are in `skipped`, because only that message's run frees the place.
+        """
         self.has_new_skips = False
         """Whether `skipped` has changed in this step."""
 
@@ -341,7 +366,7 @@ class LimitState:
         self.suspended: dict[Bucket, dict[Limiter, None]] = {}
         """The limiters that hold no job and stay skipped until fewer others wait for a bucket, the oldest first."""
         self.resume_at = -inf
-        """The earliest time for reopening more of them, unless a permit is granted."""
+        """The earliest time for reopening the lanes of more `suspended` limiters, unless a permit is granted."""
 
     def keep_open(self, bucket: str, lanes: frozenset[str]) -> None:
         """Replace the `holder_lanes` of a bucket."""

@@ -2,8 +2,11 @@
 
 A limited job waits in `EngineState.limited` and takes no part of the prefetch, so other tasks pass it. It is dispatched
 only to an idle slot, which makes the limit hold at the start of the task. `celeriac._core.engine.admission` decides which
-jobs are held. The first call of a key may be prefetched, and its key then waits until the start is known. So may
-a job that is only under concurrency limits, once it has its places (`celeriac._core.engine.reserve`).
+jobs the node holds, and which stay in the broker.
+
+Two kinds of limited job may be prefetched after all. One is the *first call* of a key under a rate limit of this
+worker, which has no earlier start to wait for. The key's next job then waits until that start is known. The other is a
+job that is only under concurrency limits, once it has its places (`celeriac._core.engine.reserve`).
 
 A job under cluster-wide limits also needs a permit from the state store (`RequestPermits`), which covers all of them.
 
@@ -20,6 +23,7 @@ These terms are used:
 - A *holder* is a job that needs no permit, because its durable task has kept its places from an earlier run.
 - A bucket is *scarce* if it has recently allowed no further start. Its *crowd* is the number of limiters that hold jobs
   which wait for it.
+- A *lane* is a part of a queue. On a broker that has lanes, the messages that the node does not hold wait in them.
 """
 
 from __future__ import annotations
@@ -67,7 +71,7 @@ _CATCH_UP_S = 0.05
 _PERMIT_VALID_S = 0.25
 """A permit that finds no slot within this time is given up."""
 _PERMITS_AHEAD_S = 0.1
-"""Under a global rate limit, a node requests the starts of this much time at once, and those until the next answer."""
+"""Under a global rate limit, one request covers the starts of this much time, plus the time that an answer takes."""
 _ANSWER_WAIT_S = 0.1
 """How long slots are kept free for an answer of the state store."""
 _LATE_ANSWER_FACTOR = 2
@@ -222,8 +226,9 @@ def _advance_line(
 def _behind_backlog(state: EngineState) -> set[int]:
     """Return the limited jobs that came after the first job in their pool's backlog, and those in line after them.
 
-    They must not take the next idle slot. The backlog would be handed back for want of one, and each claim from lanes and
-    each search would bring further limited jobs, so that the pool would run nothing else.
+    These jobs must not take the next idle slot. If they did, the jobs of the backlog would find no slot and be handed
+    back. A node that claims from lanes, or claims past the messages of a full pool (`may_search`), would then receive
+    further limited jobs, and the pool would run nothing else.
     """
     seqs: set[int] = set()
     may_claim_past_backlog = state.limits.has_lanes or state.may_search
@@ -268,7 +273,10 @@ def _hand_back_if_due(
 
 
 def _holds_longer(state: EngineState, job: InFlightJob, limiter: Limiter, now_s: float) -> bool:
-    """Extend the hold of an overdue job that waits for a permit, because it would come straight back from its lane."""
+    """Extend the hold of an overdue job if the state store is refusing its permit. Return whether it was extended.
+
+    On a broker with lanes, handing the job back would be useless, because it would come straight back from its lane.
+    """
     is_refused = limiter.is_contended or limiter.is_blocked
     would_come_back = state.limits.has_lanes and is_refused
     if not would_come_back or now_s >= job.held_at + _REFUSED_HOLD_MAX_S:
@@ -282,7 +290,7 @@ def _try_start(state: EngineState, job: InFlightJob, limiter: Limiter, runs: Run
 
     The job takes the first of these that applies:
 
-    - A suspect joins the pool's suspects, to run in a child of its own.
+    - A job that may have crashed a process joins the pool's `suspects`, to run in a child of its own.
     - A child with an idle slot gets the job.
     - A busy child gets it as prefetch, if it may be part of a reserve (`celeriac._core.engine.reserve`).
     - The first call of a key joins the backlog, to be prefetched like an ordinary job.
@@ -372,7 +380,10 @@ def _permits_max(limiter: Limiter) -> float:
 
 
 def _is_open(state: EngineState, limiter: Limiter, now_s: float) -> bool:
-    """Return whether a limiter may ask for permits now. If it may at a known time, wake the node then."""
+    """Return whether a limiter may ask for permits now. If it may at a known time, wake the node then.
+
+    This also sets `limiter.is_blocked`. A scarce bucket allows only one outstanding request for all its limiters.
+    """
     opens_at = limiter.closed_until
     if opens_at > now_s + EPSILON_S:
         state.limits.wake_at = min(state.limits.wake_at, opens_at)
@@ -445,9 +456,10 @@ def on_permits(state: EngineState, event: PermitsAnswered, now: Now, out: StepOu
     limiter.keeps_slots_until = -inf
     limiter.is_contended = not event.starts
 
-    counting_buckets: list[Bucket] = []
+    counting_buckets: list[Bucket] = []  # the buckets with a concurrency limit, whose places have to be released
     for answer in event.buckets:
-        bucket = state.limits.buckets.get(answer.id) or Bucket(answer.limit, NO_KEY)  # the task may have lost it since
+        # The bucket is missing if the task's limits have changed since the request.
+        bucket = state.limits.buckets.get(answer.id) or Bucket(answer.limit, NO_KEY)
         _note_answer(bucket, answer, now)
         state.limits.keep_open(answer.id, answer.holder_lanes)
         if answer.limit.concurrency_max:
@@ -570,6 +582,7 @@ def on_rate_limit(state: EngineState, event: RateLimitChanged, now: Now, out: St
     limits = with_task_rate(old_policy.limits or TaskLimits(), event.task, event.rate)
     policy = _change_limits(state, old_policy, limits)
 
+    # The task's jobs in the backlog have not passed any limit, so they join the limited jobs now.
     backlog = state.pool_of(policy).backlog
     waiting_jobs = [job for job in backlog if job.task.name == event.task and not (job.is_failure_path or job.limiter)]
     waiting_jobs = [job for job in waiting_jobs if job.seq not in state.limits.holders]

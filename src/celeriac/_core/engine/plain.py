@@ -87,6 +87,7 @@ def split_claim(
             yield from part
             continue
 
+        # This passes the first six fields of `InFlightJob` by position.
         seqs = count(state.next_seq)
         state.next_seq += len(part)
         policies = map(tasks.__getitem__, part_names)
@@ -95,7 +96,11 @@ def split_claim(
 
 
 def _names_if_plain(arrivals: Sequence[Arrival]) -> list[str | None]:
-    """Return the task name of each message that is a first run and needs no decision, and None for each other."""
+    """Return the task name of each message that is a first run and needs no decision, and None for each other.
+
+    A message is not plain if it belongs to a workflow (`linked`), if it has or may have started before (`history`,
+    which is None if the broker keeps none), or if it has a property of Celeriac's own (`OWN_NAME_START`).
+    """
     names: list[str | None] = []
     for arrival in arrivals:
         delivery = arrival.delivery
@@ -106,7 +111,7 @@ def _names_if_plain(arrivals: Sequence[Arrival]) -> list[str | None]:
         if (
             head is None
             or head.linked
-            or head.id != message.id  # the child reads no header before the run
+            or head.id != message.id  # the child uses the message's id and task, and does not read the headers
             or head.task != message.task
             or head.argsrepr == ENCRYPTED_TEXT
             or head.has_special_headers

@@ -3,6 +3,13 @@
 In a pool with one slot per process, a job that waits for another task's result occupies the whole child, so an extra
 child is started. When the job resumes, one child becomes a spare: it gets no more jobs, and exits unless it is needed
 again soon.
+
+A pool has three lists of children. The `hosts` receive ordinary jobs, and the `spares` receive none. The children in
+`alone` each run one *suspect* job at a time, which is a job that may have crashed a process with several jobs. A pool
+whose children run several jobs at once is *shared*, and needs no extra children for jobs that wait.
+
+A host counts toward the size of its pool while `ChildState.replace` is true. That is false once the child is to exit
+without a successor, or its successor has been started. A *dormant* pool has no children until its first task arrives.
 """
 
 from __future__ import annotations
@@ -57,7 +64,10 @@ def adjust_children(state: EngineState, pool: PoolState, now: Now, out: StepOutp
 
 
 def swap_with_spare(state: EngineState, child: ChildState, now: Now) -> None:
-    """Swap an idle child with a busy spare of its pool, so that concurrency does not exceed the target."""
+    """Swap an idle child with a busy spare of its pool, so that concurrency does not exceed the target.
+
+    A spare still finishes the job that it has. If the idle child got a new job meanwhile, one job too many would run.
+    """
     pool = child.pool_state
     busy_spare = next((spare for spare in pool.spares if spare.in_flight and not spare.waits), None)
     if busy_spare is None:
@@ -163,7 +173,8 @@ def start_dormant_pool(state: EngineState, pool: PoolState, now: Now, out: StepO
 def _dispatch_suspect_to_main(state: EngineState, pool: PoolState, now: Now, out: StepOutput) -> None:
     """Run suspect jobs one at a time in the main process, because their code may not work in a fork.
 
-    Other jobs continue. Those that a suspect takes with it have an attempt left, or they would be suspects too.
+    Other jobs continue beside the suspect, so a crash ends them too. That makes none of them a dead letter, because a
+    job on its last attempt would be a suspect itself.
     """
     for child in pool.hosts:
         active_jobs = (job for job in child.in_flight.values() if not (job.is_failure_path or job.phase == "waiting"))

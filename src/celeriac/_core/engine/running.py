@@ -122,6 +122,7 @@ def on_succeeded(state: EngineState, event: JobsSucceeded, now: Now, out: StepOu
 
     in_flight = child.in_flight
     items = out.items
+    # After a slow commit, the time between a child's reports says little about its jobs, so their times are estimated.
     is_timed = now.busy_s > state.policy.overrun_s
     count = len(event.successes)
 
@@ -182,7 +183,11 @@ def _was_cancelled_in_run(job: InFlightJob, event: JobFinished) -> bool:
 
 
 def _has_found_commit(job: InFlightJob, event: JobFinished) -> bool:
-    """Return whether a failure path has found a stored success: that of an atomic task, or of a member of a call."""
+    """Return whether a failure path has found that its task has succeeded after all.
+
+    An atomic task, and a task that `durable.call` has started, store their success before the node commits it. If the
+    run is then cut short, the failure path finds that success and reports it.
+    """
     return job.is_failure_path and event.state == SUCCESS
 
 
@@ -225,14 +230,20 @@ def _settle_as_reported(state: EngineState, job: InFlightJob, event: JobFinished
     if may_change_verdict:
         verdict = final_verdict(job, verdict)
 
+    # A durable task may keep its share of concurrency limits for its next run, or give it up now.
     follow_ups = keep_or_free(state, job, event, out) if state.limits.is_active else event.follow_ups
-    if job.cancel is not None and not job.task.is_durable:  # the waits of a clean-up keep their times
+    # A revoked durable task still runs its clean-up, which may wait, so its follow-ups keep their delays.
+    if job.cancel is not None and not job.task.is_durable:
         follow_ups = _with_revoked_due(follow_ups, job.cancel, now)
     out.items.append(SettleItem(job.receipt, verdict, event.records, follow_ups, head=job.head))
 
 
 def _with_revoked_due(follow_ups: Sequence[Message], revocation: TasksCancelled, now: Now) -> tuple[Message, ...]:
-    """Take the delay from a revoked retry or next step. The call shows as REVOKED only when that has been discarded."""
+    """Return the follow-ups, with each revoked one due now instead of at its ETA.
+
+    A revoked retry or next step shows as REVOKED only when a worker receives its message and discards it. With the
+    delay, the call would get that state late.
+    """
     revoked_ids = set(revocation.ids)
     messages = []
     for message in follow_ups:
@@ -245,7 +256,11 @@ def _with_revoked_due(follow_ups: Sequence[Message], revocation: TasksCancelled,
 
 
 def _may_stay_for_turn(state: EngineState, job: InFlightJob, event: JobFinished) -> bool:
-    """Return whether a call that was compared with equal ones is to run, and can do so without another delivery."""
+    """Return whether a call that was compared with equal ones is to run, and can do so without another delivery.
+
+    A unique or debounced call may first go to a child only for that comparison, which the property `WAITING_BYTES`
+    requests. If the call is to run, the child's only follow-up is a copy of the message without that property.
+    """
     was_compared = job.is_only_compared and not job.is_failure_path
     if not was_compared or len(event.follow_ups) != 1:
         return False
@@ -263,7 +278,10 @@ def _may_stay_for_turn(state: EngineState, job: InFlightJob, event: JobFinished)
 
 
 def _queue_for_turn(state: EngineState, compared: InFlightJob, properties: bytes, now: Now, out: StepOutput) -> None:
-    """Queue a message again with the properties of its copy. If that were published, it would wait behind any backlog."""
+    """Queue a compared call in this node again, now to run, with the `properties` of the copy that the child has made.
+
+    The copy itself is not published, because it would have to wait behind the whole backlog of its queue.
+    """
     delivery = compared.arrival.delivery
     delivery = replace(delivery, message=replace(delivery.message, properties=properties))
     arrival = replace(compared.arrival, delivery=delivery)
@@ -334,7 +352,12 @@ def on_returned(state: EngineState, event: JobsReturned, now: Now, out: StepOutp
 
 
 def fire_alarms(state: EngineState, now: Now, out: StepOutput) -> None:
-    """Handle the alarms that are due."""
+    """Handle the alarms that are due.
+
+    `END` is for a child that should have exited, and `SPARE` for one that may no longer be needed. `KILL` is for a job
+    that ignores an interrupt, and `STUCK` follows it when the child's other jobs have had their time to finish. The
+    remaining alarms are time limits.
+    """
     if len(state.alarms) > ALARMS_MANY:
         _drop_stale_alarms(state)
 
@@ -420,7 +443,11 @@ def on_cancelled(state: EngineState, event: TasksCancelled, now: Now, out: StepO
 
 
 def _note_if_revoked(job: InFlightJob, ids: set[str]) -> bool:
-    """Return whether a job has one of these ids or runs in the name of one. Note the latter in its delivery."""
+    """Return whether the job's id, or that of one of its owners, is among the revoked `ids`.
+
+    The *owners* of a job are the calls for which it runs, such as its workflow or a durable task that has called it.
+    Revoked owners are also added to `revoked_owners` in the job's delivery.
+    """
     delivery = job.arrival.delivery
     owners = ids.intersection(scope_of(delivery.message).owners)
     if owners:

@@ -81,15 +81,16 @@ def _summary_of(final: FinalState) -> ErrorSummary:
 def final_verdict(job: InFlightJob, reported: Verdict) -> Verdict:
     """Return the verdict to commit for a job, given that of its run or its failure path.
 
-    A failure is kept only if its task asks for that. So is the dead letter of a job that is already acknowledged,
-    because it is no longer in the broker.
+    A failure is kept only if its task asks for that, and is otherwise acknowledged. A job that is already acknowledged
+    has no message in the broker that could become a dead letter, so its burial is treated as such a failure too.
 
     For a failure path, `job.verdict` is what the engine decided when it queued the job. That verdict takes
     precedence, except that a failure which the child has reported replaces an acknowledgement.
     """
     verdict = job.verdict or reported
     if job.verdict is not None and job.final is not None:
-        if job.final.unsent and (job.acked or job.final.are_unsent_kept):  # the task itself has not failed
+        # With `unsent`, it is the follow-ups that have failed, because the broker has refused them, and not the task.
+        if job.final.unsent and (job.acked or job.final.are_unsent_kept):
             return ACK
         verdict = _with_failure(job.verdict, reported, job.final)
     if not isinstance(verdict, Bury) or verdict.parked:
@@ -171,7 +172,9 @@ def revocation_of(delivery: Delivery, head: Head, now: Now) -> FinalState | None
 
 def revoke(state: EngineState, out: StepOutput, now: Now, job: InFlightJob) -> None:
     """Mark a job as revoked that was cancelled before it started."""
-    if job.task.is_durable:  # it may have to clean up, and comes back as cancelled
+    # A durable task may have begun in an earlier run, and then has to clean up. The broker delivers the message again
+    # with the note that it is cancelled, and a child then runs the clean-up.
+    if job.task.is_durable:
         hand_back(out, job)
         return
 
@@ -198,6 +201,7 @@ def schedule_failure_path(
     other tasks depend on that path. It waits for a child, and returns to the broker at shutdown or, if its next delivery
     would end the same way (`again`), after a timeout.
     """
+    # The task ends here, so a durable task gives up any share of concurrency limits that it has kept between runs.
     free_at_end(state, job, final.unsent, out)
 
     message_state: MessageState = "acked" if job.acked else "leased"
@@ -239,11 +243,16 @@ def _failure_path_wait_s(job: InFlightJob, final: FinalState, *, again: bool) ->
 
 
 def _affects_others(job: InFlightJob) -> bool:
+    """Return whether the job is linked, or is part of a task's replacement whose end other calls wait for."""
     return job.head.linked or is_watched(job.arrival.delivery.message)
 
 
 def needs_failure_path(job: InFlightJob) -> bool:
-    """Return whether other tasks or its own state depend on the job's failure path, and the job can still return to the broker."""
+    """Return whether the job's failure path must not be skipped, and its message can still return to the broker.
+
+    It must not be skipped if other tasks depend on it. The same holds for an atomic task, because only a child can find
+    out whether its transaction was committed.
+    """
     return (_affects_others(job) or job.task.is_atomic) and not job.acked
 
 
@@ -259,6 +268,7 @@ def settle_without_child(out: StepOutput, job: InFlightJob, after_s: float = 0.0
     assert final is not None, "a concluding job must have a final state"
     if needs_failure_path(job):
         crashed = isinstance(verdict, Bury) and verdict.crashed
+        # The cause tells the next delivery that the body has run, but that its outcome was not stored.
         cause = Cause.NOT_STORED if job.ran and not crashed else Cause.NONE
         out.items.append(SettleItem(job.receipt, Release(after_s, crashed, cause)))
     else:

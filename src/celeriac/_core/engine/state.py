@@ -28,6 +28,21 @@ The modules of the engine use these terms:
 - A *limited* job belongs to a task with a rate limit or a concurrency limit (`celeriac._core.engine.limits`).
 - A *suspect* job may have crashed a process that ran several jobs, and must now run alone (`EngineState.is_suspect`).
 
+These terms concern lanes and limits:
+
+- A *lane* is the part of a queue that holds the calls with one key, such as those of one tenant.
+- A *place* is the share of a concurrency limit that one run takes. A *permit* is the state store's permission to start
+  one job under cluster-wide limits, and includes the job's places.
+- A *reserve* consists of further places that the node requests, so that it can prefetch limited jobs too.
+- A durable task has *kept places* if its places stay with it from one run to the next, as after an interruption. A job
+  is *resuming* while the node asks the state store whether the job's task has such places.
+
+A worker with several pools takes the messages for all of them from the same queues, so the messages for a full pool may
+be in front of those for an idle one. If the broker allows it, the node then *searches*: it claims further messages, and
+*sets aside* those for the full pool, which means that it holds them briefly and hands them back. Setting a message
+aside is also called a *deferral*, and a budget limits how often it happens (`celeriac._core.engine.deferral`). On other
+brokers, the node *blocks* the queue: it stops claiming from it for a while (`celeriac._core.engine.blocked_queues`).
+
 Each job is always in exactly one location: in a child, in the backlog or among the suspects of its pool, or in the line
 of limited or resuming jobs. The only other location is `EngineState.confirming`. It lists the jobs that wait for a
 confirmation from the broker, and keeps such a job if the child that has reserved a slot for it is gone.
@@ -170,14 +185,15 @@ class InFlightJob(Struct, gc=False):
     ran: bool = False
     """For a failure path, whether the task's body was started in this delivery."""
     limiter: Limiter | None = None
-    """The limiter of a job whose task has limits. The next four fields apply only to such a job."""
+    """For a limited job, the waiting line of the jobs with its task and keys. The next four fields concern limits."""
     ticket: int = 0
-    """Its place in line."""
+    """The job's number in the waiting line of its limiter. Jobs start in the order of their tickets."""
     held_at: float = 0.0
-    """When the node began to hold it for its limits, or for the answer about its kept places."""
+    """When the job began to wait in `EngineState.limited` or, if it is resuming, in `EngineState.resuming`."""
     permit_at: float | None = None
     """The start time that the state store has granted, if any."""
     costs: LimitCosts | None = None
+    """How much the job counts against each rate limit that has a `cost`, by the name of the limit."""
 
     @property
     def acked(self) -> bool:
@@ -186,12 +202,16 @@ class InFlightJob(Struct, gc=False):
 
     @property
     def is_at_most_once(self) -> bool:
-        """Whether its message is acknowledged before it starts. In an ordered lane, that would free the lane."""
+        """Whether the job's message is acknowledged before the job starts.
+
+        A message from an ordered lane never is, even with ``acks_late=False``. The broker delivers the lane's next
+        message once this one is acknowledged, so the next call would start while this one is still running.
+        """
         return self.task.acks_late is False and not self.arrival.delivery.message.ordered
 
     @property
     def is_only_compared(self) -> bool:
-        """Whether a child will only compare the job with equal calls, and not run it."""
+        """Whether a child will only decide if this unique or debounced call is to run, and will not run its body."""
         return self.task.compares_calls and WAITING_BYTES in self.arrival.delivery.message.properties
 
     @property
@@ -305,7 +325,11 @@ class ChildState:
         self.done = 0
         """The number of jobs that finished in this step."""
         self.done_s = 0.0
-        """The least time that those jobs took. It is kept only after a slow commit, which hides their real time."""
+        """A lower bound on the seconds that those jobs took together. It is summed only after a slow commit.
+
+        The node usually measures jobs by the time between the child's reports. It reads no reports during a commit, so
+        after a slow one, that time says more about the commit than about the jobs.
+        """
         self.avg_s: float | None = None
         """The moving average of seconds per job while the child had work."""
 
@@ -319,11 +343,11 @@ class ChildState:
         self.progress_at = 0.0
         """When the child last finished a job, or received one while a slot was idle."""
         self.check_at = inf
-        """When to check the child for overruns."""
+        """When to check the child for an *overrun*, which means that it has finished no job for too long."""
         self.interrupted_at = -inf
         """When a job in the child was last interrupted."""
         self.recalls: deque[tuple[int, ...]] = deque()
-        """The recalls that the child has not yet answered."""
+        """The job numbers of each recall that the child has not yet answered, the oldest recall first."""
 
     @property
     def pool(self) -> str:
@@ -412,18 +436,25 @@ class PoolState:
         self.capacity = 0
         """How many more jobs fitted at the last request for messages."""
         self.delayed_until = -inf
-        """When the last job that found this pool stalled is delivered again."""
+        """When the last of the messages that were released with a delay for this pool becomes due again.
+
+        A message is delayed, instead of blocking its queue, if the pool may never get room by itself: its children
+        cannot start, or its tasks wait for the results of other tasks.
+        """
         self.prefetch_extra: int | None = None
-        """The latest `PrefetchChanged.extra`. It is relative, so that the prefetch follows the size of the pool."""
+        """How many messages user code wants the pool to hold beyond its slots times the prefetch multiplier, if any.
+
+        It is a difference and not a total, so that the prefetch follows the size of the pool.
+        """
 
         self.limited_reserve = 0
-        """How many limited jobs are worth claiming for the next reserve (`celeriac._core.engine.reserve`)."""
+        """How many more limited jobs to claim, because the next reserve will probably have places for them."""
         self.limited_behind: list[InFlightJob] = []
-        """Those of `EngineState.limited` that must not pass the first job of `backlog`, which came before them."""
+        """The limited jobs that arrived after the first job of `backlog`, and so must not get a slot before it."""
         self.limited_ready = 0
         """The number of limited jobs that need an idle slot now. No job is prefetched into a child meanwhile."""
         self.awaits_slot = False
-        """Whether one of those jobs has found no idle slot. The others have one, and wait for their permits."""
+        """Whether a job in `limited_ready` has found no idle slot, as opposed to having one and awaiting its permit."""
         self.is_reserved = False
         """Whether the idle slots are kept for limited jobs whose permits are about to arrive."""
 
@@ -464,16 +495,17 @@ class LaneSearch(Struct):
 
     pool: PoolState
     size: int
-    """How many messages it takes to reach every other lane."""
+    """How many messages a search claims, which is enough for one round through the lanes."""
     has_found_others: bool = False
-    """Whether the last claim had a message that was not from those lanes."""
+    """Whether the last claim had a message that was not from a lane of `pool`."""
 
 
 class Skipped(NamedTuple):
     """How many messages of one queue the node has had to set aside at once because their pool was full.
 
     `messages` is the largest such number since the monotonic time `since_at`, and `earlier` is that of the period
-    before. `celeriac._core.engine.deferral` keeps one record for each queue.
+    before. `celeriac._core.engine.deferral` keeps one record for each queue. The engine decides nothing by it. The node
+    reports the number for monitoring, so that the counts of the queue do not drop during each search.
     """
 
     since_at: float = -inf
@@ -571,7 +603,10 @@ class EngineState:
         self.resuming: deque[InFlightJob] = deque()
         """The durable jobs that wait to learn whether they have kept places (`celeriac._core.engine.kept_places`)."""
         self.first_calls: dict[Limiter, InFlightJob] = {}
-        """The limited jobs that are prefetched like ordinary ones, until they are known to have started or left."""
+        """The limited jobs that are prefetched like ordinary ones, until they are known to have started or left.
+
+        Each is the first call of its key under a rate limit of this worker, so it has no earlier start to wait for.
+        """
         queues = (queue for pool in self.pools.values() for queue in (pool.backlog, pool.suspects))
         self.backlogs = (*queues, self.limited, self.resuming)
         """The backlog and the suspect queue of every pool, the limited jobs, and the resuming ones."""
@@ -593,30 +628,33 @@ class EngineState:
         self.asked = 0
         """The limit of the outstanding `RequestMessages`, or 0."""
         self.refill_s = 0.0
-        """The latest `Delivered.refill_s`."""
+        """How long it currently takes to commit an outcome and get the next message (`Delivered.refill_s`)."""
 
         self.deferral_budget = policy.deferrals_per_s_max / 2
         """How many messages may be set aside now, as of `deferral_budget_at`."""
         self.deferral_budget_at = -inf
         self.rest_at = -inf
-        """The earliest time to request messages past those of a full pool."""
+        """The earliest time for the next search. The pause lets other nodes take the messages that were set aside."""
         self.skipped: dict[str, Skipped] = {}
-        """By queue, the recent searches past a full pool."""
+        """By queue, how many messages the recent searches have set aside."""
         self.lane_search: LaneSearch | None = None
         self.shared_lanes = self._lanes_of_several_pools() if self.mixed else frozenset()
         """The parameters of `fair_by` whose lanes can have messages for more than one pool."""
 
         self.blocks: dict[str, QueueBlock] = {}
-        """By the name of the queue."""
+        """The blocks, by the name of their queue."""
         self.blocked_queues: frozenset[str] = frozenset()
-        """Those of the last `RequestMessages`."""
+        """The queues that the last `RequestMessages` has left out."""
         self.last_queue: str | None = None
         """The queue of the latest message."""
         self.streak_pool = self.default_pool
         self.streak_length = 0
         """How many of the latest messages were all for `streak_pool`."""
         self.refill_at = inf
-        """When the set-aside budget or a block allows another request, if the node is waiting for that."""
+        """When to wake up for a request that must wait for `rest_at`, for the deferral budget or for a block to end.
+
+        It is infinite if no request is waiting. It is not related to `refill_s`.
+        """
 
         self.next_seq = 1
         self.next_child = 1
@@ -650,7 +688,11 @@ class EngineState:
         return self.phase not in ("serving", "draining")
 
     def may_start(self, job: InFlightJob) -> bool:
-        """Return whether it is early enough to start a job. In the grace period, only an acknowledged one starts."""
+        """Return whether the node's phase still allows a job to start.
+
+        A serving node starts any job. In the grace period of a shutdown, it starts only a job that is already
+        acknowledged, because the broker no longer has that message. After the grace period it starts none.
+        """
         if self.phase == "draining":
             return job.acked
         return self.phase == "serving"
@@ -680,6 +722,12 @@ class EngineState:
         return len(self.pools_in_use) > 1 and self.policy.searches
 
     def _first_pools_in_use(self) -> list[PoolState]:
+        """Return the pools that a new node claims messages for.
+
+        A node that *looks ahead* can read which tasks come next without claiming them, so it adds each further pool
+        when it sees a task for it. Any other node must claim for all pools from the start, except for that of a batch
+        task, which waits for its first call.
+        """
         if self.policy.looks_ahead:
             return [self.default_pool]
         return [pool for pool in self.pools.values() if not (pool.dormant and pool.policy.is_for_batches)]

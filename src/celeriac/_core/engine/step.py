@@ -209,8 +209,10 @@ def _dispatch_pool(state: EngineState, pool: PoolState, now: Now, out: StepOutpu
         dispatch_suspects(state, pool, now, out)
     if pool.backlog or pool.suspects:
         release_overdue(state, pool, out, now)
+    # The limited jobs in `limited_behind` wait for older jobs of the backlog. That has become shorter, so they may be
+    # first now, or may have been handed back with it. The limits are therefore applied again at once.
     if pool.limited_behind and len(pool.backlog) < backlog_length:
-        state.limits.wake_at = now.monotonic  # they may be first now, or have left too
+        state.limits.wake_at = now.monotonic
 
 
 def _refuse(events: Sequence[Event], out: StepOutput) -> None:
@@ -220,7 +222,7 @@ def _refuse(events: Sequence[Event], out: StepOutput) -> None:
 
 
 def _next_wake(state: EngineState) -> float | None:
-    """Check the invariants that hold between steps, and return the time of the next timer."""
+    """Check the invariants that hold between steps, update `state.check_at`, and return the time of the next timer."""
     assert 0 <= state.asked <= state.policy.batch_max, "the outstanding message request exceeds batch_max"
     assert state.phase != "exited" or state.idle(), "the node exited while it holds jobs"
 

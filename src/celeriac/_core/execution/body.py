@@ -19,6 +19,11 @@ A time limit can interrupt only the first three. Whatever these raise becomes th
 MemoryError, because the body has run and must not run again because of how it ended. An exception in a later hook does
 not change the outcome. The only exceptions of a body or a hook that leave `execute` are those whose classes are in
 `Run.propagates`.
+
+A time limit or a termination interrupts a run from outside, and the worker's child notes that on the `Run`. If the
+interrupt arrives before the body has begun, it is kept in `Run.broken_by` and raised in place of the body. A hard limit
+or a termination is also kept in `Run.ended_by`. Unless the body succeeds all the same, the node then decides the task's
+final state, and has the hooks for that state called in another run.
 """
 
 from __future__ import annotations
@@ -104,7 +109,7 @@ def execute(
             finally:
                 run.in_body = False
                 if run.guard is not None:
-                    run.guard.close()
+                    run.guard.close()  # discards an interrupt from another thread that has not been raised yet
         except run.propagates:
             raise
         except BaseException as error:  # noqa: BLE001 - whatever a body raises is what became of it
@@ -204,6 +209,7 @@ def raised_outcome(error: BaseException, runtime_s: float = 0.0) -> Outcome:
         error = failure
 
     cause: BaseException = error
+    # A durable task raises `Suspended` to wait. Its `messages` are those that will run the task again.
     if isinstance(error, Suspended) and error.messages:
         return Outcome(states.SUSPENDED, raised=error, runtime_s=runtime_s)
     if isinstance(error, Revoked):
@@ -239,7 +245,7 @@ def call_hooks(
 ) -> None:
     """Call the hooks that follow a run, in order. Their exceptions go to `hook_failed` and change nothing.
 
-    For a run on an event loop, they are only deferred.
+    For a run on an event loop, the calls are only queued, and the caller must await `HookCaller.call_deferred`.
     """
     if run.ended_by is not None and outcome.state != states.SUCCESS:
         run.on_outcome = None
@@ -279,7 +285,7 @@ def _report_outcome(
     elif state == states.RETRY and "on_retry" in hooks:
         _call(run, "on_retry", hook_failed, task.on_retry, error, task_id, args, kwargs, outcome.einfo)
 
-    # It refers to the run, so dropping it here lets the run be freed without a garbage collection.
+    # `on_outcome` refers to the run, so dropping it here lets the run be freed without a garbage collection.
     on_outcome = run.on_outcome
     run.on_outcome = None
     if on_outcome is not None:

@@ -1,12 +1,17 @@
 """Chord handling at the end of a run: count the header task, and start the body if it was the last one.
 
-Counting is one atomic step in the result store. The resulting messages and records are committed with the run's
-outcome. A run that is repeated between the two steps is counted only once, and continues from there. A prefork child
-leaves most of the counting to its node (`DeferredParts`).
+A chord is a group of tasks, its *header*, followed by a *body* that receives their results. To *count* a header task is
+to add its *entry*, which is its encoded id, state and result, to the chord in the result store. A *part* is an entry
+together with its position in the chord (`HeaderResult`).
+
+Counting is one atomic step in the result store. The resulting messages and records are committed later, with the run's
+outcome. A run that is repeated between the count and the commit is counted only once, and continues from there. A
+prefork child leaves most of the counting to its node (`DeferredParts`).
 
 If one header task is revoked, the body fails. If the whole workflow is, the body is revoked too. The task that completes
-the chord cannot tell these apart by itself, because it may have started before the revocation. So the entry of a
-discarded task names the revoked calls in whose name the body would run (`revocation_of_body`).
+the chord cannot tell these apart by itself, because it may have started before the revocation. The *owners* of a task
+are the calls whose revocation also ends it, such as its workflow. So a header task that a worker discards as revoked
+lists in its entry the revoked owners that it shares with the body (`revocation_of_body`).
 """
 
 from __future__ import annotations
@@ -73,7 +78,10 @@ _BODY_REVOKED = "revoked with its workflow"
 
 UnpackEntry = Callable[[HeaderEntry], Any]
 UNPACK_HOOKS: list[Callable[[], UnpackEntry | None]] = []
-"""Each may return a function that turns a header task's outcome, even a failure, into its value for the chord's body."""
+"""Each may return a function that turns a header task's outcome, even a failure, into its value for the chord's body.
+
+The compatibility package adds one for programs that override ``_unpack_chord_result`` in Celery's Redis backend.
+"""
 
 _DEFERRED_BYTES_MAX = 64 * 1024
 """The size of the deferred results that a child keeps in memory."""
@@ -268,9 +276,9 @@ def revocation_of_body(revoked_owners: Iterable[str], skipped: Iterable[Any]) ->
     """Return the error with which a header task tells that the body is revoked too, or None if it is not.
 
     Args:
-        revoked_owners: The revoked calls in whose name the header task would have run.
-        skipped: The signatures of the steps up to the end of that task. An owner among them is a replaced task within
-            the header, so the body does not run in its name.
+        revoked_owners: The ids of the header task's owners that are revoked.
+        skipped: The signatures of the steps up to the end of that task. An owner among them is a task within the
+            header that has replaced itself. It owns only its replacement and not the body, so it is left out.
     """
     skipped_ids = {task_id for signature in skipped for task_id, _ in iter_task_ids(signature)}
     owners = sorted(set(revoked_owners) - skipped_ids)
@@ -449,6 +457,8 @@ def _decode_results(workflow: ChordWorkflow, group_id: str, completed: Completed
 
     formats = entry_formats(workflow.env.serializer.name, workflow.env.accept)
     kept = workflow.env.header_values or {}
+    # The data of a pydantic model may have a *mark*, an extra key that lists its unset fields. The marks are removed
+    # below for a body that builds no model. Encrypted entries cannot be searched for that key, so they may have one.
     may_have_marks = workflow.env.serializer.content_type == WITHOUT_KEYS.content_type
 
     entries = []

@@ -1,7 +1,10 @@
-"""Interruption of coroutines: the awaited operation is cancelled, and the coroutine sees an exception that gives the
-cause.
+"""Raising an interrupt, such as that of a time limit or a termination, in a coroutine.
 
-The exception is also a `CancelledError`, so the standard library performs its usual cleanup, such as cancelling the
+A coroutine runs in *steps*, each from one suspension at an ``await`` to the next. Between two steps the thread runs the
+code of the event loop, and an exception that is raised there would miss the coroutine. So the coroutine's asyncio task
+is cancelled instead, and a wrapper replaces the resulting `CancelledError` with an exception that gives the cause.
+
+That exception is also a `CancelledError`, so the standard library performs its usual cleanup, such as cancelling the
 tasks of a group or releasing a lock.
 """
 
@@ -22,6 +25,7 @@ if TYPE_CHECKING:
 INTERRUPT_ERRORS = (SoftTimeLimitExceeded, TimeLimitExit, TerminateExit, WorkerTerminate)
 """The exceptions that may be raised in a task body from outside."""
 _STEPPING_MODULES = (__name__, "asyncio.events")
+"""The modules whose code runs just before and after a step of a coroutine."""
 
 
 class InterruptibleCoroutine:
@@ -35,6 +39,7 @@ class InterruptibleCoroutine:
     def __init__(self, coroutine: Coroutine[Any, Any, Any]) -> None:
         self.coroutine = coroutine
         self._error: BaseException | None = None
+        """The interrupt for which `break_in` has cancelled the asyncio task, until it is thrown into the coroutine."""
         self.send: Callable[[Any], Any] = coroutine.send
         self.task: asyncio.Task[Any] | None = None
         """The asyncio task that runs it, set after that task is created."""
@@ -73,6 +78,7 @@ class InterruptibleCoroutine:
         return self.coroutine.__await__()
 
     def _reason_for(self, error: BaseException) -> BaseException:
+        """Return the exception to throw into the coroutine for `error`. A pending interrupt is used up by this."""
         from asyncio import CancelledError
 
         if isinstance(error, GeneratorExit):
@@ -92,8 +98,11 @@ class InterruptibleCoroutine:
 
 
 class GuardedCoroutine(InterruptibleCoroutine):
-    """An interruptible coroutine that other threads may interrupt only while its own code runs, never in the loop's
-    code.
+    """An interruptible coroutine that other threads may interrupt only while its own code runs.
+
+    Another thread interrupts with an asynchronous exception, which must not arrive in the code of the event loop. The
+    thread's `Guard` holds such an exception back between `enter` and `leave`. The caller must have entered the guard
+    before it runs the loop.
     """
 
     __slots__ = ("_guard",)
@@ -178,6 +187,7 @@ _classes: dict[type[BaseException], type[BaseException]] = {}
 
 
 def _class_of(kind: type[BaseException]) -> type[BaseException]:
+    """Return a subclass of both `kind` and `CancelledError`, with the name of `kind`."""
     made = _classes.get(kind)
     if made is None:
         from asyncio import CancelledError

@@ -146,7 +146,11 @@ class CoroutineRunner:
             guard.leave()
 
     def run_hook(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
-        """Run a worker's async hook. Beside a loop that runs tasks, it runs there, where their connections work."""
+        """Run an async hook or signal receiver in a worker.
+
+        If another thread is running the shared loop, the hook runs on that loop, because the connections that the
+        tasks have opened work only there.
+        """
         is_beside_loop = self._guard is not None and loop_of_tasks().is_running()
         if is_beside_loop and not has_green_threads():
             return shielded(self._run_on_shared_loop)(coroutine)
@@ -271,6 +275,7 @@ class CoroutineRunner:
 
     @staticmethod
     def _end(loop: asyncio.AbstractEventLoop, task: asyncio.Task[Any]) -> None:
+        """Cancel an asyncio task that was unfinished when the loop stopped, and give it `CLEANUP_S` to end."""
         import asyncio
 
         task.cancel()
@@ -307,7 +312,10 @@ async def _unwrap_interrupts(coroutine: Coroutine[Any, Any, Any]) -> Any:
 
 
 def _end_copy() -> None:
-    """After a fork in a task: end the copy if it returns to the loop, where from Python 3.12 on it would wait for ever."""
+    """In a process that a task has forked, arrange to exit as soon as control returns to the event loop.
+
+    From Python 3.12 on, this copy of the task's process would otherwise wait in the loop for ever.
+    """
     run = get_current_run()
     if run is not None and not run.context.is_eager:
         for loop in _loops:
@@ -355,7 +363,11 @@ def _with_locals(run_coroutine: Callable[..., Any], coroutine: Coroutine[Any, An
 
 
 def _may_wait_for_preload_loop() -> bool:
-    """Return whether async preloads are entered, and neither the caller nor a task that waits for it blocks their loop."""
+    """Return whether the caller can wait for a coroutine on the loop of async preloads without blocking that loop.
+
+    It cannot if there are no such preloads, or if it is running on their loop itself. Nor can it if its task was called
+    by another task, which may be blocking that loop while it waits.
+    """
     if not preload_loop.is_shared or running_loop() is preload_loop.get():
         return False
     run = get_current_run()

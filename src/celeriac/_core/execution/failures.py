@@ -1,7 +1,8 @@
 """Result records for failures.
 
 This covers exceptions, which must be recorded even if they cannot be serialized, and outcomes that no child reported:
-lost processes, hard time limits, expiry, revocation and invalid messages.
+lost processes, hard time limits, expiry, revocation and invalid messages. The node describes such an outcome as a
+`FinalState`, which has the state to store, and the class name and the arguments of the exception.
 """
 
 from __future__ import annotations
@@ -76,7 +77,10 @@ def summarize_error(error: BaseException, task_module: str = "", errbacks_ran: b
 
 
 def shown_outcome(call: object, outcome: Outcome) -> Outcome:
-    """Return an outcome for logs and events. Of an encrypted task, it has no value and no texts of exceptions."""
+    """Return an outcome for logs and events. Of an encrypted task, it has no value and no texts of exceptions.
+
+    `call` is anything with the task's `argsrepr` and `kwargsrepr`, from which `hides_all` tells that it is encrypted.
+    """
     if not hides_all(call):
         return outcome
 
@@ -142,7 +146,7 @@ def exception_of(final: FinalState) -> BaseException:
 
 def final_record(final: FinalState, head: Head, reply_to: str, results: ResultPolicy, wall: float) -> Record:
     """Encode the record of `final` for the task of `head`."""
-    # As in Celery: an empty list for a known task, and no value for an unknown one.
+    # As in Celery, `children` is an empty list for a known task, and has no value for an unknown one.
     children = () if head.task else None
     record_head = RecordHead(
         task_id=head.id,

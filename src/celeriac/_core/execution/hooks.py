@@ -1,7 +1,12 @@
 """Where the hooks and signal receivers of a run are called: plain ones off the event loop, and coroutines on one.
 
-A token resets a context variable only in the `Context` that has set it. So hooks that leave the run's thread or asyncio
-task all enter one context of their own, and the values are copied into it before each call and back afterwards.
+Here, *hook* stands for both, and a *plain* hook is one that is not a coroutine function. A plain hook would block an
+event loop, so a run on a loop calls it on another thread. A run that is not on a loop has to pass a coroutine hook to
+one. In both cases the hook leaves the run's own thread or asyncio task, and with it the run's `contextvars.Context`.
+
+One hook often sets a context variable, and a later hook resets it with the token from `ContextVar.set`. Python accepts
+a token only in the `Context` that has created it. So the hooks of such a run all enter one context of their own, the
+*hook context*. The run's values are copied into it before each call, and back afterwards.
 """
 
 from __future__ import annotations
@@ -62,6 +67,8 @@ class RunHooks:
         if type(value) is not CoroutineType:
             return value
 
+        # The hook has returned a coroutine. It gets this thread's Django connections, with their transactions, unless
+        # this thread runs an event loop, where Django refuses queries.
         connections = nullcontext() if refuses_queries() else lent_connections()
         with connections, self._hook_context() as context:
             return self._run_coroutine(await_while_handling(sys.exc_info()[1], _InContext(value, context)))
@@ -102,8 +109,11 @@ class RunHooks:
         try:
             await asyncio.get_running_loop().run_in_executor(call.executor, call.run)
         except asyncio.CancelledError:
+            # The cancellation does not stop the hook on its thread. An interrupt of the run is raised there too. If the
+            # hook goes on, it is still inside the hook context, which cannot be entered twice, so later hooks get a new
+            # one.
             if run.interrupted_by is None or not await run_in_thread(stop_thread_calls, run):
-                self._context = None  # the abandoned call is still inside it
+                self._context = None
             raise
         return call.result()
 
@@ -120,17 +130,25 @@ def _has_coroutine_hooks(run: Run) -> bool:
 
 
 def _blocks_a_loop(run: Run) -> bool:
-    """Return whether async code has called a coroutine task eagerly, so that its hooks could not query on this thread."""
+    """Return whether async code has called a coroutine task eagerly, in a program that uses Django.
+
+    This thread is then running an event loop, so Django would refuse the database queries of a plain hook here.
+    """
     return run.context.is_eager and refuses_queries() and run.task._celeriac.runs_on_loop
 
 
 class _HookContext:
-    """Gives the context of a run's hooks, with the caller's values. At the end of the block, the caller gets its values."""
+    """A context manager that gives the hook context of a run.
+
+    Entering it copies the caller's context variables into the hook context, and leaving it copies them back.
+    """
 
     def __init__(self) -> None:
         self._context = Context()
         self._added_inside: _Tokens = {}
+        """The tokens of the variables that copying has added to the hook context."""
         self._added_outside: _Tokens = {}
+        """The tokens of the variables that copying back has added to the caller's context."""
 
     def __enter__(self) -> Context:
         self._context.run(_take_values, copy_context(), self._added_inside)

@@ -1,4 +1,10 @@
-"""The functions that tasks name as their `preload`. A process calls each once, and keeps its context manager entered."""
+"""The functions that tasks name as their `preload`, which a process calls once before it runs such a task.
+
+A preload may be a plain function, a coroutine function or a context manager of either kind. A context manager is
+entered when the preload is loaded, and stays entered until `Preloads.unload`. An async preload runs on an event loop
+that stays open and that coroutine tasks share, because the connections that it opens work only on that loop
+(`celeriac._core.runtime.event_loop`).
+"""
 
 from __future__ import annotations
 
@@ -40,6 +46,7 @@ class Preloads:
 
     def __init__(self) -> None:
         self._inherited: list[object] = []
+        """The preloads of the parent process, which are referenced only so that they are never finalized."""
         self._reset()
 
     def _reset(self) -> None:
@@ -56,7 +63,9 @@ class Preloads:
         if function in self._loaded:
             return
         with self._locks.setdefault(function, threading.RLock()):
-            if function in self._loaded or function in self._loading:  # it may run its own task, to warm up
+            # The lock is reentrant, so `_loading` has the function only if this thread is inside it. That happens if a
+            # preload runs its own task, to warm up.
+            if function in self._loaded or function in self._loading:
                 return
             self._loading.add(function)
             try:
@@ -88,7 +97,9 @@ class Preloads:
             CoroutineRunner()(value)
             return None
 
-        # What an ordinary function returns is not ours to close: it may be a client that `functools.cache` keeps.
+        # Only two kinds of value are entered: that of a function with `contextmanager` or `asynccontextmanager`, and
+        # the instance of a preload that is a class. What an ordinary function returns is not ours to close: it may be a
+        # client that `functools.cache` keeps.
         if not isinstance(value, (ContextDecorator, AsyncContextDecorator)) and not isinstance(function, type):
             return None
 
@@ -147,7 +158,9 @@ class _HeldContext:
     """
 
     _holder: asyncio.Task[None]
+    """The asyncio task that enters the context manager, and waits inside it."""
     _is_over: asyncio.Event
+    """Set to make `_holder` leave the context manager."""
 
     def __init__(
         self, function: Preload, manager: AbstractAsyncContextManager[object], on_error: Callable[[], object]
@@ -156,6 +169,7 @@ class _HeldContext:
         self._manager = manager
         self._on_error = on_error
         self._is_on_test_loop = borrowed_loop.get() is not None
+        """Whether it is entered on the loop of an async test, which Celeriac neither runs nor closes."""
 
     async def enter(self, loop: asyncio.AbstractEventLoop) -> None:
         """Return when the context manager has been entered on `loop`, or raise its exception."""

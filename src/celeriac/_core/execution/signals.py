@@ -31,7 +31,8 @@ _is_internal = attrgetter("is_internal")
 
 
 def has_run_receivers() -> bool:
-    """Return whether one of `RUN_SIGNALS` has a receiver. Every task asks, and a loop takes several times as long."""
+    """Return whether one of `RUN_SIGNALS` has a receiver."""
+    # This is called for every task, and a loop over `RUN_SIGNALS` takes several times as long.
     return bool(
         task_prerun.receivers
         or task_postrun.receivers
@@ -45,7 +46,8 @@ def has_run_receivers() -> bool:
 class RunSignals:
     """The sender of one run's signals. Receivers see the run as the current task and cannot change its outcome.
 
-    For a run on an event loop, a signal that the user receives is only deferred; see `HookCaller.call_deferred`.
+    The user's receivers may block. For a run on an event loop, a signal that has such a receiver is therefore only
+    *deferred*: it is queued, and is delivered when the run awaits `HookCaller.call_deferred`.
     """
 
     __slots__ = ("_fields", "_run")
@@ -97,7 +99,7 @@ class RunSignals:
         if outcome is not None and outcome.state == states.SUCCESS:
             state = outcome.state
             value = outcome.value
-        elif outcome is not None and run.ended_by is None:
+        elif outcome is not None and run.ended_by is None:  # no hard limit or termination has interrupted the run
             state = outcome.state
             value = outcome.raised
 

@@ -1,9 +1,17 @@
 """The soft time limit of one step of a durable task.
 
+A *step* is a function that a durable task calls through `durable.step`. It runs inside a ``with limit_step(...)``,
+which this module calls its *block*.
+
 The node times whole tasks. A step is timed in its own process, because the steps of one run may be on several threads,
 greenlets or asyncio tasks, and only the one whose time is over must be interrupted. Code that waits in an event loop or
-a hub is interrupted by a timer there. Code that keeps its thread is interrupted by the timer thread: with a signal on the
-main thread, and with an asynchronous exception on any other.
+in the *hub*, which is the loop of gevent or eventlet, is interrupted by a timer there. Code that keeps its thread is
+interrupted by the timer thread: with a signal on the main thread, and with an asynchronous exception on any other. The
+timer thread repeats its attempt until the limit is disarmed.
+
+A *shielded section* is code that must not be interrupted, such as a request to a store. Each thread has a *guard*,
+which knows whether the thread is in one, and keeps an interrupt until the section ends
+(`celeriac._core.model.runs.shield`). Only a `ThreadGuard` can also be sent an interrupt by another thread.
 """
 
 from __future__ import annotations
@@ -96,7 +104,11 @@ class StepLimits:
             self._is_task_limit_due = False
 
     def postpone_task_limit(self) -> float:
-        """Return 0 if the task's soft limit, which the node has reported, applies now, or else the least time until then."""
+        """Return for how many seconds at least to postpone the task's soft limit, or 0 to raise it now.
+
+        Call it when the node has reported that limit as due. If a block is running, this also notes the fact, so that
+        `remove` starts the task's limit anew.
+        """
         now = self.now()
         if now < self._task_limit_at:
             return self._task_limit_at - now
@@ -150,6 +162,7 @@ class _Limit:
         self._error = SoftTimeLimitExceeded()
         self._guard = shield.mine
         self._task = _current_task()
+        """The asyncio task that runs the block, or None if the block is not in a coroutine."""
         self._earlier_cancellations = _cancellations_of(self._task)
 
         self._is_armed = True
@@ -245,11 +258,13 @@ class _Limit:
         return self._is_armed and self._run.ended_by is None
 
     def _defer_if_shielded(self) -> bool:
-        """If the block is in a shielded section, have the error raised at the end of that and return True."""
+        """Return whether the block is in a shielded section. If possible, have the error raised at the end of that."""
         guard = self._guard
         if not guard.inside:
             return False
-        # Between the steps of a guarded coroutine, the section ends in that coroutine, which may be another one.
+        # A `ThreadGuard` also shields the code of the event loop. That section ends when the coroutine of the task's
+        # body resumes, and the block may be in another coroutine. So the error is not left with the guard then, and
+        # the limit stays armed for the timers.
         is_own_section = self._task is None or not isinstance(guard, ThreadGuard)
         if is_own_section and guard.pending_interrupt is None:
             self._disarm()
@@ -290,7 +305,7 @@ class _Limit:
                 runner.wake_coroutine()
 
     def _accept(self) -> bool:
-        """Return whether another thread may send the error now. If so, it must."""
+        """Return whether the timer thread may send the error now. True disarms the limit, so it must then send it."""
         if not self._may_interrupt():
             return False
         if self._task is not None and self._guard.inside:

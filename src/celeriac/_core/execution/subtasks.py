@@ -1,4 +1,4 @@
-"""The asyncio tasks that a run creates. They are cancelled when it fails or is stopped.
+"""The *subtasks* of a run, which are the asyncio tasks that it creates. They are cancelled when it fails or is stopped.
 
 Only those of the application's own code are cancelled. The loop outlives the run, and a library's tasks often serve other
 runs: they maintain a connection pool that this run happened to open, or return its connection to one.
@@ -71,7 +71,11 @@ class Subtasks:
             log_tasks.subtasks_left(run, _names_of(spared), reason)
 
     async def cancel_since(self, run: Run, count: int) -> None:
-        """Cancel what the calling asyncio task and its subtasks have created since `count` was read, and wait for it."""
+        """Cancel the later subtasks of the calling asyncio task, including the indirect ones, and wait for them.
+
+        `count` is an earlier value of `Subtasks.count`, and only subtasks that were created since then are cancelled.
+        A durable task reads it before each step, and calls this if the step fails.
+        """
         later = Subtasks()
         creators = {asyncio.current_task()}
         for task, origin in self.origins.items():  # in the order of creation
@@ -83,7 +87,10 @@ class Subtasks:
             log_tasks.subtasks_left(run, _names_of(left), _NOT_ENDED)
 
     async def _unwind(self, run: Run) -> None:
-        """Cancel each subtask once, because a second cancellation would interrupt its ``finally`` blocks."""
+        """Cancel the application's subtasks, the outermost first, and wait with a deadline until they have ended.
+
+        Each is cancelled only once, because a second cancellation would interrupt its ``finally`` blocks.
+        """
         loop = asyncio.get_running_loop()
         unwind_s = _UNWIND_S if run.ended_by is None else _HARD_UNWIND_S
         deadline = loop.time() + unwind_s
@@ -120,6 +127,8 @@ class Subtasks:
     def _serves_another_run(self, task: asyncio.Task[Any] | None, run: Run) -> bool:
         """Return whether another run awaits a subtask or its creator, such as the shared refresh of a token."""
         while task is not None and task in self.origins:
+            # An asyncio task that awaits `task` has a done callback on it. The callback has the waiter's context
+            # variables, from which the waiter's run can be read.
             waiters = (context.copy().run(owner_of_subtasks) for _, context in done_callbacks(task))
             if any(waiter is not None and waiter is not run and waiter.in_body for waiter in waiters):
                 return True

@@ -2,6 +2,10 @@
 
 Cancelling the await does not stop such a call. Left alone, the calls of interrupted tasks would go on working, and would
 occupy the executor's threads until no other task gets one.
+
+So `run_in_executor` of the event loop is replaced with a function that records each call in the current run. A call is
+*abandoned* once its future is cancelled, so that nothing awaits it any more. After a time limit or a termination has
+interrupted a run, `stop_thread_calls` raises that interrupt in the threads of the abandoned calls too.
 """
 
 from __future__ import annotations
@@ -38,7 +42,9 @@ class ThreadCall(asyncio.Future[Any]):
         self._run = run
         self._calls = run.thread_calls
         self._earlier_interrupt = run.interrupted_by
+        """The interrupt that the run had before this call, if any. It is not the cause of a later cancellation."""
         self._is_open = False
+        """Whether the executor's thread is inside the call, and so may be interrupted."""
         self.is_abandoned = False
         self.ended = threading.Event()
 
@@ -67,6 +73,7 @@ class ThreadCall(asyncio.Future[Any]):
 
     def perform(self, function: Callable[..., Any], *args: Any) -> Any:
         """Make the call, on the executor's thread."""
+        # For the time of the call, this thread gets a guard through which another thread can raise an exception in it.
         own = shield.mine
         self._guard = shield.mine = ThreadGuard()
 

@@ -3,9 +3,13 @@
 `celeriac._core.rules.workflow.advance` decides which steps follow an outcome; this module turns them into messages and
 records. Both are part of the run's single settlement, so a crash neither loses nor repeats a step.
 
-The last step of a member of `durable.call` only names the caller. It is not sent, but noted as a `MemberEnd`, which the
-worker stores once the run is over. If the member has replaced itself with a group, the task that would collect the group's
-results is not sent either, because it could wait in its queue beyond the call's deadline.
+A durable task, the *caller*, can send other tasks or workflows with `durable.call` and wait for them. Each of those is
+a *member*, and gets a further last step, `NOTIFY_TASK`, which only names the caller. That step is not sent, but noted
+as a `MemberEnd`, which the worker stores once the run is over.
+
+If a task replaces itself with a group, a built-in task, the *collector*, follows the group and returns the list of its
+results. At the end of a member, the collector is not sent either, because it could wait in its queue beyond the
+deadline of the `durable.call`.
 """
 
 from __future__ import annotations
@@ -90,6 +94,9 @@ class Workflow(Struct, eq=False):
     """The workflow state of one run.
 
     It is created before the body runs, so that invalid links fail the task before it has any effect.
+
+    After the body, call `succeed` for a success or `end` for any other outcome, and then `count_in_chord`. They collect
+    their output in `messages`, `records` and `member_ends`, for the caller to commit.
     """
 
     env: WorkflowEnv
@@ -106,15 +113,19 @@ class Workflow(Struct, eq=False):
     position: ChordPosition | None = None
     """The task's position in a chord header, if any."""
     children: list[Any] = []
-    """The results of successors that were added to the run's children."""
+    """The result handles of the successors, as tuples, which `succeed` has also added to ``request.children``."""
     headers: list[ChordHeader] = []
     """The headers of the chords that these messages start."""
     errbacks_ran: bool = False
     """Whether the end of this run has called or sent error callbacks: its own, or those of a chord's body."""
     own_id_secret: str = ""
-    """Replaces the secret of a state store that is down. A repeated run then gives its callbacks other ids."""
+    """A random secret that the worker sets while the state store is down, and otherwise empty.
+
+    The ids of callbacks are derived from a secret in the state store, so that a repeated run gives them the same ids.
+    With this one in its place, a repeated run gives them other ids.
+    """
     revoked_owners: Sequence[str] = ()
-    """See `Delivery.revoked_owners`."""
+    """The ids of the revoked calls that this task is part of, such as its workflow. See `Delivery.revoked_owners`."""
 
     def preload_id_secret(self) -> None:
         """Read the secret for the ids of callbacks before the body, so that an outage only delays the task.
@@ -183,7 +194,8 @@ class Workflow(Struct, eq=False):
         has_consequences = state in (*states.PROPAGATE_STATES, states.IGNORED)
         if not has_consequences or error is None or run.retry_calls:
             return
-        if run.ended_by is not None:  # the node determines the final state and concludes it in another run
+        # After a hard limit or a termination, the node decides the final state, and has it propagated in another run.
+        if run.ended_by is not None:
             return
 
         remaining = [*map(plain, self.fields.chain or ())]
@@ -195,6 +207,7 @@ class Workflow(Struct, eq=False):
         token = enter_run(run)
         try:
             self._fail_members(remaining, error, failed_id=self.fields.id)
+            # `UNLOCK_TASK` waits for the header of a chord in Celery's form. Its chain, if any, is the chord's body.
             if state == states.FAILURE and self.fields.task == UNLOCK_TASK and self.fields.chain:
                 self.messages += tuple(self._body_errbacks(self.fields.chain, error, outcome.traceback))
             elif state == states.FAILURE:
@@ -237,7 +250,8 @@ class Workflow(Struct, eq=False):
         """Return the outcome with which a run counts in its chords, or None if they go on waiting.
 
         A task that is written for Celery raises Ignore after it has stored its own state, or has sent a call that takes
-        its place.
+        its place. With the compatibility package, an ignored run therefore counts with the state that is stored under
+        its id, and does not count while that state is not final.
         """
         if outcome.state != states.IGNORED or not follows_celery():
             return outcome
@@ -267,7 +281,7 @@ class Workflow(Struct, eq=False):
                 value = PassedResult(value, self.run.dump_result)
             end = header_outcome(env, own, states.SUCCESS, value, offload=offload)
 
-            # If the node cannot count a result, it runs the task again.
+            # If the node cannot count a result, it runs the task again. So an at-most-once task is always counted here.
             is_left_to_node = (
                 env.deferred is not None
                 and self.run.task._celeriac.policy.acks_late is not False
@@ -277,7 +291,7 @@ class Workflow(Struct, eq=False):
 
         if error is None or outcome.state == states.RETRY:
             return ()
-        if self.run.ended_by is not None:  # the node determines the final state and concludes it in another run
+        if self.run.ended_by is not None:  # as in `end`
             return ()
         return self._failed_ends(outcome.state, error)
 
@@ -292,7 +306,8 @@ class Workflow(Struct, eq=False):
         keep_s = self._keep_s(run_state, error)
         error = revocation_of_body(set(self.revoked_owners) - {self.fields.id}, remaining) or error
 
-        # Only the first entry names this task, because Redis would count equal entries as one.
+        # The entry of a skipped task can have the id of this task, as the one that has really failed. But Redis would
+        # count equal entries as one. So only the first entry has that id, which is this task's own if it is in a chord.
         ends: list[HeaderOutcome] = []
         for at, position in enumerate(skipped):
             is_first_entry = not at and not own
@@ -326,6 +341,7 @@ class Workflow(Struct, eq=False):
         if isinstance(error, TimeLimitExceeded):
             is_ordinary = policy.acks_on_timeout is not False
         elif isinstance(error, TypeError):
+            # The property shows that a worker has parked the call before, because its arguments did not fit the task.
             is_ordinary = UNFIT_PROPERTY not in self.fields.properties
 
         may_be_dead_letter = state != states.FAILURE or not is_ordinary or policy.acks_on_failure is False
@@ -506,7 +522,8 @@ class Workflow(Struct, eq=False):
         task_ids = [task_id for task_id, options in steps.items() if not caller_of(options)]
         revoked_at = self.run.task._celeriac.find_revoked(task_ids) if task_ids else {}
 
-        # An id that the user has chosen may have the state of an earlier call.
+        # An id that the user has chosen may have the state of an earlier call, so it counts only if it was revoked
+        # after this workflow was sent. A derived id was generated for this workflow, and always counts.
         sent_at = decode_scope(self.fields.cancel_scope).sent_at or math.inf
         return {task_id for task_id, at in revoked_at.items() if is_derived(task_id) or at >= sent_at}
 
@@ -533,7 +550,8 @@ class Workflow(Struct, eq=False):
     ) -> Iterator[Message]:
         """Call the error callbacks that run inline, and yield the messages of the others."""
         sent: list[Node] = []
-        errbacks = [each for each in errbacks if not (type(each) is Leaf and each.task == NOTIFY_TASK)]  # for Celery
+        # A member has `NOTIFY_TASK` as an error callback only for Celery's workers. Here `_fail_members` does its work.
+        errbacks = [each for each in errbacks if not (type(each) is Leaf and each.task == NOTIFY_TASK)]
         self.errbacks_ran |= bool(errbacks)
 
         for errback in errbacks:

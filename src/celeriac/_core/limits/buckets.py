@@ -1,10 +1,16 @@
 """The arithmetic of cluster-wide limits. A *bucket* is one limit or, for a limit with `by`, one key of it.
 
-A start needs a turn of the rate and a place under the concurrency. Turns are granted only when they are nearly due, so
-that a task which waits for one limit holds nothing of another. Nodes that are refused queue up in the record, because
-otherwise the one that is nearest to the store would always win. All times are POSIX seconds.
+A *turn* is the right to one start under a rate, and a *place* is the right to one run under a concurrency limit. A
+start needs both. Turns are granted only when they are nearly due, so that a task which waits for one limit holds
+nothing of another. Nodes that are refused queue up in the bucket's record as *waiters*, because otherwise the node that
+is nearest to the store would always win. All times are POSIX seconds.
 
 A start with a cost takes that many turns. It waits only for the first of them, so a large call cannot starve.
+
+A *hold* closes a bucket for a time, as a task requests when a provider answers with ``Retry-After``. A *reserve*
+consists of places that a node takes beyond those for its idle slots, so that it can prefetch short jobs.
+
+The functions do no I/O. Each takes the stored `BucketRecord`, and those that change it return a new record.
 """
 
 from __future__ import annotations
@@ -42,10 +48,15 @@ _KEEP_MAX_S = 3650 * 86400.0
 
 
 class Waiter(Struct, frozen=True, array_like=True):
-    """A node that only this bucket has refused, or a durable step (`_features/durable/step_turns.py`)."""
+    """A position in the queue of a bucket.
+
+    It belongs to a node that this bucket, and no other, has refused. With `is_step`, it belongs to a step of a durable
+    task, which asks for its own turn (`_features/durable/step_turns.py`).
+    """
 
     node: str
     until: float
+    """When the position is lost, unless its owner has asked again."""
     cost: float = 1.0
     is_step: bool = False
     line: str = ""
@@ -75,7 +86,7 @@ class BucketRecord(Struct, frozen=True, omit_defaults=True):
     cost: float = 1.0
     """The number of intervals from `last_at` to the next turn: the cost of that start, with the corrections since."""
     held_until: float = 0.0
-    """No turn comes before this. It is apart from `cost`, so that neither a refund nor a new rate shortens it."""
+    """The end of the latest hold. It is apart from `cost`, so that neither a refund nor a new rate shortens it."""
     hold_s: float = 0.0
     """The length of a hold that no start has followed yet."""
 
@@ -106,14 +117,18 @@ class Asker(Struct, frozen=True, kw_only=True):
 
     node: str
     line: str
-    """The queue, the task and the keys of the jobs. Another node may not consume that queue. For a step, its fair lane."""
+    """The waiting line of the jobs, as a text with their queue, their task and their keys.
+
+    The queue is included because another node may not consume that queue, and then cannot run these jobs. For a step of
+    a durable task, it identifies the group of calls, such as those of one tenant, that takes turns with other groups.
+    """
     now: float
     ahead_s: float
     """Turns are granted this long before they are due, which leaves time for the answer."""
     catch_up_s: float
     """A turn that is at most this late does not postpone the next one. Otherwise latency would lower the rate."""
     costs: Mapping[str, Sequence[float]] = {}
-    """For each limit with a cost, that of each start that is wanted."""
+    """The cost of each wanted start, by the name of the limit. It has only the limits with a cost."""
 
     def cost(self, limit: SharedLimit, index: int = 0) -> float:
         """Return the cost of one of the starts."""
@@ -149,7 +164,10 @@ class Decision(Struct, frozen=True):
 def decide(
     limits: Sequence[SharedLimit], records: Sequence[BucketRecord], asker: Asker, wanted: int, waited_s: Sequence[float]
 ) -> Decision:
-    """Grant up to `wanted` starts from all the buckets, each of which has refused the asker for its `waited_s`.
+    """Grant up to `wanted` starts from all the buckets.
+
+    `limits`, `records` and `waited_s` have one item for each bucket. `waited_s` says for how long that bucket has been
+    refusing the asker.
 
     A start is granted by all buckets or by none, and its time is the latest of their turns. A refused asker queues
     up only if exactly one bucket has refused it.
@@ -302,9 +320,10 @@ def without_waiter(record: BucketRecord, asker: Asker) -> BucketRecord:
 
 
 def with_waiter(limit: SharedLimit, record: BucketRecord, asker: Asker, waited_s: float) -> BucketRecord:
-    """Return the record after it alone has refused an asker that has waited for `waited_s`."""
+    """Return the record with the asker queued up, if that is worth it. Only this bucket has refused the asker."""
     is_full = free_places(limit, record) <= len(waiters_before(record, asker))
-    # A place that other jobs of the same line hold is not worth a handover.
+    # Queueing up for a place keeps it unused until the asker comes back. That is not worth it after a short wait, or if
+    # the latest start went to the asker's own line, because the place would then only pass between jobs of one line.
     if is_full and (waited_s < _OVERDUE_S or record.line == asker.line):
         return record
     asks_at = retry_at(limit, record, asker, waited_s)
@@ -315,7 +334,7 @@ def with_waiter(limit: SharedLimit, record: BucketRecord, asker: Asker, waited_s
 
 
 def queued(record: BucketRecord, waiter: Waiter, now: float) -> BucketRecord:
-    """Return the record in which a waiter keeps its position, or else is the last."""
+    """Return the record with this waiter, which keeps its position if it has one and otherwise joins at the end."""
     waiters = {other.node: other for other in record.waiters if other.until > now}
     waiters[waiter.node] = waiter
     return replace(record, waiters=tuple(waiters.values()))

@@ -1,4 +1,10 @@
-"""Task limits: their definitions, and the keys and costs that they take from arguments."""
+"""Task limits: their definitions, and the keys and costs that they take from arguments.
+
+`TaskLimits` holds all limits of one task, and a `SharedLimit` is one that all workers share. A limit with `by` applies
+separately to each *key*, which is the value of the named arguments in a call, such as the tenant ``acme``. A store gets
+the key's *digest*, which is a hash of it. A limit with `cost` names the argument that says as how many starts a call
+counts against the rate.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +56,11 @@ def rate_text(rate: object) -> str:
 
 
 def with_task_rate(limits: TaskLimits, task: str, rate: object) -> TaskLimits:
-    """Return a task's limits with another `rate_limit`. Raises ValueError if that is not a rate."""
+    """Return a task's limits with another `rate_limit`. Raises ValueError if that is not a rate.
+
+    A rate for each worker is `limits.interval_s`. A global rate is part of the shared limit that has the task's name,
+    together with the task's `max_concurrency`. That limit is dropped if it is left with neither.
+    """
     interval_s = rate_interval_s(rate)
     if not limits.is_global:
         return replace(limits, interval_s=interval_s)
@@ -185,7 +195,14 @@ def key_arguments(function: Callable[..., Any], names: object) -> tuple[KeyArgum
 
 
 def _path_in(annotation: Any, names: Sequence[str]) -> tuple[KeyField, ...]:
-    """Return the path to a nested field. Raises ValueError if an annotated class has no such field in its plain data."""
+    """Return the path to a nested field of an argument with this annotation.
+
+    A worker reads the field from *plain data*, the dictionaries and lists that the argument was serialized to. Each
+    step therefore also has the field's name in that form, and its default.
+
+    Raises:
+        ValueError: An annotated class has no such field, or is serialized without the names of its fields.
+    """
     if not names:
         return ()
     name, *inner_names = names
@@ -201,7 +218,11 @@ def _path_in(annotation: Any, names: Sequence[str]) -> tuple[KeyField, ...]:
 
 
 def _default_of(cls: Any, name: str) -> Callable[[], Any] | None:
-    """Return what gives the default of a pydantic field. A factory function may give each caller another value."""
+    """Return a function that gives the default of a pydantic field, or None if the field has no usable default.
+
+    A default factory is used only if it is a class, such as `list`. A factory function may give each caller another
+    value, and the sender and the worker would then disagree on the key.
+    """
     field = getattr(cls, "model_fields", {}).get(name)
     if field is None or field.is_required():
         return None

@@ -1,7 +1,11 @@
 """How keys are compared and stored: those of `fair_by`, `ordered_by`, `limit_by`, `unique_by` and `debounce_by`.
 
-All of them are compared as text. A store holds only digests, because a value may be long or secret. The `secret` that
-these functions take is that of `celeriac._client.key_secret`, which may be empty.
+A *key* is the value that a call has for the arguments which such an option names, such as the tenant ``acme``. All keys
+are compared as text. A store holds only *digests*, which are hashes of keys, because a value may be long or secret. The
+hash is keyed with the app's `secret` (`celeriac._client.key_secret`), which may be empty.
+
+A digest is made in two steps. `_as_text` turns numbers, dates and similar values into strings, so that it does not
+matter which serializer has carried them. `_canonical` then writes the whole value as one string, which is hashed.
 """
 
 from __future__ import annotations
@@ -58,8 +62,9 @@ def argument_key(
 ) -> str:
     """Return the digest of the key that these arguments have in a unique or debounced call.
 
-    Unlike `key_of`, it tells apart pydantic models in which other fields were set: such calls may share a limit or a
-    lane, but one cannot stand for the other. Raises as `key_of` does.
+    Two pydantic models can have equal values, although a field was set in one and left at its default in the other.
+    `key_of` takes them for one key, because such calls may share a limit or a lane. This function tells them apart,
+    because one such call cannot stand for the other. Raises as `key_of` does.
     """
     values = argument_values(arguments, args, kwargs)
     key = values[0] if len(values) == 1 else values
@@ -74,7 +79,8 @@ def argument_values(arguments: Sequence[KeyArgument], args: Sequence[Any], kwarg
     """
     values = []
     for argument in arguments:
-        if argument.path and argument.name in kwargs:  # an operator gives the key itself
+        # An operator who selects calls by a field gives its value directly, under a name such as ``request.tenant``.
+        if argument.path and argument.name in kwargs:
             values.append(kwargs[argument.name])
             continue
         if argument.position is not None and argument.position < len(args):
@@ -169,7 +175,10 @@ def _as_text(value: Any) -> object:
 
 
 def _canonical(value: Any, *, with_unset: bool = False) -> str:
-    """Return the text from which a digest is made, such as ``{"a":b'01',"b":[1,"x"]}``."""
+    """Return the text from which a digest is made, such as ``{"a":b'01',"b":[1,"x"]}``.
+
+    With `with_unset`, the text also says which fields of a pydantic model were left at their defaults.
+    """
     if value is None or isinstance(value, (str, int, float)):
         return json.dumps(value)
     if isinstance(value, bytes):
@@ -187,7 +196,7 @@ def _canonical(value: Any, *, with_unset: bool = False) -> str:
     state = value.__qualname__ if isinstance(value, (type, FunctionType)) else _state_of(value, with_unset=with_unset)
     if not isinstance(state, str):
         return f"({_canonical(state, with_unset=with_unset)})"
-    if isinstance(value, FunctionType) and "<" in state:
+    if isinstance(value, FunctionType) and "<" in state:  # ``<lambda>`` or ``<locals>``
         raise TypeError(f"the name of {value!r} does not identify it")
     return f"@{getattr(value, '__module__', '')}.{state}"
 

@@ -1,7 +1,11 @@
 """The names of lanes: ``fair:PARAMETER:DIGEST``, ``order:PARAMETER:DIGEST`` and ``limit:TASK:DIGEST``.
 
-A name holds a digest and not the value, which may be long or secret. Names must stay the same across releases, because
-an ordered key whose lane changes loses its order.
+A *lane* is a part of a queue that holds the calls with one key, such as those of one tenant. The broker serves the
+lanes of `fair_by` in turn, and delivers those of `ordered_by` one message at a time. In the lane of a limit, calls wait
+until the limit lets them start, so that they do not hold up the rest of the queue.
+
+A name holds a hash of the key (its *digest*) and not the value, which may be long or secret. Names must stay the same
+across releases, because an ordered key whose lane changes loses its order.
 
 These are the lanes of the task ``shop.pay`` for the tenant ``acme``, in an app without a secret::
 
@@ -10,7 +14,7 @@ These are the lanes of the task ``shop.pay`` for the tenant ``acme``, in an app 
     limit:shop.pay:1900fecbb650c2501144d90b4bf245c2:e8f7d3d3fa862bb2  the same, for messages from that fair lane
     limit::shop.pay:d793634e6c75c1d4ef3940ca1d381a57                  limits without a key
     limit::shop.pay:d793634e6c75c1d4ef3940ca1d381a57:p                the task is paused
-    limit:shop.pay:places:kept                                        continuations that have their places
+    limit:shop.pay:places:kept                                        durable tasks that need not wait (`kept_lane`)
 """
 
 from __future__ import annotations
@@ -33,7 +37,7 @@ UNKEYED_LIMIT = "limit::"
 """The start of the lane of limits without a key. Redis keeps such a backlog visible in the queue's list."""
 
 _KEPT = "places:kept"
-"""It has a colon, so that the name does not look like that of a key's lane."""
+"""The end of the name of a `kept_lane`. It has a colon, so that the name does not look like that of a key's lane."""
 _LABEL_CHARS_MAX = 40
 _NOT_IN_LABEL = re.compile(r"[^\w.,-]", re.ASCII)
 _SOURCE_CHARS = 16
@@ -86,7 +90,11 @@ def pause_lane(task: str) -> str:
 
 
 def kept_lane(task: str) -> str:
-    """Return the lane of a durable task's continuations that have their places, and so wait for no limit."""
+    """Return the lane for the messages of a durable task that need not wait for its limits.
+
+    A durable task may end a run and go on at once in a new message. It then keeps its *places*, which are its share of
+    the concurrency limits. The new message gets this lane, so that it is not behind the calls that wait for a place.
+    """
     return _prefix(LIMIT, (task,)) + _KEPT
 
 
@@ -96,7 +104,10 @@ def is_kept_lane(lane: str) -> bool:
 
 
 def lane_within(limit: str, source: str) -> str:
-    """Return the lane in which a message from the lane `source` waits for a limit. Fair lanes go on taking turns there."""
+    """Return the lane in which a message from the lane `source` waits for the limit whose lane is `limit`.
+
+    Each fair lane gets a lane of its own under the limit, so that their messages still take turns while they wait.
+    """
     return f"{limit}:{digest_of(source)[:_SOURCE_CHARS]}" if source.startswith(FAIR) else limit
 
 

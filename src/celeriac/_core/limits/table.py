@@ -1,12 +1,18 @@
 """Cluster-wide limits in the state store, as workers and operators share them.
 
+A *bucket* is the stored state of one limit or, if the limit applies to each key (such as a tenant), of one key. Keys
+are stored as hashes, called *digests*. A *place* is the share of a concurrency limit that one run takes. It normally
+belongs to a node, but a durable task can keep its places between two runs, and is then their *holder*. An *override*
+is a change that an operator has made to a limit, for all its keys or for one.
+
 | Key | Value |
 |---|---|
 | ``limit:bucket:NAME:DIGEST`` | The `BucketRecord` of a limit, or of one of its keys. |
 | ``limit:node:ID`` | Exists while the node's lease lasts. Its places count only that long. |
 | ``limit:node:task:DIGEST`` | The same for a durable task that has kept its places. The value is a `KeptPlaces`. |
-| ``limit:overrides:SHARD:NAME`` | What operators have set, by digest. The shard is the digest's first two digits. That for all keys has an empty digest. |
-| ``limit:changes`` | The latest overrides that were changed and turns that came nearer, for the nodes whose tasks wait. |
+| ``limit:overrides:SHARD:NAME`` | The overrides by digest. The shard is the digest's first two digits. |
+| ``limit:overrides::NAME`` | The override for all keys of the limit, under the empty digest. |
+| ``limit:changes`` | The latest buckets whose override changed or whose next start moved up. Waiting nodes read it. |
 | ``paused-tasks`` | The names of the paused tasks. |
 | ``limit:keys:NAME`` | The keys that were used last. A key-value store cannot list them. |
 | ``limit:steps`` | The limits that durable steps have used. No task declares them. |
@@ -52,7 +58,7 @@ _encode = msgspec.json.encode
 
 
 class Override(Struct, frozen=True, omit_defaults=True):
-    """What an operator has set for a limit or one of its keys. None leaves a value alone, and "" or 0 lifts it."""
+    """What an operator has set for a limit or one of its keys. None keeps the code's value; "" or 0 is no limit."""
 
     rate: str | None = None
     concurrency_max: int | None = None
@@ -94,7 +100,7 @@ class StoredBucket(Struct, frozen=True):
 
     id: str
     limit: SharedLimit
-    """With the overrides."""
+    """The limit, with the overrides applied."""
     record: BucketRecord
     is_overridden: bool
     """Whether it has an override of its own."""
@@ -183,10 +189,9 @@ class LimitTable:
     ) -> bool:
         """Write the records of all buckets, or of none, and return whether they were written.
 
-        If undoing a write fails too, a turn of the rate is lost.
-
         The store compares and sets one key at a time. If another node has changed one of the buckets, those that
-        were already written are set back to their records in `before`.
+        were already written are set back to their records in `before`. If that meets a conflict too, the bucket has
+        counted a start that does not happen, so the rate allows one start less.
         """
         undo: list[tuple[StoredBucket, BucketRecord]] = []
         for bucket, old, new in zip(stored, before, after, strict=True):
@@ -203,7 +208,7 @@ class LimitTable:
     ) -> bool:
         """Replace a record with what `change` makes of it at `now`, and return whether that differs.
 
-        If the next turn comes earlier, the nodes that wait for it are told.
+        If the rate then allows the next start earlier, that is added to `changes`, so that waiting nodes ask again.
         """
         for _ in range(_CONFLICTS_MAX):
             (bucket,) = self.read_buckets([(limit, digest)])
@@ -249,7 +254,10 @@ class LimitTable:
     # Kept places
 
     def keep_places(self, holder: str, places: KeptPlaces, *, is_new: bool) -> None:
-        """Begin a holder's lease again. With `is_new`, give it the places, which the caller must still occupy."""
+        """Write a holder's lease for `KEPT_S`. With `is_new`, also enter the holder in the buckets of `places`.
+
+        That does not check the limits. The calling node must therefore still have these places, and release them later.
+        """
         self._kv.set(_lease_key(holder), _encode(places), KEPT_S)  # first, because a place without a lease is removed
         if is_new:
             self._set_places(holder, places.buckets, count=1)
@@ -272,7 +280,11 @@ class LimitTable:
         return places.buckets
 
     def free_places(self, holders: Iterable[str], only_of: str | None = None) -> None:
-        """Free the places that these holders have. With `only_of`, only if that is their `KeptPlaces.interrupted`."""
+        """Free the places that these holders have.
+
+        `only_of` identifies one message of a durable task. With it, places are freed only if they were kept because the
+        run of that message was interrupted (`KeptPlaces.interrupted`).
+        """
         for holder, places in self.live_nodes(holders).items():
             if places is not None and only_of in (None, places.interrupted):
                 self.end_lease(holder)
@@ -292,7 +304,10 @@ class LimitTable:
         return {digest: one for data in shards for digest, one in _decode(data, dict[str, Override], {}).items()}
 
     def change_override(self, name: str, digest: str, change: Callable[[Override | None], Override | None]) -> bool:
-        """Replace an override with what `change` makes of it, where None is none. Return whether it existed."""
+        """Replace an override with what `change` makes of it, and return whether it existed.
+
+        None stands for no override, both as the argument and as the result of `change`.
+        """
 
         def change_shard(shard: dict[str, Override]) -> dict[str, Override]:
             others = {each: one for each, one in shard.items() if each != digest}
@@ -329,7 +344,7 @@ class LimitTable:
     # Steps
 
     def step_limits(self) -> list[tuple[str, SharedLimit]]:
-        """Return the limits that steps have used last, each after the name of its task."""
+        """Return the limits that the steps of durable tasks have used last, as pairs of a task name and a limit."""
         entries = _decode(self._kv.get_many([_STEPS_KEY])[0], list[_StepLimit], [])
         return [(entry.task, entry.as_shared()) for entry in entries]
 
@@ -389,7 +404,10 @@ def _decode_places(data: bytes) -> KeptPlaces:
 
 
 def _override_keys(name: str, digest: str) -> dict[str, str]:
-    """Return the keys with the overrides of a bucket by their scope, with the one that prevails last."""
+    """Return the store keys that may hold an override of a bucket, by the digest under which it is stored there.
+
+    The override for all keys, with the empty digest, comes first. The bucket's own comes last, because it prevails.
+    """
     return {"": _shard_key(name, ""), digest: _shard_key(name, digest[:2])}
 
 

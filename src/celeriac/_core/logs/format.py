@@ -50,7 +50,7 @@ class ColorFormatter(logging.Formatter):
         super().__init__(fmt, datefmt)
         self.use_color = use_color
         self._second: tuple[object, str] = (None, "")
-        """What the most recent date and time depend on, and their text."""
+        """The cache of `_date_and_time`: ``((POSIX second, self.converter), text)`` of its most recent call."""
 
     def _date_and_time(self, at: int) -> str:
         key = (at, self.converter)
@@ -61,7 +61,11 @@ class ColorFormatter(logging.Formatter):
         return text
 
     def info_prefix(self, process: str) -> str | None:
-        """Return what `format` puts before a message at level INFO now, or None unless the default format is in use."""
+        """Return the text that `format` would put before a message at level INFO that is logged now.
+
+        An example is ``[2027-01-03 06:40:00,500: INFO/MainProcess] ``. With it, a frequent line can be written without
+        the cost of a `LogRecord`. Return None if this formatter does not have the default formats.
+        """
         if self._fmt != FORMAT or self.datefmt or not self.default_msec_format:
             return None
         seconds, millis = divmod(time.time_ns() // 1_000_000, 1000)

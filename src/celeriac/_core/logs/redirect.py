@@ -13,7 +13,11 @@ from celeriac._core.model.runs.context import Run, leave_run, peek_run, set_curr
 _LINE_CHARS_MAX = 8192
 """An unterminated line longer than this is logged in pieces."""
 UNFINISHED_LINES: dict[int, RedirectedStream] = {}
-"""The stream of each unterminated line, by the id of the per-thread state that holds the line."""
+"""The streams that hold text without a final newline, with one entry for each stream and thread that has such text.
+
+The key is ``id(vars(pending))``, which differs between threads because each has its own attributes of a `_Pending`. A
+child tests this dict after each task, and calls `flush_unfinished_lines` only if it is not empty.
+"""
 
 
 class _Pending(threading.local):
@@ -81,6 +85,7 @@ class RedirectedStream(io.TextIOBase):
                 self.original.write(text)
             return len(text)
 
+        # Buffered text of another run is logged first, so that it does not become part of this run's line.
         if pending.text and pending.run is not peek_run():
             self.flush()
         *lines, rest = (pending.text + text).split("\n")
@@ -111,6 +116,7 @@ class RedirectedStream(io.TextIOBase):
             return  # greenlet-local state is gone during interpreter shutdown; raising would change the exit code
 
         if text and not pending.logging:
+            # The line is logged in the name of the run that has printed it, which may no longer be the current one.
             token = set_current_run(pending.run)
             pending.text = ""
             pending.run = None

@@ -39,7 +39,10 @@ LEVELS: Mapping[str, int] = {
     "FATAL": logging.CRITICAL,
 }
 ROOT_LOGGER_HOOKS: list[Callable[..., bool]] = []
-"""Each gets the root logger and the arguments of `after_setup_logger`, and returns whether it has configured the logger."""
+"""Functions that may configure the root logger in place of this module. The package for ``import celery`` adds one.
+
+Each gets the root logger and the arguments of `after_setup_logger`, and returns whether it has configured the logger.
+"""
 
 
 class LogOptions(Struct, frozen=True):
@@ -179,6 +182,7 @@ class _LogFile(WatchedFileHandler):
         """Write to another file from now on. The handler itself stays, with its formatter and filters."""
         if os.path.abspath(path) != self.baseFilename:  # noqa: PTH100 - as `logging` does
             other = _open_file(path)
+            # `other` is only a way to open the file. It gets the old stream, and closes that.
             self.stream, other.stream = other.stream, self.stream
             self.baseFilename = other.baseFilename
             self.dev = other.dev
@@ -209,9 +213,10 @@ class _Installed:
     def __init__(self) -> None:
         self.options: LogOptions | None = None
         self.pid = 0
+        """The process that has called `setup_logs`. In any other process, the setup is inherited through a fork."""
         self.files: list[_LogFile] = []
         self.factory: object = None
-        """This module's record factory, if it encloses only the standard one."""
+        """The record factory that this module has installed, or None if it wraps a factory of the app or a library."""
         self._undo: list[Callable[[], None]] = []
 
     def add(self, undo: Callable[[], None]) -> None:
@@ -244,17 +249,23 @@ _STANDARD_METHODS = [
     for method in _hooked_methods()
 ]
 _WRITE_CHARS_MAX = 1024
-"""A pipe keeps a write of up to 4,096 bytes in one piece, so the lines of other processes cannot land inside it."""
+"""The most characters that `write_info` joins into one write. A character takes up to 4 bytes.
+
+A pipe keeps a write of up to 4,096 bytes in one piece, so the lines of other processes cannot land inside it.
+"""
 
 
 def write_info(logger: logging.Logger, action: str, *messages: str) -> bool:
     """Write lines at level INFO without a `LogRecord`, which costs several times as much as a line itself.
 
-    The caller checks that the level is enabled. A filter of `logger` that depends only on the level and the action says
-    so with a method ``admits(level, action)``.
+    This shortcut is correct only if nobody would miss the record: no further handler, no filter, no custom format and
+    no error tracker. The caller checks that the level is enabled.
+
+    `action` is the stable name of the event, such as ``task.succeeded``. A filter of `logger` that depends only on the
+    level and the action can permit the shortcut, by offering a method ``admits(level, action)``.
 
     Returns:
-        False, and writes nothing, if anything but the worker's own handler in its default format could see the record.
+        Whether the lines were written. After False, nothing was written, and the caller has to log them as usual.
     """
     options = _installed.options
     handler = _only_own_handler()
@@ -330,6 +341,7 @@ def setup_logs(options: LogOptions) -> Callable[[], None]:
 
     before = _installed.options
     is_forked = _installed.pid != os.getpid()
+    # The inherited setup is kept if the options differ only in the name and the number of the process.
     if is_forked and before is not None and replace(before, process=options.process, index=options.index) == options:
         _installed.options = options
         _installed.pid = os.getpid()
@@ -342,6 +354,7 @@ def setup_logs(options: LogOptions) -> Callable[[], None]:
     _installed.pid = os.getpid()
     try:
         _name_process_in_records()
+        # If the signal has a receiver, the handlers are left to that receiver.
         if not setup_logging.send_or_raise(None, **_signal_arguments(options, options.format or FORMAT)):
             _setup_root_logger(options, level)
             setup_task_logger(options)
@@ -357,7 +370,8 @@ def setup_logs(options: LogOptions) -> Callable[[], None]:
 def report_fatal_error() -> Iterator[None]:
     """Log an error that ends the program, and let it propagate with standard error no longer redirected.
 
-    Through the redirection, its text would be split into warnings, which a higher log level drops.
+    Python prints the error to standard error at exit. If that were still redirected, each line would become a log
+    record at level WARNING, and a worker with a higher log level would end without showing why.
     """
     try:
         yield
@@ -400,7 +414,8 @@ def _setup_root_logger(options: LogOptions, level: int) -> None:
     _replace_handlers(root, root.handlers[:] if is_kept else [], root.level)
     if not any(hook(root, **arguments) for hook in ROOT_LOGGER_HOOKS):
         _replace_handlers(root, root.handlers[:] or [make_handler(options, is_task=False)], level)
-    if options.hijack_root:  # or each of the worker's lines would be written twice
+    if options.hijack_root:
+        # A handler on Celeriac's own logger would write each of the worker's lines a second time.
         for logger in _lineage(logging.getLogger(PACKAGE_LOGGER)):
             _replace_handlers(logger, [], logger.level)
     after_setup_logger.send(None, logger=root, **arguments)
@@ -482,6 +497,7 @@ def _replace_handlers(logger: logging.Logger, handlers: list[logging.Handler], l
 
 
 def _set(target: Any, name: str, value: object) -> None:
+    """Set an attribute until the logging setup is undone."""
     before = getattr(target, name)
     setattr(target, name, value)
     _installed.add(lambda: setattr(target, name, before))

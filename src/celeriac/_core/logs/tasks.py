@@ -24,7 +24,11 @@ from celeriac._core.wire.saferepr import saferepr
 
 logger = logging.getLogger("celeriac.worker.task")
 received_logger = logger
-"""The logger of `task_received`. The ``celery`` package replaces both loggers with Celery's, which differ."""
+"""The logger of `task_received`.
+
+Celery logs that line with another logger than the other lines. The compatibility package, which provides ``import
+celery``, therefore assigns a different logger to each of these two variables.
+"""
 
 LOG_RECEIVED = "Task %(name)s[%(id)s] received"
 LOG_SUCCESS = "Task %(name)s[%(id)s] succeeded in %(runtime).6fs: %(return_value)s"
@@ -93,6 +97,8 @@ def task_received(*heads: Head) -> None:
             return
     except Exception:  # noqa: BLE001 - a log that cannot be written must not affect the tasks
         return
+    # `write_info` writes lines directly, without a `LogRecord`. It has declined, because something may read the
+    # records.
     for head in heads:
         name = head.shadow or head.task
         data = {"id": head.id, "name": name, "args": head.argsrepr, "kwargs": head.kwargsrepr, "eta": None}
@@ -138,6 +144,7 @@ def task_ended(
     """Log the outcome of a run.
 
     `resent` is False if `Retry` was raised but no retry message was sent. `shown` is the result's repr, if it is known.
+    `is_expected` says that the error is listed in the task's option ``throws``. It is then logged at level INFO.
     """
     state = outcome.state
     if state == states.SUCCESS:
@@ -180,6 +187,7 @@ def _failed(fields: RequestFields, outcome: Outcome, expected: bool) -> None:
 
 
 def _explain_missed_retry(task: Runnable, fields: RequestFields, error: BaseException) -> None:
+    """Warn if an error is named like a built-in class in ``autoretry_for``, but does not inherit from it."""
     if listed := missed_by_name(error, task._celeriac.retried_errors):
         raised = f"{type(error).__module__}.{type(error).__qualname__}"
         _write(logging.WARNING, "task.not_retried", LOG_NOT_RETRIED, _data(fields, exc=raised, listed=listed.__name__))
@@ -236,12 +244,12 @@ def call_unfit(fields: RequestFields, problem: str) -> None:
 
 
 def commit_found(task_id: str, task: str) -> None:
-    """Log that the body of an atomic task is skipped."""
+    """Log that the body of an atomic task is skipped, because an earlier attempt has committed its transaction."""
     _write(logging.INFO, "task.commit_found", LOG_COMMIT_FOUND, {"id": task_id, "name": task})
 
 
 def member_end_found(fields: RequestFields) -> None:
-    """Log that a task which a durable task has called is not run again."""
+    """Log that a task is not run again, because the durable task that has called it already has its outcome."""
     _write(logging.INFO, "task.outcome_found", LOG_OUTCOME_FOUND, _data(fields))
 
 
@@ -324,6 +332,7 @@ def _write(level: int, action: str, text: str, data: Mapping[str, Any], error: B
         if not (data["id"].isprintable() and data["name"].isprintable()):
             shown = {**data, "id": on_one_line(data["id"]), "name": on_one_line(data["name"])}
         is_plain_info = level == logging.INFO and error is None
+        # `write_info` writes the line without a `LogRecord`, and returns False if something may need the record.
         if is_plain_info and write_info(target, action, text % shown):
             return
 

@@ -234,7 +234,7 @@ class Retry(TaskPredicate):
     """
 
     _has_no_run = False
-    """Whether `Task.retry` has raised it without a run to repeat."""
+    """Whether `Task.retry` has raised it without sending a retry, as in a task that was called as a plain function."""
 
     def __init__(
         self,
@@ -270,7 +270,7 @@ class Ignore(TaskPredicate):
 
 
 class Replaced(Ignore):
-    """The task was replaced by other tasks, which will produce its result.
+    """Raised by `Task.replace`. The task was replaced by other tasks, which will produce its result.
 
     Args:
         messages: The replacement's messages, published with the end of this run.

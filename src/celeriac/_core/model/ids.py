@@ -8,6 +8,9 @@ ones. They are still plain UUID strings, as Celery's clients expect::
                   ^    ^                    the version and the variant
                    ^^^                      a counter
                         ^^^ ^^^^^^^^^^^^    random
+
+The steps of a workflow get *derived* ids instead, which are computed from a seed
+(`celeriac._core.model.workflows.derived_ids`). Those are version 8 UUIDs, and only their first nine digits are a time.
 """
 
 from __future__ import annotations
@@ -25,6 +28,7 @@ SHORT_TIME_MS = 2**35
 """The period of the time in a derived id, about 13 months. A greater value there means that the id has no time."""
 _TICKS_PER_MS = 4096
 _SKEW_MAX_MS = 86400 * 1000
+"""How far the clock of the process that generated an id may be ahead of ours."""
 _AGE_MAX_S = 365 * 86400
 """An id that appears to be older than this only happens to have the format."""
 
@@ -81,7 +85,7 @@ def created_at(task_id: str) -> float | None:
 
     now = time.time()
     if task_id[14] == "8":  # see `derived_ids`
-        short_time = at_ms >> 12
+        short_time = at_ms >> 12  # the first nine of the twelve digits
         if short_time >= SHORT_TIME_MS:
             return None
         # The id has its time only modulo a period, so take the latest matching time that is not too far in the future.

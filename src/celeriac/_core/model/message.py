@@ -149,7 +149,10 @@ class Delivery(Struct, frozen=True, gc=False):
     crashes: int = 0
     """The number of runs of this message that ended with the death of their process."""
     redelivered: bool = False
-    """Whether the message was delivered before, even if only to be put aside. Tasks see `history_of` instead."""
+    """Whether the message was delivered before, even if it was returned unstarted.
+
+    The flag of this name that a task sees is computed from `history_of` instead, which counts only starts.
+    """
     cancelled: bool = False
     """Whether the task was cancelled and must not run. A broker sets it through `with_revocations`."""
     needs_start_record: bool = False
@@ -158,16 +161,25 @@ class Delivery(Struct, frozen=True, gc=False):
     If so, call `Broker.record_start` once it has a slot, before its body runs.
     """
     history: int | None = None
-    """Earlier starts of the task (see `celeriac._core.model.marks.attempts`). None if the broker keeps no history: then every earlier delivery
-    counts as a possible start."""
+    """The earlier starts of the task, as ``starts * CAUSES + cause`` (see `celeriac._core.model.marks.attempts`).
+
+    The cause says why the last start had no outcome. The value is 0 if the task was never started. It is None if the
+    broker keeps no history: then every earlier delivery counts as a possible start.
+    """
     stored_at: float | None = None
     """The POSIX time at which the message was stored, if the broker knows it."""
     head: Head | None = None
     """What `decode_head` returns for the message, if the broker has had to read the headers anyway."""
     revoked_owners: tuple[str, ...] = ()
-    """The revoked calls in whose name the task would run (see `celeriac._core.model.marks.cancel_scope`)."""
+    """The ids of the revoked calls that the task is part of, such as its workflow or a task that it replaces.
+
+    See `celeriac._core.model.marks.cancel_scope`.
+    """
     reuses_revoked_id: bool = False
-    """Whether the task is cancelled although its call was made after the revocation."""
+    """Whether the task is cancelled although its call was made after the revocation.
+
+    That happens because a revocation also applies, for a day, to new calls with the same id.
+    """
 
 
 def history_of(delivery: Delivery) -> int:
@@ -200,7 +212,10 @@ class Release(Struct, frozen=True, gc=False, tag="release", array_like=True):
 
     @property
     def keeps_turn(self) -> bool:
-        """Whether the message is handed back unstarted, so that its lane has not had its turn."""
+        """Whether the message returns unstarted and without a delay.
+
+        A broker serves the lanes of a queue in turn. Such a delivery does not count as a turn of the message's lane.
+        """
         return self.after_s <= 0 and not self.interruption
 
 

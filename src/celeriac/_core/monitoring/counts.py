@@ -2,6 +2,15 @@
 
 A broker counts every message that is due and unclaimed as ready (`Depth`). Which of them could start also depends on
 pauses, on the order of lanes and on limits, and only the workers know what they hold for a limit.
+
+This module corrects the broker's counts, and gives the result as `QueueCounts`. It uses these terms:
+
+- A *lane* is the part of a queue that holds the calls with one key, or those that wait for one limit. A lane is *open*
+  if its first task could start now.
+- A *bucket* is the stored use of a cluster-wide limit or, if the limit has keys, of one key.
+- A *timer* is the delayed message that wakes a suspended durable task. If the wait ends early, the timer stays in the
+  queue although it no longer stands for a task. It is then *spent*.
+- The *fronts* of a queue are the first ready messages of its priorities.
 """
 
 from __future__ import annotations
@@ -74,7 +83,10 @@ class ReadyAge(NamedTuple):
 
 
 class _OpenLane(NamedTuple):
-    """A lane from which `starts` tasks could start, with `first` as the first. It was closed until `opened_at`."""
+    """A lane from which `starts` tasks could start now, with `first` as the first.
+
+    `opened_at` is the POSIX time until which `first` is known to have been blocked, or 0.
+    """
 
     starts: int
     first: PeekedMessage
@@ -97,7 +109,8 @@ class _LaneSplit(NamedTuple):
     def after(self, earlier: _LaneSplit) -> _LaneSplit:
         """Return this split with what an earlier one shows about when its lanes have opened.
 
-        Brokers do not record when a task gets its turn. Without this, the time for which it was blocked would count.
+        Brokers do not record when a task stops being blocked. Without the earlier split, the time for which the task
+        was blocked would count towards the age of the queue.
         """
         lanes = {
             name: lane._replace(opened_at=max(lane.opened_at, earlier.blocked_until(name, lane.first.message)))
@@ -110,6 +123,7 @@ class _LaneSplit(NamedTuple):
         lane = self.open_lanes.get(name)
         if lane is None:
             return self.examined_at if name in self.known else 0.0
+        # Only the first message of an ordered lane can start, and that was another one.
         if message.ordered and message.id != lane.first.message.id:
             return self.examined_at
         return lane.opened_at
@@ -152,11 +166,14 @@ class QueueCounter:
         self._ready: dict[str, int] = {}
         """By queue, the last `Depth.ready`. While that count is reused, so is the examination that belongs to it."""
         self._seen_at: dict[str, dict[str, float]] = {}
-        """By queue and task id, when each first message that has no time was first seen."""
+        """By queue and task id, when `age` first saw each message that does not tell since when it is ready."""
         self._oldest_at: dict[str, float] = {}
         """By queue, the POSIX time since which its oldest task was last seen ready."""
         self._idle_at: dict[str, float] = {}
-        """By queue, the POSIX time at which it was last seen paused or empty. A retried failure keeps its older time."""
+        """By queue, the POSIX time at which it was last seen paused or empty.
+
+        No task has been ready for longer than that, even if it shows an older time, as a retried failure does.
+        """
 
     def count(self, depths: Sequence[Depth], workers: Sequence[WorkerRecord] | None = None) -> list[QueueCounts]:
         """Return the counts for each of `depths`. `workers` replaces those that the state store lists."""
@@ -196,7 +213,9 @@ class QueueCounter:
         assert admin is not None
         total = 0
         for depth in admin.depth_up_to(queues, CountLimits(ready=limit, in_lanes=limit)):
-            if depth.is_lower_bound and not depth.paused:  # all that were counted may be blocked
+            # The count has stopped at its limit, and all tasks that it has reached may be blocked. So the ready tasks
+            # in lanes are taken from the split, and the tasks without a lane are counted separately.
+            if depth.is_lower_bound and not depth.paused:
                 split = self._split_of(depth.queue, workers, may_reuse=True)
                 total += split.total - split.blocked
                 total += sum(each.ready for each in admin.depth_up_to([depth.queue], CountLimits(ready=limit)))
@@ -245,12 +264,17 @@ class QueueCounter:
         )
 
     def _with_skipped(self, depth: Depth, holdings: Sequence[Holding]) -> Depth:
-        """Count the messages as ready that workers with a full pool hold for a moment. They can be the whole queue."""
+        """Return `depth` with the messages that workers are skipping counted as ready.
+
+        A worker with one full pool keeps claiming and returning the messages of that pool, in order to find tasks for
+        another pool. It *skips* them. Such messages still wait for a slot, and they can be the whole queue.
+        """
         skipped = [each.skipped for each in holdings]
         if not any(skipped):
             return depth
         if not self._broker().facts.admin_sees_all:
             return replace(depth, ready=max(depth.ready, *skipped))  # workers skip the same messages in turn
+        # The broker counts a skipped message as claimed, but its worker leaves it out of `Holding.claimed`.
         unreported = max(0, depth.claimed - sum(each.claimed for each in holdings))
         held = min(sum(skipped), unreported)
         return replace(depth, ready=depth.ready + held, claimed=depth.claimed - held)
@@ -260,6 +284,9 @@ class QueueCounter:
 
         The oldest ready task is at a front of the queue, or is the first of an open lane. Its wait counts from the
         latest of three times: when it became due, when its lane opened, and when the queue was last paused or empty.
+
+        `counts` must come from the latest call of `count`, because this method uses the lanes that the call has
+        examined.
         """
         queue = counts.queue
         if not counts.ready:
@@ -271,7 +298,8 @@ class QueueCounter:
         if fronts is None:
             return None
 
-        _, split = self._splits.get(queue, (-inf, _LaneSplit()))  # that of `counts`
+        # `count` has stored this split when it computed `counts`.
+        _, split = self._splits.get(queue, (-inf, _LaneSplit()))
         firsts = [_OpenLane(1, view) for view in fronts if _is_open(view.message.lane, split)]
         firsts += split.open_lanes.values()
 
@@ -307,9 +335,7 @@ class QueueCounter:
         return split
 
     def _split_lanes(self, queue: str, workers: Iterable[WorkerRecord]) -> _LaneSplit:
-        """Examine up to `LANES_MAX` lanes of a queue, and return how many of their tasks are blocked and which are
-        open.
-        """
+        """Examine up to `LANES_MAX` lanes of a queue, and return the blocked count and the open lanes."""
         part = self._broker().lanes
         if part is None:
             return _LaneSplit()
@@ -320,7 +346,8 @@ class QueueCounter:
             return _LaneSplit()
 
         paused = part.paused_lanes(queue)
-        # A plain rate limit holds for each worker. It is what tasks wait for unless all workers lack a slot.
+        # A plain rate limit holds for each worker, so the state store does not show its use. Tasks under such a limit
+        # are taken to wait for it (`is_paced`), unless every worker of the queue reports that it lacks a free slot.
         is_paced = any(queue in each.queues and not each.awaits_slot for each in workers)
         firsts = {lane.name: lane.first for lane in lanes if lane.first is not None and lane.name not in paused}
         gate = self._gate([view.message for name, view in firsts.items() if not name.startswith(FAIR)], is_paced)
@@ -353,6 +380,7 @@ class QueueCounter:
         policies = self._policies() if messages else {}
         paused = known_pauses(lambda _feature: self._store()) if messages else ()
         for message in messages:
+            # A kept lane has durable tasks that still hold their places under the limits, so no limit blocks them.
             if is_kept_lane(message.lane) and message.task not in paused:
                 continue
 
@@ -416,6 +444,9 @@ def _starts_allowed(bucket: StoredBucket, now: float) -> float:
 
 def _is_open(lane: str, split: _LaneSplit) -> bool:
     """Return whether the message at a front of a queue is ready, and is not among `split.open_lanes`."""
+    # A known lane is either blocked or among the open lanes.
     if lane in split.known:
         return False
+    # A message without a lane or in a fair lane waits only for a worker. Any other lane may be blocked, so it counts as
+    # open only if the split has examined all lanes that had ready tasks.
     return not lane or lane.startswith(FAIR) or not split.is_estimate

@@ -1,4 +1,9 @@
-"""The counts of a broker's queues, at a cost that long queues do not raise for each reader."""
+"""The counts of a broker's queues, at a cost that long queues do not raise for each reader.
+
+A database has to visit each row that it counts. A count of at least `LONG_FROM` messages in one state is therefore
+called *long*, and is reused for a while. A *periodic* reader, such as a check that runs all day, may reuse it for
+longer.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +17,7 @@ from celeriac._core.model.message import CountLimits, Depth
 from celeriac._core.model.ports import BrokerAdmin
 
 LONG_FROM = 20_000
-"""The count from which it is reused. Databases have to visit each row that they count."""
+"""The number of messages in one state from which their count is reused."""
 _CHECKED_MAX = 200
 """A count is reused only while at least this many messages are left."""
 _REUSE_FACTOR = 100
@@ -50,7 +55,7 @@ class DepthCache:
         self._last: tuple[Sequence[str], Sequence[Depth]] = ((), ())
         """The names and the result of the last count, for a broker that can only count everything."""
         self.forgotten_at = 0.0
-        """The monotonic time at which this process last changed a queue."""
+        """The monotonic time of the last call of `forget`, which this process makes after it has changed a queue."""
 
     def get(self, names: Sequence[str] = (), *, periodic: bool = False) -> Sequence[Depth]:
         """Count these queues, or all. Counts that are reused have `is_estimate`; with `periodic`, they may be older."""
@@ -64,6 +69,7 @@ class DepthCache:
         if not usable:
             return self._count(names)
 
+        # On this broker, counting up to a limit costs as much as a full count, so the whole last answer is reused.
         if not admin.bounds_counts:
             last_names, depths = self._last
             return [replace(each, is_estimate=True) for each in depths] if names == last_names else self._count(names)

@@ -1,4 +1,11 @@
-"""The latest runs of each task on each worker, and what is wrong if too many of them raise."""
+"""The latest runs of each task on each worker, and what is wrong if too many of them raise.
+
+Every few seconds, a worker counts the runs of each task since the last time. These counts are one *period*. The worker
+keeps its latest periods in its record in the state store, where the health checks look for two problems:
+
+- A *storm*: nearly all runs of a task raise, and many of them are retried.
+- A *suspect* worker: many of its runs of a task raise. It is taken to be at fault if other workers complete the task.
+"""
 
 from __future__ import annotations
 
@@ -37,9 +44,10 @@ class RunCounts(Struct, frozen=True, array_like=True):
     retry_due_at: float = 0.0
     """When the last of the retries is due."""
     completed_at: float = 0.0
-    """The time of a run that was not retried, and that followed the retries of its period."""
+    """The end of the latest period in which a run has ended after the last retry was asked for, or 0."""
 
     def __add__(self, other: RunCounts) -> RunCounts:
+        # `runs_before_error` is right only if `other` is the later period.
         return RunCounts(
             runs=self.runs + other.runs,
             errors=self.errors + other.errors,
@@ -76,7 +84,11 @@ class RunCounts(Struct, frozen=True, array_like=True):
 
 
 def runs_since(periods: Sequence[RunCounts], at: float) -> RunCounts:
-    """Return a worker's runs since a time. If it has errors too, the first successes are left out: they may be earlier."""
+    """Return the total of a worker's periods that reach to a POSIX time or beyond.
+
+    The first of these periods may have begun before that time. If the worker has errors too, the runs of that period
+    before its first error are left out, because they may be from before the problem began.
+    """
     later = [each for each in periods if each.last_run_at >= at]
     if any(each.errors for each in later):
         later[0] = replace(later[0], runs=later[0].runs - later[0].runs_before_error)

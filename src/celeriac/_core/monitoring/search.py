@@ -3,6 +3,9 @@
 A search compares its words with the sender's `argsrepr` and `kwargsrepr`, so it cannot find a hidden argument. Those
 texts may not settle the question, and so there are three answers (`Match`). Whoever acts on a search acts only on
 `Match.YES`, and tells the operator how often the answer was `Match.UNKNOWN`.
+
+A *map* is a message of `map`, `starmap` or `chunks`. It calls another task once for each of its *items*, and a search
+compares those calls. A call is *whole* if both of its texts are complete, so that they show every argument.
 """
 
 from __future__ import annotations
@@ -110,7 +113,11 @@ class Search:
         return bool(self._words)
 
     def whole_word(self, name: str) -> str:
-        """Return a worker's name if it is one of the words. A part of it, such as "web", would match by accident."""
+        """Return a worker's name if it is one of the search words, and otherwise an empty string.
+
+        Callers add the result to the `texts` of `compare`. They do not add the name itself, because a word such as
+        "web" would then match a part of it by accident.
+        """
         return name if name.lower() in self._words else ""
 
     # Comparing
@@ -131,7 +138,8 @@ class Search:
         if task not in MAP_TASKS:
             return self._compare_call(call, texts, knows)
 
-        # A message is changed as a whole, so its items have to agree.
+        # An action changes a whole message, and cannot change only some of its items. So the answer is YES or NO only
+        # if all items give that answer.
         texts = (task, *texts)
         answers = {self._compare_call(item, texts, knows=None) for item in self._items_of_map(call)}
         return answers.pop() if len(answers) == 1 else Match.UNKNOWN

@@ -67,7 +67,11 @@ class ShownMap(Struct, frozen=True):
 
 
 def read_map(call: ShownCall) -> ShownMap:
-    """Return the calls in a call of one of `MAP_TASKS`."""
+    """Return the calls in a call of one of `MAP_TASKS`.
+
+    Such a call has two keyword arguments: ``task`` is the signature to call, and ``it`` has the items. An item of a
+    `map` is one argument, and that of a `starmap` is a sequence of arguments. They come before the signature's own.
+    """
     assert call.task in MAP_TASKS
     keywords = call.keywords()
     signature = _fields(keywords.get("task", ""))
@@ -94,7 +98,11 @@ def read_map(call: ShownCall) -> ShownMap:
 
 
 def without_false_values(call: ShownCall, args: Sequence[Any], kwargs: Mapping[str, Any]) -> ShownCall:
-    """Return a call with a mask wherever its texts leave out one of these real arguments, or give it another value."""
+    """Return a call in which each value that contradicts the real `args` and `kwargs` is masked.
+
+    A sender may choose texts that leave out an argument or show another value for it. A search must not rely on such a
+    value, and cannot decide about a masked one.
+    """
     args_text = call.args
     if call.has_all_positional:
         shown = call.positional()
@@ -111,6 +119,7 @@ def without_false_values(call: ShownCall, args: Sequence[Any], kwargs: Mapping[s
 
 def _unless_false(shown: str, value: Any) -> str:
     """Return the `repr` of an argument, or a mask if it is that of another string or number."""
+    # A member of Django's choices does not show its value, so the real value takes its place.
     if type(value) in {str, int} and _CHOICE.fullmatch(shown):
         return repr(value)
 
@@ -161,6 +170,8 @@ def items_of(text: str, *, with_cut_off: bool = False) -> Iterator[tuple[str, st
     """Yield the key, if any, and the value of each complete item in the `repr` of a tuple, a list or a dict.
 
     ``{'a': 1, 'b': [2, 3]}`` gives ``("'a'", "1")`` and ``("'b'", "[2, 3]")``.
+
+    With `with_cut_off`, an incomplete last item is yielded too.
     """
     depth = 0
     start = 1

@@ -1,4 +1,9 @@
-"""Summaries of runs that have a bounded size and can be added together (ADR 67)."""
+"""Summaries of runs that have a bounded size and can be added together (ADR 67).
+
+A task with `stats_by` has a summary for each *value* of that argument, such as each tenant. There may be any number of
+values, so a table keeps only the notable ones. Most of these are chosen by their *excess*: the time by which their runs
+have exceeded twice the median run time of the task.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +16,10 @@ from typing import TypeVar
 from msgspec import Struct, field
 
 Histogram = dict[int, int]
-"""The number of durations in each bin. The bins grow by a constant factor, so a percentile is within 6%."""
+"""The number of durations by the index of their bin.
+
+The bins grow by a constant factor, so a percentile is within 6%.
+"""
 
 _Key = TypeVar("_Key")
 
@@ -30,6 +38,7 @@ class Summary(Struct, array_like=True):
     run_total_s: float = 0.0
     run_max_s: float = 0.0
     run_times: Histogram = {}
+    """How long the runs have taken. `waits` has the times from when they could run to their starts."""
     waits: Histogram = {}
     cpu_runs: int = 0
     """The number of runs that `cpu_s` covers."""
@@ -125,7 +134,8 @@ class SummaryTable(Struct, array_like=True):
         """Move all but `VALUES_MAX` values to `rest`.
 
         A value that causes more than 1/33 of the excess stays, however many others there are. This is the algorithm of
-        Misra and Gries: all candidates lose what the first rejected one has, so single slow runs do not hold their place.
+        Misra and Gries: if more than `_SLOW_VALUES_MAX` values have an excess, the largest excess that does not fit is
+        subtracted from all of them. A value with a single slow run is therefore dropped in time.
         """
         if len(self.excess_s) > _SLOW_VALUES_MAX:
             rejected_s = nlargest(_SLOW_VALUES_MAX + 1, self.excess_s.values())[-1]

@@ -31,9 +31,12 @@ class Holding(Struct, frozen=True, array_like=True):
     limited: int
     """How many of the claimed ones wait for a limit."""
     deferred: int
-    """Those that it has returned to the broker as delayed messages, because their turn under a limit is far away."""
+    """How many tasks the worker has returned to the broker with a delay, because a limit will not admit them soon."""
     skipped: int = 0
-    """How many it keeps claiming and returning, to find tasks for another pool. `claimed` leaves them out."""
+    """How many tasks of a full pool the worker keeps claiming and returning, to find tasks for another pool.
+
+    `claimed` leaves them out.
+    """
 
 
 class WorkerRecord(Struct, frozen=True):
@@ -49,14 +52,17 @@ class WorkerRecord(Struct, frozen=True):
     awaits_slot: bool = False
     """Whether a limit would let it start a task for which it has no free slot."""
     periods: dict[str, list[RunCounts]] = {}
-    """Its latest runs by task, oldest first."""
+    """By task, the counts of its latest runs in consecutive periods of time, oldest first."""
     outage: str = ""
     """The error that keeps it from claiming and committing, if any."""
     release: str | None = None
     mixed_since_at: dict[str, float] = {}
     """For each of its queues that several releases consume, since when they do, in POSIX seconds."""
     listeners: dict[str, float] = {}
-    """When each worker of this name that takes remote commands was last seen, by a random id. Several may have one name."""
+    """The workers of this name that take remote commands: when each was last seen, by a random id.
+
+    Workers with the same name share one record, so this is what tells how many of them will answer a command.
+    """
 
     @property
     def runs(self) -> dict[str, RunCounts]:
@@ -99,6 +105,7 @@ class WorkerRegistry:
     def __init__(self, store: AtomicKvStore) -> None:
         self._store = store
         self._written: bytes | None = None
+        """The record as this object last wrote it, or None until a write has also put the name into the list."""
         self._listener_id = random_id()
 
     def read(self) -> list[WorkerRecord]:
@@ -126,7 +133,8 @@ class WorkerRegistry:
         # again.
         if self._written is None or not self._store.compare_and_set(key, self._written, value, keep_s):
             if record.has_stopped and self._written is not None:
-                return  # its successor has the same name
+                # A successor with the same name has replaced the record, and must not be shown as stopped.
+                return
             (stored,) = self._store.get_many([key])
             value = self._encode(record, stored, is_listening=is_listening)
             self._store.set(key, value, keep_s)

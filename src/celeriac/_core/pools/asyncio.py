@@ -2,6 +2,15 @@
 
 Plain functions run on threads of the same child, so that they do not block the loop. A separate thread reads control
 frames, so that they are handled even while a coroutine blocks the loop. It also reports such a coroutine (`loop_watch.py`).
+
+A *host* is the main loop of a child. It receives *jobs* (claimed messages) from the node and sends their outcomes back.
+*Control frames* are the node's requests to return queued jobs, to interrupt a job, to resize or to exit. The *slot
+table* is shared memory in which the child notes its running jobs for the node. Methods named ``..._locked`` require the
+lock of the `SlotRegistry`, which counts the running jobs of the loop and of the threads together.
+
+A coroutine is interrupted in one of two ways. Usually a callback on the loop raises the error at the coroutine's
+``await`` (`_cancel`). If the loop has not run that callback within `_BLOCKED_S`, the control thread sends a signal,
+whose handler raises the error in the coroutine if that is what blocks the loop (`_on_signal`).
 """
 
 from __future__ import annotations
@@ -43,6 +52,7 @@ class AsyncJobRunner(JobRunner, Protocol):
     """A runner of jobs in one slot of the loop, or on one thread."""
 
     on_loop: InterruptibleCoroutine | None
+    """The coroutine that runs the current job. The host sets it."""
     run: Run | None
 
     def perform_async(self, job: JobFrame) -> Coroutine[Any, Any, JobResult]:
@@ -121,13 +131,14 @@ class AsyncioHost:
         self._waiting: deque[JobFrame] = deque()
         """Coroutine jobs that have not started. The registry lock guards this and the next two attributes."""
         self._free: list[LoopSlot] = []
+        """The idle slots of the loop. `SlotRegistry.free` instead has the table records that no slot uses yet."""
         self._starting = 0
         """The number of slots whose asyncio task has been created but has not yet taken a job."""
 
         self._ended: list[LoopSlot] = []
         """Slots whose outcomes have not been sent yet."""
         self._interrupts: list[LoopInterrupt] = []
-        """Replaced only by the control thread."""
+        """The pending interrupts of coroutines. Only the control thread replaces the list, which the loop reads."""
 
         self._context = contextvars.copy_context()
         """The context of the host's own callbacks, so that no run inherits the variables of another."""
@@ -220,7 +231,10 @@ class AsyncioHost:
             self._on_capacity_locked()
 
     def retry_interrupts(self) -> float | None:
-        """Report a coroutine that blocks the loop, and retry pending interrupts, with a signal in that case."""
+        """Report a coroutine that blocks the loop, and retry interrupts. Return the seconds until the next call.
+
+        If the loop has not delivered an interrupt within `_BLOCKED_S`, this sends the signal that `_on_signal` handles.
+        """
         if self._registry.running and (report := self._watch.sample(time.monotonic())):
             self._channel.send_frame(report)
 
@@ -258,6 +272,7 @@ class AsyncioHost:
         loop_slot = pending.loop_slot
         if pending.is_done or loop_slot.seq != pending.seq:
             return
+        # A step of a durable task that has a time limit of its own can postpone the task's soft limit.
         if delay_s := loop_slot.runner.postponement_s(pending.error):
             pending.at = time.monotonic() + delay_s
             self._loop.call_later(delay_s, self._cancel, pending, context=self._context)
@@ -272,6 +287,7 @@ class AsyncioHost:
             return
 
         task = asyncio.current_task(self._loop)
+        # In the code that resumes a coroutine, an exception would miss it. The control thread then signals again.
         if task is None or is_between_steps(frame):
             return
 
@@ -282,6 +298,7 @@ class AsyncioHost:
                 continue
             if loop_slot.runner.accept_interrupt(pending.error):
                 pending.is_done = True
+                # In a critical section, the thread's guard keeps the error and raises it when the section ends.
                 guard = shield.mine
                 if not guard.inside:
                     raise pending.error
@@ -454,8 +471,9 @@ class AsyncioHost:
                 log.critical(text, exc_info=True, extra={"action": "event_loop_error"})
 
     def _end(self) -> None:
-        """Stop the loop if the process may exit or the node has disconnected. Only once, because cleanup reuses the
-        loop.
+        """Stop the loop if the process may exit or the node has disconnected, and otherwise check again soon.
+
+        The loop is stopped only once, because the clean-up at exit runs it again and must not be stopped too.
         """
         registry = self._registry
         if self._stops:

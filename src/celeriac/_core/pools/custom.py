@@ -154,7 +154,11 @@ class EventletPool(BasePool):
 
 
 def perform_in(pool: BasePool, perform: Performer, job: JobFrame) -> JobResult:
-    """Run one job through `pool` and wait for its result."""
+    """Run one job through `pool` and wait for its result.
+
+    The pool's `on_apply` gets a target that runs the job. The task's name and id are passed as the target's arguments
+    only so that the pool can see them. The target ignores them.
+    """
 
     def start(target: Callable[..., None]) -> None:
         pool.apply_async(target, (job.message.task, job.message.id), callback=_ignore, accept_callback=_ignore)
@@ -168,7 +172,11 @@ def _ignore(*_args: object) -> None:
 
 
 class PoolRunner:
-    """A job runner that passes the jobs of one slot through a custom pool."""
+    """A job runner that passes the jobs of one slot through a custom pool.
+
+    It wraps the slot's ordinary `JobRunner`, which `make_runner` creates from `guard` and `waiting`. Only `perform`
+    differs. The other methods, most of which serve to interrupt a job, are passed on.
+    """
 
     def __init__(
         self,
@@ -185,7 +193,7 @@ class PoolRunner:
         return perform_in(self._pool, self._runner.perform, job)
 
     def postponement_s(self, error: BaseException) -> float:
-        """Return the seconds for which `error` is postponed, or 0."""
+        """Return the seconds to wait before the interrupt `error` may be raised in the running job, or 0."""
         return self._runner.postponement_s(error)
 
     def accept_interrupt(self, error: BaseException) -> bool:

@@ -1,4 +1,15 @@
-"""A pool of threads that run jobs. Threads are started on demand and reused."""
+"""A pool of threads that run jobs. Threads are started on demand and reused.
+
+The main loop of a child, its *host*, appends the *jobs* (claimed messages) that it receives to `ThreadExecutor.waiting`
+and wakes threads for them. A thread that has finished a job takes the next one by itself, so a few threads are enough
+for short jobs. Threads are therefore woken in *waves* that double in size, and only while jobs are starting slowly.
+
+Each thread is one *slot*, and has a record in the *slot table*, the shared memory from which the node learns what is
+running. It also has a *guard*, through which another thread raises an exception in it to interrupt its job. The guard
+defers that exception while the thread is in a critical section.
+
+Methods named ``..._locked`` require the lock of the child's `SlotRegistry`.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +44,7 @@ _APART_S = 0.02
 WAKE_INTERVAL_S = 0.001
 """The delay between calls of `wake_some_locked`."""
 _QUICK = 8
-"""If this many jobs have started since the last call, more threads would only contend for the GIL."""
+"""If this many jobs have started since the last `wake_some_locked`, more threads would only contend for the GIL."""
 _WAVE_MAX = 1024
 _JOIN_S = 1.0
 """How long idle threads get to exit. They may run user code while closing their event loop."""
@@ -47,7 +58,10 @@ class JobRunner(Protocol):
         ...
 
     def postponement_s(self, error: BaseException) -> float:
-        """Return the seconds for which a step with a limit of its own postpones `error`, or 0. Ask again after them."""
+        """Return the seconds to wait before asking again, or 0 if the interrupt `error` need not wait.
+
+        The task's soft time limit is postponed while a step of a durable task runs under a time limit of its own.
+        """
         ...
 
     def accept_interrupt(self, error: BaseException) -> bool:
@@ -64,7 +78,11 @@ class JobRunner(Protocol):
 
 
 MakeRunner = Callable[[Guard, Callable[[], AbstractContextManager[None]]], JobRunner]
-"""Creates a runner. Called on the runner's thread with its guard and the value for `Run.waiting`."""
+"""Creates a runner, and is called on the runner's thread.
+
+Its arguments are the thread's guard, and a function that returns the context manager which a job enters while it waits
+for the results of other tasks (`Run.waiting`).
+"""
 
 
 class _Slot:
@@ -78,6 +96,7 @@ class _Slot:
 
     def __init__(self, record: int) -> None:
         self.record = record
+        """The index of the thread's record in the slot table."""
         self.seq = 0
         """The number of the current job, or 0."""
         self.interrupted_at = 0.0
@@ -120,7 +139,7 @@ class ThreadExecutor:
         self._threads_max = threads_max
 
         self._busy: set[int] = set()
-        """Jobs that run on threads and are not blocked."""
+        """Jobs that run on threads and are not blocked. `SlotRegistry.busy` also counts those on an event loop."""
         self._slots: list[_Slot] = []
         self._idle: list[_Slot] = []
 
@@ -183,7 +202,11 @@ class ThreadExecutor:
             self._busy.add(seq)
 
     def send_interrupt(self, slot: object, order: InterruptFrame) -> None:
-        """Queue an interrupt for a job of this executor. Called on the control thread, like `retry_interrupts`."""
+        """Queue an interrupt for a job of this executor, which the next `retry_interrupts` tries to deliver.
+
+        Both are called on the *control thread*, which reads the node's requests. `slot` is the job's entry in
+        `SlotRegistry.running`, or None if the job is not running.
+        """
         if isinstance(slot, _Slot):
             self._interrupts.append(_PendingInterrupt(slot, order.seq, error_of(order)))
 
@@ -311,7 +334,8 @@ class ThreadExecutor:
         try:
             result = self.isolate(slot.runner.perform, job)
         except INTERRUPT_ERRORS as error:
-            # A second, late interrupt escaped all handlers.
+            # A second, late interrupt escaped all handlers, so the job has no outcome. With `final_state`, the runner
+            # skips the body, and only calls the hooks and records the failure.
             slot.guard.close()
             name = type(reported_error(error)).__name__
             result = slot.runner.perform(replace(job, final_state=("FAILURE", name, error.args, (), False, None)))
@@ -336,7 +360,7 @@ def perform_elsewhere(start: Callable[[Callable[..., None]], None], perform: Cal
     results: list[JobResult | BaseException] = []
 
     def target(*_args: object) -> None:
-        # Time limits must reach the task there.
+        # Interrupts are sent to the slot's guard. This thread or greenlet takes it over, so that they reach the task.
         previous_guard = shield.mine
         shield.mine = guard
         if isinstance(guard, ThreadGuard):

@@ -2,6 +2,13 @@
 
 With the standard library patched, the threads and locks of the threads pool are greenlets and green locks. This module
 adds what differs: waiting for the node, a new greenlet for each task, interrupting a task, and separate event loops.
+
+A *host* is the main loop of a child. The *hub* is the greenlet in which gevent or eventlet waits for I/O and resumes
+the other greenlets. A task that never waits blocks the hub, and with it all other greenlets. That includes the *control
+greenlet*, which reads the node's requests, such as that to interrupt a job.
+
+Each job has a *guard*, through which an interrupt is raised in it. While the job is `inside` a critical section, the
+guard keeps the exception until the section ends. ``shield.mine`` is the guard of the current thread or greenlet.
 """
 
 from __future__ import annotations
@@ -62,7 +69,10 @@ class GreenGuard(ThreadGuard):
         return frame
 
     def send_interrupt(self, error: BaseException, is_open: Callable[[], bool]) -> bool:
-        """Interrupt the greenlet. Return False if `is_open` returns False."""
+        """Schedule an interrupt of the greenlet, and return True, unless its job cannot be interrupted now.
+
+        `is_open` tells whether it can. It is asked again just before `error` is raised.
+        """
 
         def deliver() -> None:
             if not is_open():  # the body has ended meanwhile
@@ -85,7 +95,11 @@ class GreenGuard(ThreadGuard):
 
 
 class _GreenShield(Shield):
-    """A `Shield` with one guard per greenlet, for a shield that was created before the patch."""
+    """A `Shield` with one guard per greenlet.
+
+    `Shield` is a `threading.local`. If it was defined before the standard library was patched, it is local to real
+    threads, and all greenlets would share one guard. `GreenHost` then gives the existing `shield` this class.
+    """
 
     @property
     def mine(self) -> Guard:
@@ -121,7 +135,11 @@ class _GreenChannel(NodeChannel):
 
 
 class _LoopSwitcher:
-    """Hides the running event loop of a greenlet from the others. asyncio keeps it for each real thread.
+    """Hides the running event loop of a greenlet from the others.
+
+    asyncio keeps the running loop for each real thread, and all greenlets share one thread. While one task runs a
+    coroutine, all other tasks would therefore see its loop as running. This class traces the switches between
+    greenlets, and removes and restores the loop at each.
 
     Only switches to and from the hub count. A coroutine may run code in a further greenlet, which has to see its loop.
     """
@@ -186,7 +204,12 @@ class GreenHost(ThreadsHost):
             super().break_in(order)
 
     def _on_signal(self, _signum: int, frame: FrameType | None) -> None:
-        """Interrupt a task that blocks the hub, and with it the control greenlet. The node signals after each interrupt."""
+        """Interrupt a task that blocks the hub.
+
+        The control greenlet cannot read the request for an interrupt then, so the node sends a signal after each such
+        request. This handler looks at the unread requests, and carries out one for the job that is running now. It
+        notes that request in `_raised`, so that `break_in` does not deliver it a second time.
+        """
         if _is_switching(frame):  # the exception would leave the greenlet without its loop
             return
 

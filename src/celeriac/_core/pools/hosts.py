@@ -97,7 +97,10 @@ def control_frames(
     receive_jobs: Callable[[], bool],
     wait: Callable[[], None] = lambda: None,
 ) -> Iterator[ToChild]:
-    """Yield the node's control frames until it disconnects. A recall comes after the jobs that it has overtaken.
+    """Yield the node's control frames until it disconnects.
+
+    A recall can arrive before the jobs that it names, because they use the other socket. It is yielded only after
+    those jobs have been received.
 
     Args:
         control: The control socket.
@@ -120,7 +123,9 @@ def control_frames(
                 # `after_bytes` bytes, so those are read first.
                 while (before := jobs_reader.fed_bytes) < frame.after_bytes and receive_jobs():
                     if jobs_reader.fed_bytes == before:
-                        time.sleep(_CATCH_UP_POLL_S)  # eventlet lets only one greenlet wait for a socket
+                        # This polls, because the host already waits for the data socket, and eventlet lets only one
+                        # greenlet wait for a socket.
+                        time.sleep(_CATCH_UP_POLL_S)
             yield frame
 
 
@@ -148,7 +153,10 @@ def remove_jobs(waiting: deque[JobFrame], seqs: frozenset[int] | None) -> list[J
 
 
 def pack_done(job: JobFrame, result: JobResult, retiring: bool, perform: Performer) -> bytes:
-    """Pack the outcome of a job, or a failure if the outcome cannot be packed."""
+    """Pack the outcome of a job, or a failure if the outcome cannot be packed.
+
+    `retiring` tells the node that the child takes no more jobs and will exit. `perform` is needed only for a failure.
+    """
     try:
         return pack(
             DoneFrame(
@@ -169,7 +177,11 @@ def pack_done(job: JobFrame, result: JobResult, retiring: bool, perform: Perform
 
 
 def pack_failure(job: JobFrame, error: Exception, retiring: bool, perform: Performer) -> bytes:
-    """Pack a final failure for a job whose outcome cannot be packed."""
+    """Pack a final failure for a job whose outcome cannot be packed.
+
+    The job is performed again with a `final_state`, so that the body is skipped, and only the hooks are called and the
+    failure is recorded. If that outcome cannot be packed either, the message becomes a dead letter without a result.
+    """
     reason = f"its outcome cannot be sent to the node: {error}"
     failed = perform(replace(job, final_state=("FAILURE", "EncodeError", (reason,), (), False, None)))
 

@@ -1,6 +1,10 @@
 """The connection between a node and a child in one process, through which a short task wakes no other thread.
 
-While the child has no job, its thread takes the turns of the node's loop. If it stays busy, the node's own thread takes
+A solo worker can run both in one process: the child is the main thread, and the node has a thread of its own. The
+node's loop is an iterator there, and a *turn* is one iteration, which waits in `InlineSelector.select` and then handles
+what has happened. Either thread can take a turn, but only one at a time.
+
+While the child has no job, its thread takes the turns. If the child stays busy with a task, the node's own thread takes
 them, so time limits and remote commands work as long as the task releases the GIL.
 """
 
@@ -73,11 +77,12 @@ class InlineSelector(selectors.DefaultSelector):
         self._wake = wake
         self._turns: Iterator[bool] = iter(())
         self._turn_lock = threading.Lock()
-        self._turn_lock.acquire()  # for `drive`, which has the turns
+        self._turn_lock.acquire()  # no thread may take a turn until `drive` has set `_turns` and released this
         self._variables = contextvars.Context()
         """Keeps the context variables that tasks set away from the node."""
 
         self._child_key: selectors.SelectorKey | None = None
+        """The registration of `node_end`, with which `select` reports that the child has sent data."""
         self._has_skipped = False
         """Whether the last `select` returned the child's data without looking at the other descriptors."""
         self._is_running = True
@@ -94,11 +99,14 @@ class InlineSelector(selectors.DefaultSelector):
         """Wait for the registered descriptors, and for what the child sends."""
         may_skip = self.is_child_waiting and not self._has_skipped
         if may_skip and self._child_key is not None and self.node_end.unread:
-            self._has_skipped = True  # the outcome's caller may be waiting; the descriptors get the next turn
+            # A caller may be waiting for the outcome that the child has sent, so it is returned without a system call.
+            # The next turn must not skip that call too, or the other descriptors might never be read.
+            self._has_skipped = True
             return [(self._child_key, selectors.EVENT_READ)]
 
         self._has_skipped = False
-        self._is_selecting = True  # before the look, so that no other thread's data is missed
+        # This is set before `unread` is checked. If another thread sends data after the check, it then wakes this one.
+        self._is_selecting = True
         is_due = self.node_end.unread or (self.is_child_waiting and self._is_child_readable)
         wait_s = 0 if is_due else timeout
         ready = super().select(wait_s)
@@ -133,8 +141,10 @@ class InlineSelector(selectors.DefaultSelector):
         """On the child's thread, take turns until its end of the socket is readable."""
         self.is_child_waiting = True
         if not self._turn_lock.acquire(blocking=False):
+            # The node's thread has the lock, and releases it after its current turn. The wait needs no timeout, because
+            # the thread that renews leases ends the process if a turn is stuck.
             self._wake()
-            self._turn_lock.acquire()  # the lease renewer ends a process whose turn is stuck
+            self._turn_lock.acquire()
         self._take_turns(until=lambda: self._is_child_readable)
         self._is_child_readable = False
         self._busy_since = time.monotonic()
@@ -143,7 +153,7 @@ class InlineSelector(selectors.DefaultSelector):
             self._has_recent_job.set()
 
     def _take_turns(self, until: Callable[[], bool]) -> None:
-        """Take turns, and then release the lock."""
+        """Take turns until `until` returns True, and then release `_turn_lock`, which the caller has acquired."""
         try:
             while self._is_running and not until():
                 self._is_running = self._variables.run(next, self._turns, False)

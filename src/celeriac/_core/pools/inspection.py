@@ -4,8 +4,9 @@ Before a child reports that it is ready, it sends the node two descriptors throu
 
 - A file in memory, with a header and one area for the log lines of each slot. A task never waits for the node, and its
   lines can be read while it holds the GIL and after its process has died.
-- A socket to a native thread, which answers requests for stacks while tasks block the event loop or the hub. If that
-  thread cannot get the GIL, the node sends it a signal, on which `faulthandler` appends all stacks to the file.
+- A socket to a thread that answers requests for stacks. It is a *native* thread, and not a greenlet, so it also answers
+  while a task blocks the event loop of asyncio, gevent or eventlet. If that thread cannot get the GIL, the node asks
+  for a *dump*: it sends the thread a signal, on which `faulthandler` appends the stacks of all threads to the file.
 """
 
 from __future__ import annotations
@@ -32,7 +33,10 @@ from celeriac._core.system.signals import DUMP_SIGNAL, block_all_but, dump_stack
 from celeriac._core.system.sockets import wait_readable
 
 _NUMBER = struct.Struct("Q")
-"""The header of the file, which is the native id of the answering thread. Also the number of areas, and a request."""
+"""The format of three numbers: the header of the file, the number of areas, and the job number in a request.
+
+The header is the native id of the answering thread, or 0 if the child writes no dumps.
+"""
 _AREA_HEAD = struct.Struct("QQ")
 """The number of the job and the length of its lines."""
 _AREA_BYTES = _AREA_HEAD.size + LOG_BYTES_MAX
@@ -100,7 +104,8 @@ class Inspector:
             self._memory[offset : offset + _AREA_HEAD.size + len(data)] = _AREA_HEAD.pack(seq, len(data)) + data
 
     def _serve(self) -> None:
-        # A time limit's signal must reach the thread that it has to wake.
+        # The system may deliver a signal to any thread that does not block it. That of a time limit must reach the
+        # task's thread, to wake it, so this thread accepts only the signal for a dump.
         block_all_but(DUMP_SIGNAL)
         if self._dumps:
             _NUMBER.pack_into(self._memory, 0, threading.get_native_id())
@@ -114,7 +119,7 @@ class Inspector:
                     answer = msgspec.json.encode(TaskStack((), f"The stack cannot be read: {type(exc).__name__}."))
                 self._sock.sendall(answer + b"\n")
 
-        with suppress(OSError):  # a task has closed them
+        with suppress(OSError):  # a task may have closed these descriptors
             self._sock.close()
             os.close(self._fd)
 
@@ -181,9 +186,9 @@ class InspectedChild:
             if not wait_readable([self._sock.fileno()], _GIL_WAIT_S):
                 return self._dump()
             answer = self._receive(_ANSWER_WAIT_S)
-        except BlockingIOError:  # it has not read hundreds of requests
+        except BlockingIOError:  # the socket is full, because the child has not read hundreds of requests
             return self._dump()
-        except OSError:  # it has exited
+        except OSError:  # the child has exited
             return None
         return _decode_stack(answer) if answer else None
 
@@ -206,9 +211,7 @@ class InspectedChild:
         return b"" if self._unanswered else answer
 
     def _dump(self) -> str | None:
-        """Signal the child to write all its stacks behind the log areas, and return them once the text stops
-        growing.
-        """
+        """Signal the child to write all its stacks behind the log areas, and return the text once it stops growing."""
         end = _offset_of(self._areas)
         os.ftruncate(self._fd, end)
         os.lseek(self._fd, end, os.SEEK_SET)  # the child shares this position

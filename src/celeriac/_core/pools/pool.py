@@ -15,7 +15,9 @@ The node reaches a child in three ways:
 - The `Spawner`, which usually stands for the supervisor, starts children and sends them signals.
 
 A child that runs one job at a time is interrupted with a signal (`PoolFacts.by_signal`). A child with several slots is
-sent a frame that names the job, so that its other jobs go on.
+sent a frame that names the job, so that its other jobs go on. `PoolFacts.kills` says that a child is a process of its
+own with one slot, as in the prefork pool, so that a job can be stopped by killing the child. A child that has
+`by_signal` but not `kills` is that of a solo pool, which runs in the worker's main process.
 """
 
 from __future__ import annotations
@@ -86,7 +88,10 @@ def records_needed(pools: Sequence[PoolPolicy]) -> int:
 
 
 def _divide_table(pools: Sequence[PoolPolicy]) -> dict[tuple[str, bool], list[range]]:
-    """Return the records of all children that may exist at once, by their pool and whether they isolate jobs."""
+    """Return the records of all children that may exist at once, by their pool and whether they isolate jobs.
+
+    A child that *isolates* jobs (`alone`) gets only one job at a time, because that job may have crashed a process.
+    """
     shares: dict[tuple[str, bool], list[range]] = {}
     end = 0
     for pool in pools:
@@ -153,7 +158,7 @@ class _ChildSlots:
         self.first = records.start
         self.records = records
         self.count = 1 if facts.by_signal else len(records)
-        """The number of records that are slots."""
+        """The number of records that are slots. A child with one slot notes its successes in the other records."""
 
         self.collected: set[int] = set()
         """The successes that were taken from the slot table, and whose frame has not arrived."""
@@ -269,8 +274,9 @@ class HostedPool:
     def _limit_recycling(self, pool: str) -> None:
         """Ask the multi-slot children of a pool to stay beyond their limits while half of the pool's room is in use.
 
-        A recycled child lives as long as its longest job, so without this the pool could fill up with children that
-        take no jobs.
+        A child that reaches its task or memory limit is *recycled*: it takes no more jobs, and a new child replaces it.
+        It still lives, and keeps its records, until its longest job ends. The slot table has room for only
+        `children_max` children, so without this request the pool could fill up with children that take no jobs.
         """
         policy = self._pools[pool]
         if policy.is_shared:
@@ -350,8 +356,9 @@ class HostedPool:
         self._send_control(child, ResizeFrame(slots))
 
     def interrupt(self, child: int, seq: int, how: InterruptKind, signal_name: str) -> None:
-        """Interrupt job `seq` with an exception or, if it has its own process and `how` is not soft, with a fatal
-        signal.
+        """Interrupt job `seq`.
+
+        The job gets an exception or, if it has its own process and `how` is not soft, a fatal signal.
         """
         child_slots = self._child_slots.get(child)
         if child_slots is None:
@@ -364,7 +371,7 @@ class HostedPool:
         if not child_slots.facts.by_signal:
             self._send_control(child, InterruptFrame(seq, how, signum))
             if child_slots.facts.name in GREEN_POOLS:
-                # The child cannot read the frame while a task blocks its hub.
+                # The child cannot read the frame while a task keeps other greenlets from running. A signal handler can.
                 self.spawner.kill(child_slots.index, SOFT_SIGNAL)
             return
 
@@ -386,6 +393,7 @@ class HostedPool:
         child_slots = self._child_slots.get(child)
         if child_slots is not None:
             is_process = child_slots.facts.kills or not child_slots.facts.by_signal
+            # A child without a process of its own cannot be killed. `ABANDON` has the spawner report it as exited.
             signum = Signals.SIGKILL if is_process else ABANDON
             self.spawner.kill(child_slots.index, signum)
 
@@ -501,7 +509,7 @@ class HostedPool:
         self._slot_table.set_stopping(True)
 
     def keys_running(self, age_s: float) -> list[int]:
-        """Return the message keys of the jobs that have run for at least `age_s` seconds. Thread-safe."""
+        """Return the broker's integer keys of the messages that have run for at least `age_s` seconds. Thread-safe."""
         since = time.monotonic() - age_s
         # The table has room for all children that the pools could ever have, so most of it is unused.
         return [
@@ -576,7 +584,11 @@ def _flush(sock: socket.socket, out: bytearray) -> bool:
 
 
 def _signal_in_shared_process(how: InterruptKind, signum: int) -> int:
-    """Return the signal that stands for an interrupt in a child that is not killed. SIGKILL means the hard limit there."""
+    """Return the signal number that names an interrupt for a child that is not killed by it.
+
+    Such a child raises an exception in the job, and a solo child chooses that exception by this number. SIGKILL stands
+    for the hard time limit there, so a request to terminate a job with SIGKILL becomes one with SIGTERM.
+    """
     if how == "hard":
         return Signals.SIGKILL
     if how == "shutdown":

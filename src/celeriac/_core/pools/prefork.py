@@ -76,6 +76,7 @@ from celeriac._core.wire.ipc import (
 _WAIT_MS = 1000
 """The longest wait for jobs. The control thread may read new jobs from the socket during a recall, which wakes nobody."""
 _PART_WAIT_S = 1.0
+"""How long the return of jobs waits for the outcome that carries a chord result (see `PreforkHost.defer_count`)."""
 _SERIES_S = 0.004
 """A series starts no further job once this time has passed since the start of the job before the series."""
 
@@ -128,6 +129,7 @@ class PreforkHost:
         self._seq = 0
         """The number of the running job, or 0."""
         self._group: str | None = None
+        """The group of the current job, if the node can count the job's result in that group's chord."""
 
         self._part: HeaderResult | None = None
         """The current job's result for its chord, if the node is to count it. It is sent with the job's outcome."""
@@ -146,6 +148,9 @@ class PreforkHost:
 
     def serve(self, *, soft_signal: bool = True, measures: bool = False) -> None:
         """Run jobs until the node requests an exit or closes the socket, or a child limit is reached.
+
+        With `soft_signal`, this installs the signal handler for soft time limits. Pass False on a thread other than the
+        main thread, or if the caller has installed its own.
 
         With `measures`, the outcomes have the CPU time and the memory that the runs have used.
         """
@@ -286,7 +291,11 @@ class PreforkHost:
         return False
 
     def _peek_series(self, task: str) -> list[JobFrame]:
-        """Return the next plain jobs of `task`. The last is left out, because it has to report their usage."""
+        """Return the next plain jobs of `task`, without removing them from the queue.
+
+        The last one is left out, so that it runs in the ordinary way. A held success has no outcome of its own, so the
+        CPU time and the memory that the series has used are reported with the outcome of that last job.
+        """
         jobs_max = self._limits.unchecked_jobs(self._count, SUCCESSES_MAX)
         jobs: list[JobFrame] = []
         with self._lock:
@@ -356,8 +365,9 @@ class PreforkHost:
     def defer_count(self, part: HeaderResult) -> bool:
         """Leave it to the node to count the current job's result in its chord, and return whether that is possible.
 
-        It is possible if the next queued job is in the same chord, because this result then cannot be the last one. The
-        result is sent with the job's outcome.
+        A child normally adds the result of a chord's member to the result store itself, and starts the chord's body if
+        that was the last result. It can leave the counting to the node if the next queued job is in the same chord,
+        because this result then cannot be the last one. The result is sent with the job's outcome.
         """
         if part.group_id != self._group or self._part is not None:
             return False
@@ -373,7 +383,10 @@ class PreforkHost:
         self._send(RecordFrame(record))
 
     def _send(self, frame: FromChild) -> None:
-        """Send a frame after the held successes, from any thread. They stay held; the node drops the repetition."""
+        """Send a frame, from any thread, and before it a copy of the successes that are held back.
+
+        Those successes stay in `_unsent_successes` and are sent again later. The node ignores the repetition.
+        """
         data = pack(frame)
         with self._send_lock:
             if self._unsent_successes:
@@ -420,7 +433,8 @@ class PreforkHost:
         with self._lock:
             self._receive()
             returned_seqs = tuple(job.seq for job in remove_jobs(self._waiting, seqs))
-        # The node must count a deferred result before the next job of that chord can run elsewhere.
+        # `defer_count` relies on the next job of the chord running after the current one. If that job is returned, it
+        # may run elsewhere, so wait until the current job's outcome, with its chord result, has been sent.
         if returned_seqs and self._part_lock.acquire(timeout=_PART_WAIT_S):
             self._part_lock.release()
         if returned_seqs or seqs is not None:

@@ -7,7 +7,8 @@ table is still readable after the child has died. A broker on the same machine m
 also read the table of a node that has died (`Broker.register_owner`).
 
 The node also writes to the table: to name the job that a signal is meant for, to ask a child to stay beyond its limits,
-and to announce a shutdown.
+and to announce a shutdown. The limits are those on tasks and memory, after which a child is normally *recycled*: it
+takes no more jobs, and a new child replaces it.
 
 A *slot* is a child's capacity for one running job. Each slot has a 64-byte record of unsigned 64-bit words in native
 byte order:
@@ -119,7 +120,7 @@ class SlotTable:
     def wipe(self, first: int, count: int) -> None:
         """Reset a range of records, including their last job."""
         blank = memoryview(bytearray(count * RECORD_BYTES)).cast("Q")
-        if not first:
+        if not first:  # record 0 also has the flag for the whole worker's shutdown, which must stay
             blank[_STOPPING] = self._words[_STOPPING]
         self._words[first * _WORDS : (first + count) * _WORDS] = blank
 
@@ -138,6 +139,7 @@ class SlotTable:
         words = self._words
         seq = words[offset + _SEQ]
         started_at = self._floats[offset + _STARTED_AT]
+        # The number is read again, because the time may belong to another job if the child has moved on meanwhile.
         if not seq or words[offset + _SEQ] != seq:
             return 0, 0.0
         return seq, started_at
@@ -180,7 +182,11 @@ class SlotTable:
         return bool(self._words[first * _WORDS + _REQUEST])
 
     def name_signal(self, record: int, signum: int) -> None:
-        """Set the signal that the next interrupt of a slot stands for."""
+        """Set the signal that the next interrupt of a slot stands for.
+
+        The child of a solo pool is the worker's main process, which a signal such as SIGTERM would shut down. It gets
+        the same harmless signal for every interrupt, and reads here which signal was meant.
+        """
         self._words[record * _WORDS + _REQUEST] = signum
 
     def take_signal(self, record: int) -> int:

@@ -1,4 +1,14 @@
-"""The running jobs and free capacity of a multi-slot child."""
+"""The running jobs and free capacity of a child that runs several jobs at once.
+
+A *job* is a claimed message, and a *slot* is the room for one running job: a thread, a greenlet, or a coroutine on
+the event loop. Each slot has a record in the *slot table*, the shared memory that tells the node what is running.
+
+A job is *blocked* while it waits for the results of other tasks. It then does not count against the number of slots, so
+that the awaited task can run in this child too.
+
+A child begins to *leave* when the node asks it to exit, when it reaches its task or memory limit, or after a fatal
+exception. It then starts no more jobs, and exits when the running ones have finished.
+"""
 
 from __future__ import annotations
 
@@ -42,8 +52,9 @@ class SlotRegistry:
     """The state shared by all threads of a child. Methods named ``..._locked`` require `lock` to be held.
 
     Args:
-        waits: Called with the job number and True when a job blocks, so that another may start, and False when it
-            resumes.
+        waits: The callback through which the child's main loop learns that it may start another job, or no longer may.
+            It is called with the job number and True when a job blocks, and with False when the job resumes. It is
+            stored as `_on_wait`, and is not the attribute `waits`.
     """
 
     def __init__(
@@ -60,7 +71,7 @@ class SlotRegistry:
         self.busy = 0
         """The number of running jobs that are not blocked."""
         self._waiting: set[int] = set()
-        """The numbers of the running jobs that are blocked on other tasks' results."""
+        """The numbers of the running jobs that are blocked, and so are not counted in `busy`."""
         self._lost: set[int] = set()
         """Jobs that caused this process to exit. They stay in `running` and in the slot table."""
 
@@ -73,6 +84,11 @@ class SlotRegistry:
         """Set when the child is exiting and no jobs are running, other than those that caused the exit."""
 
         self.waits = BlockedJobs(self._on_block, self._on_resume)
+        """The object to which a job reports each of its waits, by entering ``waits.of(seq)``.
+
+        A job may have several waits at once. The first calls `_on_block` and the end of the last calls `_on_resume`.
+        These two methods update `_waiting`, tell the node, and call `_on_wait`.
+        """
         self.on_capacity_locked: Callable[[], None] | None = None
         """Called when a job has ended on a thread."""
 
@@ -81,8 +97,10 @@ class SlotRegistry:
         self._limits = limits
         self._is_limited = limits != ChildLimits()
         self._count = 0
+        """The number of finished jobs, for the task limit."""
         self._first = slot_range.first
         self._has_stayed = False
+        """Whether the warning of `_stays` has been logged."""
 
     def begins_locked(self, seq: int, slot: object) -> None:
         """Record that `slot` has started a job."""
@@ -131,7 +149,18 @@ class SlotRegistry:
             raise self.failure
 
     def is_last(self, seq: int, retires: bool) -> bool:
-        """Count a finished job against the child's limits. Return whether the child exits after its running jobs."""
+        """Count a finished job against the child's task and memory limits, and begin to leave if one is reached.
+
+        Call it once for each job, before the job's outcome is sent and while the job is still in `running`.
+
+        Args:
+            seq: The number of the job.
+            retires: Whether the job has left a blocked thread behind, so that the process has to be replaced.
+
+        Returns:
+            Whether the outcome has to tell the node that this child takes no more jobs, and exits after its running
+            ones.
+        """
         if not self._is_limited and not retires:
             return False
 
@@ -149,7 +178,12 @@ class SlotRegistry:
         return True
 
     def _stays(self) -> bool:
-        """Return whether the child goes on beyond its limits, because it could not exit now and too many others cannot."""
+        """Return whether the child goes on taking jobs although it is due to be replaced. Log that the first time.
+
+        A leaving child lives until its longest job ends, and a pool has room for only so many children. While half of
+        that room is in use, the node asks the children to stay, so that the pool does not fill up with children that
+        take no jobs. A child without other running jobs ignores the request, because it can exit at once.
+        """
         if self.is_leaving:
             return False
         has_other_jobs = len(self.running) > 1

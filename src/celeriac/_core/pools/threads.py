@@ -1,4 +1,11 @@
-"""The host of the threads pool: each of N slots is a thread, and the main thread receives jobs."""
+"""The host of the threads pool: each of N slots is a thread, and the main thread receives jobs.
+
+A *host* is the main loop of a child. It receives *jobs* (claimed messages) from the node, and queues them for the
+threads of a `ThreadExecutor`. The `SlotRegistry` has the running jobs, and the lock that guards them and the queue.
+
+*Control frames* are the node's requests to return queued jobs, to interrupt a job, to resize or to exit. The channel
+reads them on a thread of its own, and calls the methods under "Control frames" on that thread.
+"""
 
 from __future__ import annotations
 
@@ -29,9 +36,10 @@ class ThreadsHost:
         self._registry = SlotRegistry(self._channel, slot_range, limits, self._waits)
         self._executor = ThreadExecutor(self._channel, self._registry, make_runner, slot_range.slots)
         self._wakes_more_soon = False
-        """True if more threads are to be woken in a moment."""
+        """Whether queued jobs still lack a thread. Threads are woken a few at a time, so `serve` then waits briefly."""
 
     def _connect(self, sockets: Sockets) -> NodeChannel:
+        """Return the channel to the node. The host of the green pools overrides this."""
         return NodeChannel(sockets)
 
     def serve(self) -> None:
@@ -104,7 +112,7 @@ class ThreadsHost:
     # Jobs.
 
     def _take(self) -> bool:
-        """Queue the jobs that the node has sent. Return False if no more jobs may start."""
+        """Queue the jobs that the node has sent, and wake threads for them. Return False if no more jobs may start."""
         with self._registry.lock:
             jobs = self._channel.receive()
             if jobs:

@@ -1,9 +1,12 @@
 """The names of a task's positional arguments, for all the features that read an argument by its name.
 
-Those are keys, annotations, `task_hidden_arguments` and searches. A message holds only the values, so the names come
-from the function's signature. But code that stands before the function may add or remove arguments, which *shifts* the
-others. One rule decides, once for each task: **the names are known unless a decorator, a `__call__` or a hook may change
-the arguments** (see `celeriac._core.model.calls.forwarding`).
+There are four: *keys*, which are the arguments that options such as `fair_by` and `limit_by` name; the conversion of
+arguments to their annotated types; `task_hidden_arguments`; and searches for calls with a certain argument.
+
+A message holds only the values, so the names come from the function's signature. But code that runs before the function
+may add or remove arguments, which *shifts* the others to other positions. One rule decides, once for each task: **the
+names are known unless a decorator, a `__call__` or a `before_start` hook may change the arguments** (see
+`celeriac._core.model.calls.forwarding`). Below, *wrapper* stands for both a decorator and a `__call__`.
 
 If they are not known, a search takes no positional value for a parameter, and all of them are masked if one parameter
 is hidden. Keys and annotations cannot be as strict, because they would refuse calls that work. They refuse only a call
@@ -126,7 +129,9 @@ class ArgumentNames:
     # What a call that is about to be sent leaves open
 
     def left_open(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[str]:
-        """Return the parameters because of which the positional arguments of a call may be shifted.
+        """Return the parameters for which a wrapper or a hook may shift the positional arguments of a call.
+
+        An empty list means that the arguments can be taken to be at the positions of their parameters.
 
         A wrapper may supply any parameter that the call leaves out, and may take arguments for itself. A hook changes
         only a call that does not fit the function, so then only the required parameters count.
@@ -151,7 +156,10 @@ class ArgumentNames:
         return any(positions) or is_first_unclear
 
     def left_out(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[str]:
-        """Return the parameters that could be passed by position, and that a call leaves out or does not exhaust."""
+        """Return the parameters that could be passed by position, and to which a call gives no value.
+
+        A ``*args`` parameter is included too, because it can always take a further value.
+        """
         parameters = [*self.parameters.values()]
         unbound = [one.name for one in parameters[len(args) :] if one.kind is Parameter.POSITIONAL_OR_KEYWORD]
         variadic = [one.name for one in parameters if one.kind is Parameter.VAR_POSITIONAL]

@@ -1,4 +1,13 @@
-"""The merging of call options, the validation of their values, and the detection of misspelled names."""
+"""The merging of call options, the validation of their values, and the detection of misspelled names.
+
+A name that is not a call option becomes a property of the message, so an unknown name is not an error in itself. Two
+kinds are reported. A *guess* is a name that people use for one of our options, often from another task queue, such as
+``max_attempts`` (`celeriac._core.rules.guesses`). It gets a warning, as does a task's option that is given to a call.
+A *typo* is within one or two edits of an option, and raises `UnknownOption`.
+
+The *compatibility package* is the one that provides ``import celery``. Once it is imported, `follows_celery` is true,
+`refuse_or_warn` only warns, and some invalid values are converted instead of refused.
+"""
 
 from __future__ import annotations
 
@@ -101,7 +110,7 @@ def merge_options(base: Mapping[str, Any], options: Mapping[str, Any]) -> dict[s
 
 def drop_conflicting(chosen: dict[str, Any], later: Mapping[str, Any]) -> None:
     """Remove the routing options from `chosen` that conflict with a destination in `later`."""
-    if follows_celery():  # it merges each option by itself, and `Router.address_of` decides between them
+    if follows_celery():  # Celery merges each option by itself, and `Router.address_of` decides between them
         return
     if later.get("queue") is None:
         if later.get("routing_key") is not None or later.get("exchange") is not None:
@@ -247,6 +256,7 @@ def carried_properties(properties: Mapping[str, Any]) -> Mapping[str, Any]:
     mistaken for one.
     """
     carried = {name: value for name, value in properties.items() if name in _CARRIED or name not in _KNOWN}
+    # Each of these describes only the message that has it, and would be wrong on the next one.
     carried.pop(UNFIT_PROPERTY, None)
     carried.pop(PAUSE_PROPERTY, None)
     carried.pop(STREAMS_PROPERTY, None)
@@ -263,8 +273,12 @@ def delivery_mode_of(value: int | str | None) -> int:
 
 
 _KNOWN = CALL_OPTIONS | {"retries", "cancel_scope"}
+"""All call options, including the two that only retries and workflows set."""
 _CARRIED = _PROPERTIES | {"argsrepr", "kwargsrepr"}
-"""Celery also puts the texts that mask secret arguments in the properties."""
+"""The call options that `carried_properties` keeps.
+
+The two reprs are among them because Celery also puts these texts, which may mask secret arguments, in the properties.
+"""
 
 
 def with_reprs(call: Mapping[Any, Any]) -> dict[Any, Any]:

@@ -61,6 +61,7 @@ _CONVERTED: Mapping[str, Callable[[Any], Any]] = {
     **dict.fromkeys(("time_limit", "soft_time_limit"), lambda seconds: seconds or None),
     **dict.fromkeys(("link", "link_error"), lambda signatures: as_signatures(signatures) or None),
 }
+"""For the options of `_FIELD_OF` whose value is not stored as it is given, the function that converts it."""
 
 
 class SendDefaults(Struct, frozen=True, dict=True):
@@ -87,6 +88,7 @@ class SendDefaults(Struct, frozen=True, dict=True):
     """The exchange of a call without options. If empty, the call goes directly to `queue`."""
     routing_key: str = ""
     is_transient: bool = False
+    """Whether the message of a call without options may be lost when the broker restarts."""
     own: Mapping[str, Any] = {}
     """The subset of `options` that the task itself sets."""
     static_route: Mapping[str, Any] = {}
@@ -94,7 +96,10 @@ class SendDefaults(Struct, frozen=True, dict=True):
 
     @cached_property
     def template(self) -> Call:
-        """The call without options, id, arguments and times. Every call of the task is a changed copy of it."""
+        """The call without options, id, arguments and times. Every call of the task is a changed copy of it.
+
+        Its id is empty unless the defaults have a ``task_id``, as those of a retry do.
+        """
         fields: dict[str, Any] = {"id": "", "task": self.task, "origin": self.origin, "reply_to": self.reply_to}
         for name, value in self.options.items():
             if name in _FIELD_OF:

@@ -187,10 +187,16 @@ class Router:
     def _address_as_in_celery(
         self, exchange: Exchange | None, queue: Any, key: Any, options: Mapping[str, Any]
     ) -> Destination:
-        """Return the destination by Celery's rules, in which only an exchange with a key overrules a direct queue."""
+        """Return the destination by Celery's rules.
+
+        The call goes to `target`, which is the queue that it names or else the default queue. An exchange overrules
+        that in two cases: if the call also has a routing key, or if the type of exchange is not direct. That type is
+        the call's ``exchange_type``, or else the type of the exchange of `target`.
+        """
         target = self._known(self.default_queue, is_named=False) if queue is None else self._known(queue)
         if exchange is not None and key:
             is_bound = self._entities.bound(exchange.name, key) is not None
+            # A queue that is bound with this key wins over the queue that the call names.
             fallback_queue = None if is_bound else queue
             return self._address(exchange, fallback_queue, key, options)
 
@@ -323,6 +329,7 @@ class Router:
         return self._is_transient if mode is None else delivery_mode_of(mode) == TRANSIENT
 
     def _require_direct(self, exchange: Exchange) -> None:
+        """Raise NotImplementedError unless the exchange is direct, and so can be imitated by choosing one queue."""
         if exchange.type != "direct":
             raise NotImplementedError(
                 f"exchange {exchange.name!r} is of type {exchange.type}, and this broker has no exchanges: send to a "

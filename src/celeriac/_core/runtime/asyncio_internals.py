@@ -1,7 +1,9 @@
 """Every patch of asyncio, and every use of its private names. Importing this module does not import asyncio.
 
-Other loops and futures, such as uvloop's, lack the private attributes, so these are read with defaults. That would also
-hide a change in a new Python, which `tests/arch/test_foreign_names.py` therefore looks for.
+Other loops and futures, such as uvloop's, lack the private attributes, so these are read with defaults. The defaults
+would also hide that a new Python has renamed an attribute, so `tests/arch/test_foreign_names.py` checks the names.
+
+In this module, a *task* is an `asyncio.Task`, and not a task of Celeriac.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ _RUNNING_LOOP_MODULE = "asyncio" if IS_PYPY else "_asyncio"
 
 
 def done_callbacks(future: object) -> Sequence[tuple[Callable[..., object], Context]]:
-    """Return the callbacks of an unfinished future, each with its context. A task that awaits it has one there."""
+    """Return the callbacks of an unfinished future, each with its context. Each task that awaits it has added one."""
     return getattr(future, "_callbacks", None) or ()
 
 
@@ -34,11 +36,15 @@ def is_in_task_group(task: object) -> bool:
 
 
 def awaited_tasks(task: object, innermost_frame: FrameType) -> list[Any]:
-    """Return the tasks that a suspended task awaits: directly, with ``gather`` or with ``wait_for``."""
+    """Return the tasks that a suspended task awaits: directly, with ``gather`` or with ``wait_for``.
+
+    `innermost_frame` is the frame of the coroutine in which `task` is suspended.
+    """
+    # `_fut_waiter` is the future that the task awaits. If ``gather`` has made it, `_children` has the gathered futures.
     awaited = getattr(task, "_fut_waiter", None)
     futures = getattr(awaited, "_children", [awaited])
     if innermost_frame.f_code.co_name == "wait_for" and not hasattr(awaited, "_children"):
-        # Before Python 3.12, it awaits a future of its own.
+        # Before Python 3.12, ``wait_for`` awaits a helper future, and has the real one in its variable ``fut``.
         futures = [innermost_frame.f_locals.get("fut") or awaited]
     return [future for future in futures if hasattr(future, "get_coro")]
 
@@ -50,6 +56,8 @@ def has_visible_timers(loop: object) -> bool:
 
 def is_under_timeout(loop: object, task: object) -> bool:
     """Return whether a task is in a timeout block of asyncio or AnyIO."""
+    # Such a block schedules a timer, whose callback is a method of the block's object. That object names its task, as
+    # `_task` in asyncio and as `_host_task` in AnyIO.
     callbacks = (getattr(timer, "_callback", None) for timer in getattr(loop, "_scheduled", ()))
     scopes = (getattr(callback, "__self__", None) for callback in callbacks)
     return any(getattr(scope, name, None) is task for scope in scopes for name in ("_task", "_host_task"))
@@ -83,9 +91,13 @@ def patch_run_in_executor_of_all_loops(decorator: Callable[[_Method], _Method]) 
 
 
 def keep_running_loop_in(native_local: type) -> None:
-    """Make asyncio keep its running loop for each real thread despite a monkey patch."""
+    """Make asyncio remember the running loop for each real thread, and not for each greenlet.
+
+    gevent and eventlet replace `threading.local` with a class that is local to a greenlet. `native_local` is the
+    original.
+    """
     if not IS_PYPY:
-        return  # that part is compiled, so no patch reaches it
+        return  # CPython keeps the running loop in C code, which their patch does not affect
     import asyncio
 
     events: Any = asyncio.events
@@ -100,7 +112,11 @@ def find_running_loop() -> asyncio.AbstractEventLoop | None:
 
 
 def hide_running_loop() -> Callable[[], None] | None:
-    """Clear what the thread knows of its running loop. Return the function that restores it, or None without a loop."""
+    """Make asyncio believe that this thread runs no loop. Return the function that undoes this, or None without a loop.
+
+    The greenlets of a pool share one thread. The pool calls this when it switches away from a greenlet, so that the
+    next greenlet does not see the loop of the previous one.
+    """
     loop_module = sys.modules.get(_RUNNING_LOOP_MODULE)
     if loop_module is None or (loop := loop_module._get_running_loop()) is None:  # noqa: SLF001 - meant for custom loops
         return None

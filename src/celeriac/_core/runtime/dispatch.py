@@ -37,7 +37,7 @@ class _Subscription(Struct, frozen=True, eq=False):
     """Returns the receiver, or None if it was held weakly and has been collected."""
     retry: bool
     is_internal: bool
-    """Whether the receiver is part of Celeriac. Those do not block an event loop, and are called in place."""
+    """Whether the receiver is part of Celeriac. If so, it never blocks, and is called without a `_Caller`."""
 
 
 class Signal:
@@ -173,7 +173,8 @@ class Signal:
     def deliver(self, named: dict[str, Any], call: _Caller | None = None) -> list[tuple[Callable[..., Any], Any]]:
         """Like `send`, but faster: `named` has all keyword arguments, including `signal` and `sender`.
 
-        The user's receivers are called through `call`, if it is given.
+        If `call` is given, it gets each of the user's receivers as a function without arguments, and returns the
+        response. It decides where the receiver runs, and waits for the result of a coroutine.
         """
         responses: list[tuple[Callable[..., Any], Any]] = []
         for each in self.receivers[:]:
@@ -228,6 +229,7 @@ class Signal:
         return bool(responses)
 
     def _call_to_end(self, receiver: Callable[[], Any]) -> Any:
+        """Call a receiver. If it returns a coroutine, run that on the process's event loop and wait for its result."""
         return process_loop.call(receiver)
 
     def _call_until_it_returns(self, receiver: Callable[..., Any], named: dict[str, Any], call: _Caller | None) -> Any:
@@ -278,7 +280,12 @@ class Signal:
 
 
 class TaskSignal(Signal):
-    """A signal about a task. If it is sent outside a run, its async receivers use a loop that runs no tasks."""
+    """A signal about a task.
+
+    During a run, the worker uses `deliver` or `adeliver`, and decides itself where async receivers run. A signal that
+    belongs to no run, such as ``task_revoked``, goes through `send`. Its async receivers then run on `receiver_loop`,
+    an event loop on a separate thread that runs no tasks.
+    """
 
     def _call_to_end(self, receiver: Callable[[], Any]) -> Any:
         response = receiver()
@@ -286,7 +293,8 @@ class TaskSignal(Signal):
             return response
         import asyncio
 
-        with lent_connections():  # no timeout, as for a plain receiver
+        # The coroutine may use this thread's Django connections. The wait has no timeout, as a plain receiver has none.
+        with lent_connections():
             return asyncio.run_coroutine_threadsafe(response, receiver_loop.running()).result()
 
 
@@ -294,6 +302,7 @@ class StartupSignal(Signal):
     """A signal that an app sends once, so a receiver that is connected later is never called."""
 
     _reached: tuple[_Subscription, ...] | None = None
+    """The receivers that were connected when the signal was sent, or None before that."""
 
     def send(self, sender: Any, **named: Any) -> list[tuple[Callable[..., Any], Any]]:
         """See `Signal.send`."""

@@ -1,4 +1,15 @@
-"""Django's connections on the threads that work for coroutines. Django is used only if the program has loaded it."""
+"""Django's database connections on the threads that make queries for coroutines.
+
+Django keeps separate connections for each thread, and refuses queries on a thread that runs an event loop. The queries
+of a coroutine therefore go through ``sync_to_async`` of the library asgiref, which runs them on another thread: the
+coroutine's *query thread*. asgiref chooses the first of these that exists:
+
+1. The thread that is waiting for the coroutine in ``async_to_sync`` (``AsyncToSync.executors.current``).
+2. The thread of the current ``ThreadSensitiveContext``, which is called a *scope* here.
+3. One thread that all coroutines share.
+
+Django is used only if the program has loaded it.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +43,10 @@ def close_broken_connections(**_: Any) -> None:
 
 @contextmanager
 def managed_connections() -> Iterator[None]:
-    """Treat the block as Django treats a request, on a thread that serves another task next."""
+    """Clean up this thread's connections before and after the block, as Django does around a request.
+
+    The thread serves another task next, which must not get a broken connection or an unfinished transaction.
+    """
     if not uses_django():
         yield
         return
@@ -45,7 +59,9 @@ def managed_connections() -> Iterator[None]:
         for connection in db.connections.all(initialized_only=True):
             with suppress(db.Error):  # a broken connection is dropped anyway
                 if connection.in_atomic_block or is_testing():
-                    del db.connections[connection.alias]  # closed in a transaction, it would never reconnect
+                    # A connection object that is closed in a transaction never reconnects, so Django must make a new
+                    # one.
+                    del db.connections[connection.alias]
                     connection.close()
                 else:
                     connection.close_if_unusable_or_obsolete()
@@ -54,7 +70,10 @@ def managed_connections() -> Iterator[None]:
 
 @contextmanager
 def lent_connections() -> Iterator[None]:
-    """Let the coroutines that this thread waits for in the block use its connections, with their transactions."""
+    """Let the coroutines that this thread waits for in the block use its connections, with their transactions.
+
+    They get a new query thread, which uses the connection objects of this thread in place of its own.
+    """
     if not uses_django():
         yield
         return
@@ -77,7 +96,8 @@ def lent_connections() -> Iterator[None]:
         thread = ThreadPoolExecutor(1, "queries", initializer=use_own)
         undo.callback(thread.shutdown, wait=False)
 
-        # Both of asgiref's ways to choose a thread may name this one, which cannot serve queries while it waits.
+        # asgiref's first two choices may both be the calling thread, which cannot serve queries while it waits. So a
+        # new scope names the new thread, and the first choice is cleared.
         scope = asgiref.ThreadSensitiveContext()
         asgiref.SyncToAsync.context_to_thread_executor[scope] = thread
         current_scope = asgiref.SyncToAsync.thread_sensitive_context
@@ -89,7 +109,7 @@ def lent_connections() -> Iterator[None]:
 
 
 def own_query_thread() -> Executor | None:
-    """Return the thread of the calling coroutine's queries, unless it is the one that all coroutines share."""
+    """Return the calling coroutine's query thread, or None if it is the one that all coroutines share."""
     if not uses_django():
         return None
     asgiref = sys.modules["asgiref.sync"]
@@ -113,7 +133,10 @@ def check_shared_query_thread() -> None:
 
 
 def adopt_locals() -> None:
-    """Show this thread the values of ``asgiref.Local`` that another has set in the context, such as the time zone."""
+    """Make the ``asgiref.Local`` values that another thread has set in this context visible to the calling thread.
+
+    Django keeps the active time zone in such a value, for example.
+    """
     restore = getattr(sys.modules.get("asgiref.sync"), "_restore_context", None)  # asgiref has no public way
     if restore is not None:
         restore(copy_context())

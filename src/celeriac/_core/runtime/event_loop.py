@@ -1,5 +1,11 @@
 """The event loop that a process's start-up code shares with its coroutine tasks.
 
+*Start-up code* is the user's code that a child runs before its first task: the receivers of ``worker_process_init``,
+and the app's *preloads*, which are functions that set up resources for tasks. It may open an async connection, and that
+works only on the loop on which it was opened. The code has then *kept* the loop, and the loop is *shared*: coroutine
+tasks have to run on it, whichever thread calls them. `ProcessLoop.starting` detects this by counting the references to
+the loop before and after the start-up code.
+
 asyncio is imported on demand, so that a worker without coroutines does not load it.
 """
 
@@ -25,7 +31,7 @@ CLEANUP_S = 1.0
 
 
 class _LoopOffer:
-    """The loop that start-up code finds as asyncio's current one, if any."""
+    """The loop that is *offered* to start-up code as asyncio's current one, or None if asyncio is not imported."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop | None) -> None:
         self.loop = loop
@@ -36,12 +42,16 @@ class _LoopOffer:
         self._references = reference_count(self.loop)
 
     def is_kept(self) -> bool:
-        """Return whether there are more now. Connections, futures and asyncio tasks all refer to their loop."""
+        """Return whether the loop has gained references. Connections, futures and asyncio tasks refer to their loop."""
         return reference_count(self.loop) > self._references
 
 
 class ProcessLoop:
-    """The event loop of this process. The thread that starts the process runs it, unless another thread needs it first."""
+    """An event loop that is created on demand, and the knowledge of which thread may run it.
+
+    At first, the thread that has run the start-up code runs the loop itself whenever it has a coroutine. If another
+    thread needs the loop while it is idle, `running` gives it a background thread, to which all threads then submit.
+    """
 
     def __init__(self) -> None:
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -53,14 +63,19 @@ class ProcessLoop:
         self.is_shared = False
         """Whether start-up code has kept the loop, for example in a connection. All threads must then use it."""
         self.is_lent = False
-        """Whether any thread may run the loop while it is idle. Another loop is used while it is not."""
+        """Whether any thread may run the loop while it is idle, as in a test's sandbox.
+
+        While the loop is busy, a task then uses another loop instead of submitting its coroutine to this one.
+        """
 
         self._is_inherited = False
         """Whether asyncio's current loop may be that of the parent process."""
         self._inherited: list[object] = []
+        """The loops of parent processes. They are kept here so that they are never finalized; see `forget`."""
 
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
+        """The background thread that `running` has started, if any."""
 
     def get(self) -> asyncio.AbstractEventLoop:
         """Return the loop, which is created if there is no open one."""
@@ -72,7 +87,7 @@ class ProcessLoop:
         return self._loop
 
     def take(self) -> asyncio.AbstractEventLoop:
-        """Return a loop for the caller to run. It is a new one if start-up code runs the first on its own thread."""
+        """Return a loop for the caller to run. If another thread is running the present loop, a new one replaces it."""
         if self._loop is not None and self._loop.is_running():
             self._loop = None
         return self.get()
@@ -93,9 +108,12 @@ class ProcessLoop:
 
     @contextmanager
     def starting(self, *, is_empty: bool) -> Iterator[None]:
-        """Make the loop asyncio's current one. If the block sets another, that becomes the loop of the process.
+        """Enclose the start-up code, and find out whether it keeps the loop.
 
-        If the block `is_empty`, the references to the loop are not counted, which takes seconds on PyPy.
+        The loop becomes asyncio's current one. If the block sets another, that becomes the loop of the process.
+
+        `is_empty` says that there is no start-up code. The references to the loop are then not counted, because
+        counting takes seconds on PyPy.
 
         The block has kept the loop, which makes `is_shared` true, if it has left further references to it or has
         ended with another loop than the one it was offered. If asyncio was not imported before the block, none was
@@ -125,8 +143,9 @@ class ProcessLoop:
     def importing_driver(self) -> Iterator[None]:
         """Enclose the import of a driver that may import asyncio, although Celeriac uses it without a loop.
 
-        Start-up code that imports asyncio is taken to keep the loop. If it has only sent a task, and so caused this
-        import, it gets the loop as if asyncio had been there from the start, and shares it only by keeping it.
+        If asyncio is first imported during the start-up code, `starting` has no references to compare, and assumes that
+        the code has kept the loop. That would be wrong for code that has only sent a task, and so loaded a driver. In
+        that case the loop is offered and its references are counted here, as if asyncio had been imported before.
         """
         had_asyncio = "asyncio" in sys.modules
         yield
@@ -176,7 +195,7 @@ class ProcessLoop:
             return
         stop = loop.call_soon_threadsafe(loop.stop)
         thread.join(CLEANUP_S)
-        stop.cancel()
+        stop.cancel()  # if a coroutine has blocked the loop, it must not stop later, while it is still in use
         if not thread.is_alive():
             self._thread = None
 
@@ -185,6 +204,7 @@ class ProcessLoop:
         sys.modules["asyncio"].set_event_loop(self.get())
 
     def _adopt_current(self) -> None:
+        """Use asyncio's current loop from now on, unless it is closed or may be that of the parent process."""
         import asyncio
 
         if self._is_inherited:
@@ -197,7 +217,7 @@ class ProcessLoop:
                 self._loop = current
 
     def forget(self) -> None:
-        """Drop the parent's loop in a forked process. It is never finalized, because they share its selector."""
+        """Drop the parent's loop in a forked process. It is never finalized, because both share its selector."""
         self._inherited.append(self._loop)
         self._loop = None
         self._thread = None
@@ -219,7 +239,7 @@ after_fork(receiver_loop.forget)
 
 
 class BorrowedLoop(Protocol):
-    """The event loop of a test that awaits its sandbox. It runs on another thread than the caller's."""
+    """The event loop of an async test, which waits while a sandbox runs the test's tasks on another thread."""
 
     loop: asyncio.AbstractEventLoop
     is_cancelled: bool
@@ -235,7 +255,7 @@ borrowed_loop: ContextVar[BorrowedLoop | None] = ContextVar("celeriac_borrowed_l
 
 
 def loop_of_tasks() -> ProcessLoop:
-    """Return the loop that coroutine tasks use if it is shared."""
+    """Return the `ProcessLoop` for coroutine tasks: `preload_loop` if that is shared, and otherwise `process_loop`."""
     return preload_loop if preload_loop.is_shared else process_loop
 
 

@@ -33,7 +33,11 @@ class MailOptions(Struct, frozen=True):
 
 
 def failure_mail_options(settings: Mapping[str, Any]) -> MailOptions | None:
-    """Return `mail_options` for failed tasks, or else what the settings of Celery 3 say."""
+    """Return the options for mails about failed tasks, or None if no such mails are sent.
+
+    If ``error_mail_to`` is empty and Celery 3's ``CELERY_SEND_TASK_ERROR_EMAILS`` is on, Celery 3's mail settings
+    apply.
+    """
     if not settings["error_mail_to"] and settings.get("CELERY_SEND_TASK_ERROR_EMAILS"):
         return _options_of_celery_3(settings)
     return mail_options(settings, "error_mail_to")

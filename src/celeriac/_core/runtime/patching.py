@@ -68,7 +68,10 @@ class _Attribute(NamedTuple):
 
 
 _inactive: list[_Attribute] = []
-"""The patched values while the patch is suspended, and the original values while it is resumed."""
+"""The values that are not in effect now: the patched ones while the patch is suspended, and otherwise the originals.
+
+The value `_MISSING` stands for an attribute that does not exist in that state.
+"""
 
 
 def maybe_patch_concurrency(
@@ -204,11 +207,12 @@ def fork_patched(pool: str) -> int:
             warnings.simplefilter("ignore", DeprecationWarning)  # about forking with threads, or with eventlet
             pid = unpatched_fork()
     finally:
-        if pid:
+        if pid:  # this is the parent, also if the fork has failed and left -1
             _toggle()
 
     if not pid:
-        # The inherited hub shares its descriptors with the parent.
+        # The *hub* is the library's event loop. The inherited one shares its descriptors with the parent, so it is
+        # reset.
         if pool == "gevent":
             importlib.import_module("gevent").reinit()
         else:
@@ -233,7 +237,11 @@ def _replace(new: _Attribute) -> _Attribute:
 
 
 def _originals(pool: str) -> Iterator[_Attribute]:
-    """Yield the unpatched values. The caller applies each before the next, because eventlet imports copies of modules."""
+    """Yield the unpatched value of each attribute that the pool's library has replaced.
+
+    The caller must set each value before it asks for the next. Some originals are taken from a newly imported copy of a
+    module, and that copy must find the modules that it imports already restored.
+    """
     if pool == "gevent":
         lock_class = importlib.import_module("gevent.thread").LockType
         for name, saved in list(importlib.import_module("gevent.monkey").saved.items()):
@@ -268,6 +276,7 @@ def _originals(pool: str) -> Iterator[_Attribute]:
 
 
 def _import_copy(name: str) -> object:
+    """Execute a module again and return that copy. `sys.modules` keeps the first one."""
     module = importlib.import_module(name)
     del sys.modules[name]
     try:
@@ -277,6 +286,8 @@ def _import_copy(name: str) -> object:
 
 
 def _native_lock_method(name: str) -> Callable[..., Any]:
+    """Return a method for green locks that forwards to a real lock. Each green lock gets its real one on first use."""
+
     def method(self: object, *args: Any, **kwargs: Any) -> Any:
         return getattr(vars(self).setdefault("_native_lock", _thread.allocate_lock()), name)(*args, **kwargs)
 

@@ -25,6 +25,7 @@ class _Launch:
 
     environment: dict[str, str] | None = None
     descriptors: ClassVar[dict[str, Sequence[int]]] = {}
+    """The descriptors that stay open across a restart, by the environment variable that has their numbers."""
     directory = ""
     was_restarted = False
     is_restarting = False
@@ -53,7 +54,10 @@ def _as_entered(directory: str) -> str:
 
 
 def export_to_restart(name: str, value: str, descriptors: Sequence[int] = ()) -> None:
-    """Set an environment variable for the program that `restart_process` starts, and keep the descriptors it names."""
+    """Set an environment variable for the program that `restart_process` starts.
+
+    `descriptors` are those whose numbers appear in `value`. The new program inherits them, but no other program does.
+    """
     remember_launch()
     _Launch.descriptors[name] = descriptors
     for fd in descriptors:
@@ -67,12 +71,15 @@ def was_restarted() -> bool:
 
 
 def is_restarting() -> bool:
-    """Return whether the exit handlers are running because of a restart, so that this process id stays in use."""
+    """Return whether this program is ending only to be restarted. An exit handler then leaves the pid file in place."""
     return _Launch.is_restarting
 
 
 def can_restart() -> bool:
-    """Return whether the command line is this process's own. In a `multiprocessing` child, it would start the parent again."""
+    """Return whether executing the command line again would restart this program.
+
+    It would not in a `multiprocessing` child, where it would start the parent's program a second time.
+    """
     multiprocessing = sys.modules.get("multiprocessing")
     return multiprocessing is None or multiprocessing.parent_process() is None
 

@@ -10,8 +10,9 @@ from types import BuiltinFunctionType, CodeType, FunctionType, GetSetDescriptorT
 IS_PYPY = sys.implementation.name == "pypy"
 HAS_REFERENCE_COUNTS = not IS_PYPY
 HAS_JSON_SCHEMAS = not IS_PYPY
-"""The substitute for msgspec cannot write them."""
+"""Whether JSON Schemas can be generated. On PyPy, a substitute takes the place of msgspec, and lacks that feature."""
 RAISE_IN_THREAD_ARGS = ("asynchronous exception triggered from another thread",) if IS_PYPY else ()
+"""The ``args`` that the interpreter gives to an exception of `raise_in_thread`."""
 EXTRAS_WITHOUT_BUILD = ("confluentkafka", "couchbase", "gcpubsub", "qpid") if IS_PYPY else ()
 """The extras whose drivers are compiled, and are not published for this interpreter."""
 
@@ -20,13 +21,15 @@ freeze_objects: Callable[[], None] = getattr(gc, "freeze", lambda: None)
 set_gc_threshold: Callable[[int], None] = getattr(gc, "set_threshold", lambda _: None)
 
 _kept: list[object] = []
+"""The objects that were passed to `never_free` on PyPy."""
 
 
 class ObjectScanner:
     """Lists the objects that the collector tracks, for code that searches them again and again.
 
-    The collector does not list frozen objects. Reading those is slow, and copies the memory that this process shares
-    with its children. They are therefore listed only if more have been frozen since the previous scan.
+    The collector does not list the objects that `gc.freeze` has frozen. Reading those is slow, and copies the memory
+    that this process shares with its children. They are therefore listed only if more have been frozen since the
+    previous scan.
     """
 
     def __init__(self) -> None:
@@ -65,14 +68,18 @@ def is_compiled(member: object) -> bool:
 
 
 def is_slot(owner: type, name: str, member: object) -> bool:
-    """Return whether a member of an exception class is a field of its instances, such as OSError's ``errno``."""
+    """Return whether a member of an exception class is a field that its instances store outside their ``__dict__``.
+
+    These are the names in ``__slots__``, and the fields of built-in classes, such as OSError's ``errno``. PyPy has
+    another type of descriptor for the latter, which it also uses for general attributes such as ``args``.
+    """
     if IS_PYPY and isinstance(member, GetSetDescriptorType):
         return owner.__module__ == "builtins" and owner not in (BaseException, object) and not name.startswith("_")
     return isinstance(member, MemberDescriptorType)
 
 
 def allocate(base: type[BaseException], cls: type[BaseException], *args: object) -> BaseException:
-    """Return ``base.__new__(cls, *args)``.
+    """Return ``base.__new__(cls, *args)``, which makes an exception without calling its ``__init__``.
 
     Raises:
         TypeError: That would bypass the ``__new__`` of a class from an extension. PyPy does not check that itself.
@@ -96,7 +103,8 @@ def never_free(value: object) -> None:
 def raise_in_thread(thread: int, kind: type[BaseException] | None) -> None:
     """Make a thread raise `kind`, in place of any exception that is waiting for it.
 
-    None only removes that exception. PyPy cannot do that, so there the thread has to replace and receive it.
+    If `kind` is None, the waiting exception is only removed. PyPy cannot remove one, so None does nothing there. To get
+    rid of the exception on PyPy, the thread has to replace it with a harmless one, and catch that.
     """
     if not IS_PYPY:
         import ctypes

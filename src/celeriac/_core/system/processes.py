@@ -1,4 +1,8 @@
-"""Starting, ending and observing processes."""
+"""Starting, ending and observing processes.
+
+The functions that differ between systems are taken from `_side`, which is the POSIX or the Windows module, and are
+documented there. To *spawn* a process is to start it as a new interpreter, instead of forking it.
+"""
 
 from __future__ import annotations
 
@@ -88,7 +92,11 @@ def ignore_signal(_signum: int, _frame: FrameType | None) -> None:
 
 
 def exit_now(code: int, *, is_spawned: bool = False) -> NoReturn:
-    """Flush the standard streams and end this process, without running its exit handlers."""
+    """Flush the standard streams and end this process, without running its exit handlers.
+
+    `is_spawned` says that `spawn` has started this process. On Windows, such a process reports the exit code 1 as
+    another number, so that its parent can tell this exit from a kill.
+    """
     try:
         sys.stdout.flush()
         sys.stderr.flush()
@@ -97,7 +105,11 @@ def exit_now(code: int, *, is_spawned: bool = False) -> NoReturn:
 
 
 def exit_forked_task(raised: BaseException | None) -> NoReturn:
-    """Exit a process that a task forked, with the exit code that corresponds to `raised`."""
+    """Exit a process that a task has forked, when that process leaves the task's body.
+
+    It is a copy of the worker's child, and would otherwise go on to report the task's outcome a second time. `raised`
+    is the exception with which it has left the body, if any, and decides the exit code.
+    """
     code = 0
     if isinstance(raised, SystemExit):
         code = exit_code_of(raised)
@@ -110,8 +122,10 @@ def exit_forked_task(raised: BaseException | None) -> NoReturn:
 def retain_heap() -> None:
     """Let the C allocator reuse the buffers of large messages, at the cost of up to 8 MB of unused memory.
 
-    glibc returns freed memory to the kernel above twice the size of the largest block that was ever freed. Page faults
-    would then cost more than encoding the message. The block here is never touched, and other allocators ignore it.
+    glibc returns free memory to the kernel once there is more of it than twice the largest block that was ever freed.
+    The next large message then has to get that memory again, and the page faults cost more than encoding the message.
+    Allocating and freeing one block of 4 MB raises that threshold. The block is never written to, so this is cheap. It
+    has no effect on other allocators.
     """
     bytes(4 << 20)
 

@@ -53,7 +53,11 @@ def tune_tcp(sock: Any) -> None:
 
 
 class Poller(Protocol):
-    """A set of descriptors that has a descriptor of its own, as `select.epoll` has. Closed descriptors leave it."""
+    """A set of descriptors to wait for, with the interface of `select.epoll`.
+
+    The set has a descriptor of its own (`fileno`), so that a caller can wait for the whole set as for one socket. A
+    descriptor that is closed leaves the set without a call of `unregister`.
+    """
 
     @property
     def closed(self) -> bool:
@@ -87,7 +91,11 @@ def new_poller() -> Poller:
 
 
 class _ThreadPoller:
-    """A `Poller` for systems without epoll. Once `fileno` was called, a thread keeps that descriptor up to date."""
+    """A `Poller` for systems without epoll.
+
+    `poll` waits for the registered descriptors, the *members*, directly. The first call of `fileno` starts a thread,
+    which waits for the members too, and keeps the poller's own descriptor readable for as long as a member is.
+    """
 
     _IDLE_S = 1.0
     _RECHECK_FIRST_S = 0.0002
@@ -98,7 +106,9 @@ class _ThreadPoller:
         self._members: dict[int, object] = {}
         """The identity of each member's file, which tells whether its number has been reused."""
         self._ready = Wakeup()
+        """The poller's own descriptor, which `fileno` returns."""
         self._changed = Wakeup()
+        """Wakes the thread when the members have changed or the poller is closed."""
         self._is_watching = False
 
     def fileno(self) -> int:
@@ -127,13 +137,15 @@ class _ThreadPoller:
         self._ready.close()
 
     def _wait(self, timeout_s: float, others: list[int]) -> list[int]:
+        """Return the readable members, and remove the closed ones. `others` also end the wait, but are not returned."""
         members = self._members.copy()
         found: list[int] = []
         for fd in wait_readable([*members, *others], timeout_s):
             if fd in members and identity(fd) == members[fd]:
                 found.append(fd)
             elif fd in members and self._members.get(fd) == members[fd]:
-                self._members.pop(fd, None)  # it was closed
+                # The member was closed, and no other thread has registered a new file with its number during the wait.
+                self._members.pop(fd, None)
         return found
 
     def _watch(self) -> None:
@@ -146,8 +158,9 @@ class _ThreadPoller:
                 time.sleep(self._RECHECK_MAX_S)
 
     def _signal_until_read(self) -> None:
+        """Keep the poller's own descriptor readable until no member is readable any more."""
         self._ready.notify()
-        # No system call waits until a descriptor has been read.
+        # No system call waits until a descriptor has been read, so the members are checked again after growing pauses.
         pause_s = self._RECHECK_FIRST_S
         try:
             while not self.closed and self._wait(0.0, []):

@@ -1,7 +1,15 @@
 """Conversion of a task's arguments and result with the codecs of its annotations.
 
-The caller sends plain data, and the worker rebuilds the values. With pickle nothing is checked or converted. A task
-whose annotations name only JSON's own types has no overhead, either when it is called or when it runs.
+A serializer such as JSON knows only a few types, the *plain data*. A *codec* belongs to one annotation. It *dumps* a
+value of that type to plain data, and *loads* the value from such data. The caller dumps the arguments, and the worker
+loads them. With pickle nothing is checked or converted. A task whose annotations name only JSON's own types has no
+overhead, either when it is called or when it runs.
+
+A *model* is a dataclass, an attrs class, a msgspec struct or a pydantic model. Annotations are often wrong, so a value
+that does not fit usually passes unchanged. It is refused only if its codec is *enforced*, which is the case if the
+annotation determines a model. The data of a pydantic model may have a *mark*: an extra key that lists its unset fields.
+
+`TaskModels` does this for every task. `with_pydantic_validation` implements Celery's task option ``pydantic=True``.
 """
 
 from __future__ import annotations
@@ -47,6 +55,7 @@ Arguments = tuple[Sequence[Any], Mapping[str, Any]]
 _PLAIN = frozenset({"Any", "None", "bool", "bytes", "float", "int", "list", "object", "str"})
 _PLAIN_TYPES = frozenset({None, Any, bool, bytes, dict, float, int, list, object, str, type(None)})
 _JSON_WRAPPERS = ("auth", "encrypted")
+"""The serializers that sign or encrypt. Their values are converted as for JSON."""
 _ADVICE = "annotate the exact class and make its fields serializable, pass plain data, or use the pickle serializer"
 
 
@@ -74,10 +83,15 @@ class _Parameter(NamedTuple):
     name: str
     codec: Codec
     allows_none: bool
+    """Whether the default is None. None is then passed on unchanged, whatever the annotation says."""
 
 
 class _LeftToOption(Form):
-    """Models that the option ``pydantic`` validates. The sender keeps their unset fields, and refuses nothing."""
+    """The conversion of a parameter whose models are validated by the task option ``pydantic``, and not by a codec.
+
+    Loading leaves the data unchanged for that validation. Dumping adds the marks for unset fields, and refuses no
+    value.
+    """
 
     def __init__(self, codec: Codec) -> None:
         self._codec = codec
@@ -99,13 +113,19 @@ def _task_codec(annotation: Any, *, has_pydantic_option: bool) -> Codec | None:
 
 
 def transmit_with(serializer: Serializer) -> Transmit:
-    """Return a serializer's round trip. JSON stands in for a custom one, which may accept only whole messages."""
+    """Return a function that serializes and deserializes data, with which a codec tests what the reader would get.
+
+    JSON is used in place of a custom serializer, which may accept only whole messages.
+    """
     used = serializer if is_built_in(serializer) else JSON
     return lambda data: used.loads(used.dumps(data))
 
 
 def _is_left_to(serializer: Serializer, codec: Codec) -> bool:
-    """Return whether a serializer gets values as they are. A custom one may know more types than JSON does."""
+    """Return whether the values of this codec are passed to the serializer without being dumped.
+
+    Pickle keeps every type. A custom serializer may know more types than JSON does, so only models are dumped for it.
+    """
     is_custom = not is_built_in(serializer) and serializer.name not in _JSON_WRAPPERS
     return is_pickle(serializer) or (is_custom and not codec.names_models)
 
@@ -141,6 +161,7 @@ class TaskModels:
 
         codecs = {key: codec for key, annotation in hints.items() if (codec := codec_for(annotation)) is not None}
         self.has_parameters = bool(codecs)
+        """Whether any parameter has a codec."""
 
         self._by_name: dict[str, _Parameter | None] = {}
         """The parameters that can be passed by name. Here and in `_by_position`, None is one that needs no codec."""
@@ -213,18 +234,24 @@ class TaskModels:
     ) -> bool:
         """Return whether a call shows that its positional values are not for the parameters in their positions.
 
-        A call that is complete and fits the annotations shows nothing. It is what a decorator that only passes arguments
-        on gets, also in plain form from a stored schedule or an earlier step, so it has to be accepted.
+        A decorator around the task's function may add or remove positional arguments. The caller's values are then
+        *shifted* against the signature, and each would be converted with the annotation of a neighbouring parameter.
+        The caller of this method refuses a call for which it returns True.
+
+        A call that is complete and fits the annotations is no evidence of a shift, and has to be accepted. Such calls
+        are normal for a decorator that only passes its arguments on. That includes values that are already plain data,
+        as those from a stored schedule or an earlier step of a workflow are.
 
         Args:
             args: The positional arguments.
             missing: The required parameters that the call leaves out.
-            shifts: By how many positions a decorator could move the values to the right.
+            shifts: By how many positions a decorator could move the values to the right. A negative one is to the left.
             serializer: The task's serializer.
         """
         if not self.has_parameters or is_pickle(serializer):
             return False
-        # The call leaves out a parameter that has a codec, or has a model at a position that has none.
+        # It is evidence of a shift if the call leaves out a parameter that has a codec, or has a model at a position
+        # whose parameter has no codec.
         others = [value for value, parameter in zip(args, self._by_position, strict=False) if parameter is None]
         if any(self._by_name.get(name) for name in missing) or holds_model(others):
             return True
@@ -282,6 +309,7 @@ class TaskModels:
         if hidden is None:
             return problem
 
+        # If all positional arguments are hidden, a secret may be at any position, whatever the parameter is called.
         may_be_shifted_secret = hidden.rest_from == 0
         words = [name, *re.findall(r"\w+", f"{problem}")]
         if not (may_be_shifted_secret or any(map(hidden.has_name, words))):
@@ -335,7 +363,12 @@ class TaskModels:
 
 
 def restore_result(run: Run, data: Any) -> Any:
-    """Return the plain value of a result that was dumped before, and let the run pass its marks on."""
+    """Make `data`, a result that has already been dumped, the result of `run`, and return it without its marks.
+
+    This is for a run that takes its result from elsewhere, such as an earlier attempt. The data must not be dumped
+    again, so `run.dump_result` is replaced. If there are marks, it returns the original `data`, so that later steps get
+    them.
+    """
     value = without_marks(data)
     run.dump_result = None if value is data else dumped_as(data)
     return value
@@ -357,7 +390,7 @@ def with_pydantic_validation(
     The wrapper validates the arguments into models on every call, including direct calls, and dumps a returned model
     that matches the return annotation. `options` are the task's options; validators get `extra_context` too.
     If `hides` returns true, validation errors do not quote their input, which may be a whole model with its secrets.
-    `run_to_mark` returns the run, if any, that passes the unset fields of a returned model on.
+    `run_to_mark` returns the current run if its stored result should have marks for unset fields, and otherwise None.
     """
     pydantic = import_pydantic()
     dump_options = {"mode": "json", **(options.get("pydantic_dump_kwargs") or {})}
@@ -408,7 +441,10 @@ def with_pydantic_validation(
 
 
 def _marked_dump(model: Any, data: Any, result: Any, serializer: Serializer) -> Any:
-    """Return a result with marks if it is still the model's dump, which a task's own ``__call__`` may replace."""
+    """Return `result` with the marks of `model`, if it is still `data`, the dump of that model.
+
+    A task's own ``__call__`` may have returned something else, which is left unchanged.
+    """
     return add_marks(model, deepcopy(data)) if result is data and not is_pickle(serializer) else result
 
 

@@ -1,6 +1,12 @@
-"""Encoding of chord header results, stored as ``[1, id, state, result]`` with the result serializer.
+"""Encoding of the results that are collected for a chord.
 
-They become the arguments of a signed message, so with `security_signed_headers` they are signed too.
+A chord is a group of tasks, its *header*, followed by a task, its *body*, that receives their results. The result of
+each header task is stored as one *part*, also called an *entry*: ``[1, id, state, result]`` in the result serializer.
+The *saved group* is a separate record of the ids in the header, in Celery's nested form for them, the *result tuple*.
+
+In an app that signs its messages, a worker signs the body's message, with these results as its arguments. A forged part
+would thus get a valid signature. With the setting `security_signed_headers`, the parts are therefore signed too.
+Without that setting they are not, because Celery's workers may have to read them.
 """
 
 from __future__ import annotations
@@ -25,7 +31,7 @@ _VERSION = 1
 _SIGNING = Sealing(signs=True)
 _NOT_SIGNING = Sealing()
 OFFLOADED = b"\xc1blob "
-"""Starts an entry that is in the blob store, followed by the reference to it. A signature covers the reference."""
+"""The prefix of an entry whose data is in the blob store. A reference to the data follows, and is what gets signed."""
 
 
 def encode_part(group_id: str, task_id: str, state: str, value: Any, serializer: Serializer) -> bytes:
@@ -45,6 +51,7 @@ def encode_part(group_id: str, task_id: str, state: str, value: Any, serializer:
 def decode_part(group_id: str, data: bytes, formats: ResultFormats) -> tuple[str, str, Any]:
     """Return the id, state, and result or exception. Raises DecodeError, ContentDisallowed, SecurityError."""
     _, task_id, state, value = _deserialize(data, formats, _require_part)
+    # An encrypted result is a token in the place of the value. `check_clear_result` raises if the app requires one.
     token = token_of(value, task_id) if type(value) in (str, dict) else None
     if token:
         value = decrypt_result(token, task_id, state, formats.accepted, group_id).get("result")
@@ -92,7 +99,11 @@ def _require_saved(value: Any) -> None:
 
 
 def _deserialize(data: bytes, formats: ResultFormats, require_shape: Callable[[Any], None]) -> Any:
-    """Decode with the first serializer that gives the right shape, or raise the error of the most likely one."""
+    """Decode stored data, which does not say which serializer has written it.
+
+    The candidates are tried, the most likely first, until `require_shape` accepts the value. If all fail, the error of
+    the first is raised. The usual case, plain JSON, has a shortcut.
+    """
     if "json" in formats.accepted and formats.custom() is None and by_content_type(JSON.content_type) is JSON:
         try:
             require_shape(value := decode(data))

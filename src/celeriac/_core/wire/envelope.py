@@ -79,7 +79,7 @@ _TEMPLATES_MAX = 1000
 """Maximum number of cached envelope templates; a process normally needs few."""
 PRIORITY_MAX = 9
 NO_LANE_TEXT = rb"\/"
-"""Stands for no lane in an entry. It is valid in a JSON string, and `lane_text` never returns it."""
+"""The lane name in the entry of a message that has no lane. It is valid in JSON, and `lane_text` never returns it."""
 _DIGEST_CHARS = 24
 _QUOTE = ord('"')
 _TAG = b'"delivery_tag": "'
@@ -89,6 +89,8 @@ _RESTORED = after(0, Cause.REDELIVERED)
 
 _encode = msgspec.json.Encoder().encode
 _is_lane = re.compile(f"[!-~]{{1,{LANE_CHARS_MAX}}}").fullmatch
+# An entry such as ``acme f0 0000000000000000`` has the lane, f for fair or o for ordered, the priority step and a
+# position.
 _lane_entry = re.compile(rb'\{"celeriac": \[[^]"]*\], "celeriac_lane": "([!-~]+) ([fo])[\d+] [0-9a-fA-F]{16}"').match
 
 
@@ -108,8 +110,8 @@ class Envelope(NamedTuple):
 def priority_step(priority: Priority, steps: Sequence[int]) -> int:
     """Return the priority step whose list holds messages of this priority. Lower steps are delivered first.
 
-    As with Celery on Redis, 0 is the highest priority and a number is rounded down to a step. The names high, normal
-    and low mean 0, 5 and 9; None means 0.
+    On Redis, a queue has one list for each of a few priorities, the `steps`. As with Celery, 0 is the highest priority
+    and a number is rounded down to a step. The names high, normal and low mean 0, 5 and 9; None means 0.
 
     Raises:
         BrokerRejected: The priority is invalid.
@@ -173,8 +175,8 @@ def encode_envelope(message: Message, *, tag: str, reply_to: str = "") -> bytes:
     routing = template.routing
     task_id = _text("id", message.id)
     correlation = b'"correlation_id": ' + task_id + b", "
-    own = b""
-    # Headers that begin with this task and id, as ours do, need not be parsed.
+    own = b""  # the properties ``celeriac_task`` and ``celeriac_id``, where they are needed
+    # Headers that begin with this task and id, as ours do, need not be parsed to find out whether they carry both.
     if properties or not headers.startswith(template.named + task_id):
         if message.content_type == UNREADABLE and not headers:
             return message.body
@@ -289,7 +291,11 @@ def _celeriac_properties(message: Message, headers: bytes) -> bytes:
 
 
 def _merge_properties(correlation: bytes, routing: bytes, properties: bytes) -> tuple[bytes, bytes, bytes]:
-    """Remove the standard properties that the caller overrides. Return both fragments and the custom properties."""
+    """Return the three fragments of JSON as they go into the envelope, so that no property appears twice.
+
+    If the custom `properties` have a correlation id or a delivery mode, the standard one is removed from `correlation`
+    or `routing`. The custom properties lose their braces, and get a leading comma.
+    """
     try:
         given = split_json_object(properties, "the field 'properties'")
     except DecodeError as exc:
@@ -415,7 +421,11 @@ def decode_envelope(raw: bytes, queue: str) -> Envelope:
 
 
 def _split_properties(strict: _StrictEnvelope, task_id: str | None) -> tuple[_Properties, bytes]:
-    """Return the standard properties and the custom ones, which include another delivery mode or correlation id."""
+    """Return the standard properties, and the custom ones as JSON.
+
+    The search for custom properties is skipped in the usual case: there is no unknown name, the delivery mode is
+    persistent, and the correlation id is the task's id.
+    """
     try:
         sent = _decode_properties(strict.properties)
         known_as = sent.celeriac_id or task_id or sent.correlation_id
@@ -489,6 +499,11 @@ def _parts(strict: _StrictEnvelope, sent: _Properties, headers: bytes, body: byt
 
 
 def _envelope(parts: EnvelopeFields, raw: bytes, queue: str) -> Envelope:
+    """Build the message in the general case.
+
+    The task and the id come from the ``celeriac_`` properties, or else from the headers. If neither names a task, the
+    message may be in Celery's protocol 1, which has them in the body. A marker's ETA takes precedence over any other.
+    """
     task, task_id, eta = identity_from_headers(parts.headers)
     mark = parts.mark
     eta_at: float | None = None

@@ -1,4 +1,12 @@
-"""The fields of a message envelope, and a lenient parser for envelopes written by other clients."""
+"""The fields of a message envelope, and a lenient parser for envelopes written by other clients.
+
+An *envelope* is the JSON object in which Celery packs a whole message for a store such as Redis. It has the members
+``body``, ``content-type``, ``content-encoding``, ``headers`` and ``properties``. Celeriac adds a *marker*, which is
+called `mark` in the code: ``"celeriac": [1, <ETA or null>, <deliveries>, <crashes>, <run history>]``.
+
+`celeriac._core.wire.envelope` writes envelopes and reads the usual ones with a strict decoder. It falls back on
+`parse_envelope_lenient`, which tolerates missing members and most values of a wrong type.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +41,7 @@ RESERVED = frozenset(
 
 _SHOWN_MAX = 80
 _TAG = re.compile(rb'"delivery_tag": ?"[^"\\\\]*"(?:, ?|(?=}))')
+"""Matches the property ``"delivery_tag": "t1"``, with the comma after it if there is one."""
 _STANDARD_PROPERTIES = RESERVED | {"correlation_id", "delivery_mode"}
 _PLAIN_TEXT = (None, "", "utf-8", "utf8")
 _MARK_PARTS = 5
@@ -68,7 +77,10 @@ class EnvelopeFields(Struct, frozen=True, gc=False):
     id: str | None
     """The property ``celeriac_id``, which takes precedence over the header."""
     given: Union[int, str, None]
-    """The property ``celeriac_priority``: the priority as the sender gave it, if the number alone would lose that."""
+    """The property ``celeriac_priority``, which has a priority that `priority` cannot express.
+
+    That is a name such as ``high``, or an explicit 0, because 0 in `priority` means that none was given.
+    """
     properties: bytes = b""
     """The custom properties as a JSON object, or empty if there are none."""
 
@@ -104,7 +116,8 @@ def identity_from_headers(headers: bytes) -> tuple[str | None, str | None, str |
 def identity_from_body(parts: EnvelopeFields) -> tuple[str | None, str | None, float | None]:
     """Return the task name, id and ETA (POSIX seconds) from the body of a protocol 1 message.
 
-    All are None if only a child process may decode the body.
+    In Celery's protocol 1 these are not in the headers. All are None if the body is invalid, or if only a child process
+    may decode it, because it is too large or its serializer is not safe for a node.
     """
     try:
         compression = decode_mapping("headers", parts.headers).get("compression")
@@ -261,8 +274,10 @@ def custom_properties(text: bytes, properties: Mapping[str, bytes], ours: bool) 
     if ours and "delivery_tag" in names:
         cut = names.index("delivery_tag")
         found = _TAG.search(text)
+        # The order is intact if only standard properties precede the tag, and no reserved one follows it.
         if found is not None and _STANDARD_PROPERTIES.issuperset(names[:cut]) and RESERVED.isdisjoint(names[cut + 1 :]):
             return b"{" + text[found.end() :] if cut + 1 < len(names) else b""
+    # Celery's usual delivery mode is 2, persistent. Any other is kept as a custom property.
     others = [
         _encode(name) + b": " + piece
         for name, piece in properties.items()

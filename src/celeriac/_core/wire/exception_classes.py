@@ -2,6 +2,10 @@
 
 Names come from stored records, so nothing here imports a module. Where a class cannot show an error as it was raised,
 the error is an instance of a *stand-in*: a subclass with the same name, which the same ``except`` clauses catch.
+
+A class is *named* if its module and its qualified name lead to it. A class that is defined inside a function usually is
+not. A *slot* is an attribute that an instance stores outside its ``__dict__``. An *absent* attribute is one that the
+original error had but the record lacks, so the rebuilt error must not show any value for it.
 """
 
 from __future__ import annotations
@@ -21,14 +25,15 @@ from celeriac._core.system.interpreter import allocate, is_compiled, is_slot
 ErrorClass = type[BaseException]
 
 ABSENT = object()
+"""Returned by a lookup that finds nothing, because None may be a value."""
 SCALARS = (str, int, float, bool, type(None))
 
 _ORIGIN = "__celeriac_origin__"
 _NAME_CHARS_MAX = 200
 _UNRECORDED_SLOTS = frozenset({(BaseException, "__suppress_context__"), (AttributeError, "obj")})
-"""The first belongs to the traceback, and the second may be any object of the program."""
+"""Slots that are not stored. The first belongs to the traceback, and the second may be any object of the program."""
 _BLANK_ARGS: tuple[Any, ...] = ("", [])
-"""For a compiled class that requires a title and a list of errors, as pydantic's does."""
+"""Arguments for a compiled class that requires a title and a list of errors, as pydantic's ValidationError does."""
 
 
 # Classes
@@ -47,7 +52,11 @@ def loaded(module: str, name: str) -> Any:
 
 
 def _main_module_named(module: str) -> ModuleType | None:
-    """Return the running script if a worker imports it under this name."""
+    """Return ``__main__`` if its file is that of `module`.
+
+    A script ``tasks.py`` is ``__main__`` in its own process, but a worker imports it as ``tasks``, and records that
+    name.
+    """
     main = sys.modules.get("__main__")
     path = f"{os.sep}{getattr(main, '__file__', '')}"
     return main if path.endswith(f"{os.sep}{module.replace('.', os.sep)}.py") else None
@@ -59,7 +68,7 @@ def is_named(cls: type) -> bool:
 
 
 def has_unnamed_code(cls: type) -> bool:
-    """Return whether using a class could run methods that no name in a module leads to."""
+    """Return whether this class or one of its bases is not named, and defines a method or a property."""
     members = (member for base in cls.__mro__ if not is_named(base) for member in vars(base).values())
     return any(callable(member) or isinstance(member, (property, classmethod)) for member in members)
 
@@ -75,7 +84,10 @@ def loaded_classes() -> Iterator[ErrorClass]:
 
 
 def variant_of(cls: type) -> int:
-    """Return a checksum that tells apart the classes that one function makes: of bases, constants and global names."""
+    """Return a checksum that tells apart the classes that one function makes, which all have the same qualified name.
+
+    It covers the names of the class and its bases, its public constants, and the variables of its module that hold it.
+    """
     module_items = [*getattr(sys.modules.get(cls.__module__), "__dict__", {}).items()]
     aliases = sorted(name for name, value in module_items if value is cls)
     constants = [(name, vars(cls)[name]) for name in public_names(cls) if type(vars(cls)[name]) in SCALARS]
@@ -138,7 +150,11 @@ def set_args(error: BaseException, args: Sequence[Any]) -> None:
 
 
 def instantiate(cls: ErrorClass, args: Sequence[Any]) -> BaseException | None:
-    """Call a class, and bypass a constructor that does not accept what it has passed on. None if that fails too."""
+    """Return ``cls(*args)``, or else an instance that is made without the constructor, or else None.
+
+    The `args` of an exception are those that its constructor has passed to the base class, which need not be arguments
+    that the constructor itself accepts.
+    """
     with suppress(Exception):  # constructors are user code
         error = cls(*args)
         if type(error) is cls:
@@ -151,6 +167,7 @@ def _compiled_bases(cls: ErrorClass) -> list[ErrorClass]:
 
 
 def _allocate(cls: ErrorClass, args: Sequence[Any]) -> BaseException | None:
+    """Make an instance without running Python code of the class, with the ``__new__`` of a compiled base that works."""
     for base in _compiled_bases(cls):
         with suppress(Exception):  # it needs other arguments, or another base decides the layout
             error = allocate(base, cls, *args)

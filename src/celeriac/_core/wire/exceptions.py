@@ -4,14 +4,22 @@ Celeriac's exceptions are written under the names of their counterparts in Celer
 are read back as Celeriac's classes. A class without a counterpart is written under its own name in data formats. A
 pickle must name an importable class, so it uses the nearest base class that has a counterpart.
 
-A record has Celery's ``exc_type``, ``exc_module`` and ``exc_message``, which holds the arguments. Readers call the class with
-them. The writer tries that first, and where it would give another error, adds keys that Celery ignores:
+In this module, a *record* is the dict that stands for one exception. It has Celery's keys ``exc_type``, ``exc_module``
+and ``exc_message``, which holds the arguments. A reader calls the class with those arguments. That does not always give
+the same error, for example if the constructor formats its arguments into a text. The writer therefore makes the same
+call as a trial, and adds *corrections* in keys that Celery ignores:
 
 - ``exc_text``: the text of the error.
-- ``exc_absent``: the names of the attributes that would get a wrong value.
+- ``exc_absent``: the names of the attributes that would get a wrong value. The reader removes them.
 - ``exc_group``: the message of an exception group, and the records of its members.
-- ``exc_variant``: for a class that is made at run time, its `variant_of`.
-- ``exc_bases`` and ``exc_defines``: for such a class and in journals, its bases and the names that it adds to them.
+- ``exc_variant``: for a class that a function has made, a checksum that tells it from others of the same name.
+- ``exc_bases`` and ``exc_defines``: the bases of the class, and the names that it adds to them. They are written for a
+  class that a function has made, and by `caught_error_record`.
+
+If the reader has not loaded the class, or the class cannot show the error as it was raised, the reader makes a
+*stand-in*: a new class with the same name, which inherits from the real class or its bases where it can. An instance of
+a stand-in remembers the record that it was made from, its *origin*. A *placeholder* is a stand-in that inherits only
+from `Exception`.
 """
 
 from __future__ import annotations
@@ -164,7 +172,10 @@ _TEXT_CHARS_MAX = 4096
 _ERROR_CHARS_MAX = 65_536
 _BASES_MAX = 32
 _NAMESAKES_MAX = 128
-"""Of more classes with one name, so many of the oldest and of the newest are used. The others mostly await collection."""
+"""If very many loaded classes have one name, only this many of the oldest and this many of the newest are used.
+
+Most of the others are no longer in use, and are only waiting for the garbage collector.
+"""
 _CONTAINERS: Mapping[str, type] = {cls.__name__: cls for cls in (list, tuple, set, frozenset, dict)}
 
 
@@ -208,6 +219,7 @@ def _lineage_of(cls: ErrorClass) -> dict[str, Any]:
 
 def _record(exc: BaseException, args: Sequence[Any], attributes: Mapping[str, Any]) -> dict[str, Any]:
     """Return the class of an exception, and the corrections for a reader that has these arguments and attributes."""
+    # An instance of a stand-in is stored again as the record that it was read from.
     if origin := origin_of(exc):
         return {key: value for key, value in origin.record.items() if str(key).startswith("exc_")}
 
@@ -252,7 +264,11 @@ def text_of(error: BaseException) -> str | None:
 
 
 def wrong_attributes(copy: BaseException | None, original: BaseException) -> dict[str, Any]:
-    """Return the attributes for which a copy, or else the class, has another value than the original."""
+    """Return the attributes that a rebuilt `copy` shows with another value than `original`, each with the wrong value.
+
+    Where the copy lacks an attribute, or there is no copy, a constant of the class with that name counts as shown. An
+    attribute that is simply missing is not wrong.
+    """
     expected = attributes_of(original)
     shown = {name: default_of(type(original), name) for name in map(str, expected)}
     if copy is not None:
@@ -355,6 +371,8 @@ def _read(record: Any, attributes: Mapping[str, Any], pickled: BaseException | N
 def caught_error_record(exc: BaseException, encodable: Callable[[Any], object]) -> dict[str, Any]:
     """Like `exception_record`, with what an ``except`` clause may depend on: bases, arguments, attributes and cause.
 
+    This is for errors that a durable task catches, and has to see in the same way when its body is replayed.
+
     Enums, models, tuples, sets, dict keys and exceptions in them keep their types. An argument that cannot be encoded is
     replaced by its repr, and such an attribute is left out.
     """
@@ -362,6 +380,7 @@ def caught_error_record(exc: BaseException, encodable: Callable[[Any], object]) 
 
 
 def _caught_record(exc: BaseException, encodable: Callable[[Any], object], parents: tuple[int, ...]) -> dict[str, Any]:
+    """Build the record of `caught_error_record`. `parents` has the ids of the enclosing values, to detect cycles."""
     args = []
     tagged_args = []
     for arg in _args_of(exc):
@@ -492,7 +511,11 @@ def _rebuilt(
 
 
 def _is_intact(error: BaseException, origin: ErrorOrigin) -> bool:
-    """Return whether an error can be shown and raised, has the recorded text, and shows no default of its class."""
+    """Return whether an instance of the real class is good enough, so that no stand-in is needed.
+
+    It must be possible to show and raise it, and it must have the recorded text. Its class must also have no constant
+    with the name of an absent attribute, because that constant would pass for the value that was not stored.
+    """
     try:
         _ = str(error), repr(error), bool(error), getattr(error, "__notes__", None)
     except Exception:  # noqa: BLE001 - user code that may need an absent attribute
@@ -512,6 +535,8 @@ def _stand_in_for(classes: Sequence[ErrorClass], args: Sequence[Any], origin: Er
     if classes and (error := make(classes, args, origin)):
         return error
     bases = [base for module, name in record.get("exc_bases", ())[:_BASES_MAX] for base in _classes_named(module, name)]
+    # The class itself is not among these bases. The names that it defines count as absent, so that the values of a base
+    # do not pass for its own.
     origin = origin._replace(absent=origin.absent.union(record.get("exc_defines", ())))
     error = make(bases or [Exception], args, origin) or make([Exception], args, origin)
     assert error is not None
@@ -519,7 +544,11 @@ def _stand_in_for(classes: Sequence[ErrorClass], args: Sequence[Any], origin: Er
 
 
 def _may_call(cls: ErrorClass, record: Mapping[str, Any]) -> bool:
-    """Return whether a record may cause calls of this class's methods: only if a name in a module leads to them."""
+    """Return whether reading this record may call the class, and so run its methods.
+
+    That is allowed if the recorded name leads to the class in its module. A class that was found only by searching all
+    loaded classes may be called if every method that it has comes from a base that a module does name.
+    """
     return _look_up(record["exc_module"], record["exc_type"]) is cls or not has_unnamed_code(cls)
 
 

@@ -1,8 +1,9 @@
 """Typed protocol 2 headers and their timestamps, with a fast strict decoder and a lenient fallback.
 
-Messages from Celeriac and current Celery pass the strict decoder. Other libraries and older releases omit headers, send
-null, or send numbers as strings. The lenient decoder accepts any unambiguous value and otherwise names the invalid
-header.
+Protocol 2 is Celery's current message format. The *strict decoder* is msgspec's decoder for `HeaderFields`, which
+`celeriac._core.wire.protocol2` tries first. Messages from Celeriac and current Celery pass it. Other libraries and
+older releases omit headers, send null, or send numbers as strings. The *lenient decoder*, `parse_headers_lenient`,
+accepts any unambiguous value and otherwise names the invalid header.
 """
 
 from __future__ import annotations
@@ -45,9 +46,13 @@ class HeaderFields(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
     ignore_result: bool | None = None
     replaced_task_nesting: int | None = 0
     cancel_scope: str | UnsetType | None = UNSET
-    """Celeriac's own. It is among these because every step of a workflow has it, and custom headers are slower."""
+    """Says which revocations apply to the call. It is Celeriac's own header, and not one of Celery's.
+
+    It is a field here because every step of a workflow has it, and custom headers are slower to decode.
+    """
     stamped_headers: Sequence[str] | None = None
     stamps: Mapping[str, Any] | None = None
+    """Celery's *stamps*: values with which a user labels the calls of a workflow. `stamped_headers` has their names."""
     compression: str | UnsetType | None = UNSET
 
 
@@ -61,7 +66,10 @@ NOT_CUSTOM_HEADERS = STANDARD_HEADERS | {"redelivered", "meth"}
 
 
 UNREADABLE = "application/x-celeriac-unreadable"
-"""The content type of a message whose envelope could not be read. Its body is the raw envelope."""
+"""The content type of a message whose envelope, the JSON object in which a broker stores it, could not be read.
+
+The body of such a message is the raw envelope, and its property ``unreadable`` has the reason.
+"""
 
 
 def check_readable(message: Message) -> None:

@@ -50,13 +50,19 @@ class JobFrame(Struct, frozen=True, gc=False, array_like=True, omit_defaults=Tru
 
     seq: int
     key: int
-    """The broker's integer key of the message, for the slot table, or 0 if the broker has no such keys."""
+    """The broker's integer key of the message, or 0 if the broker has no such keys.
+
+    The child writes it to the slot table, the shared memory that shows after a crash which jobs were running.
+    """
     message: Message
     attempt: int
     history: int
     """Earlier starts of the task (see `celeriac._core.model.marks.attempts`)."""
     is_plain: bool = False
-    """Whether the job passes the allow-list in `celeriac._core.engine.plain`."""
+    """Whether the job is *plain*: it uses no feature that needs handling, so the child may take a shorter path.
+
+    `celeriac._core.engine.plain` has the conditions.
+    """
     ignore_result: bool | None = None
     """For a plain job, the header of this name."""
     final_state: tuple[str, str, tuple[Any, ...], tuple[Message, ...], bool, DiscardReason | None] | None = None
@@ -68,7 +74,7 @@ class JobFrame(Struct, frozen=True, gc=False, array_like=True, omit_defaults=Tru
     is_cancelled: bool = False
     """Whether the task is revoked. Only a durable task gets to a child then, so that its body can undo its steps."""
     is_store_down: bool = False
-    """Whether the node goes on without its state store."""
+    """Whether the state store is unreachable, and the node goes on running tasks without it."""
     may_stay: bool = False
     """Whether a durable task may spend short waits inside this run, instead of suspending itself.
 
@@ -76,7 +82,7 @@ class JobFrame(Struct, frozen=True, gc=False, array_like=True, omit_defaults=Tru
     the node knows the limits that remote control has set.
     """
     revoked_owners: tuple[str, ...] = ()
-    """See `Delivery.revoked_owners`."""
+    """The ids of the revoked calls in whose name the task would run, such as its workflow."""
 
 
 class JobsFrame(Struct, frozen=True, gc=False, array_like=True, tag="jobs"):
@@ -90,7 +96,10 @@ class RecallFrame(Struct, frozen=True, gc=False, array_like=True, tag="recall"):
 
     seqs: tuple[int, ...]
     after_bytes: int
-    """The bytes for the data socket so far. This frame can overtake them, so the child reads them before it answers."""
+    """The total number of bytes that the node had sent or queued for the data socket when it made this frame.
+
+    This frame can overtake the jobs that it recalls, so the child reads up to that total before it answers.
+    """
 
 
 class ExitFrame(Struct, frozen=True, gc=False, array_like=True, tag="exit"):
@@ -138,6 +147,7 @@ class DoneFrame(Struct, frozen=True, gc=False, array_like=True, omit_defaults=Tr
     header_result: HeaderResult | None = None
     """The task's result for its chord, which the node must count before it commits the outcome."""
     split: str | None = None
+    """The value of the argument that the task's option `stats_by` names for its statistics, if it may be shown."""
     usage: Usage | None = None
 
 
@@ -182,7 +192,10 @@ class OverMemoryFrame(Struct, frozen=True, gc=False, array_like=True, tag="memor
 
 
 class LoopBlockedFrame(Struct, frozen=True, gc=False, array_like=True, tag="blocked"):
-    """Child to node: a coroutine task has kept the event loop from running for this long, or this much longer."""
+    """Child to node: a coroutine task has kept the event loop from running.
+
+    The frame is repeated while the loop stays blocked. `blocked_s` is the time that was not yet reported, not a total.
+    """
 
     task: str
     task_id: str

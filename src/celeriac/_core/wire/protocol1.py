@@ -1,4 +1,10 @@
-"""Celery's message protocol 1, in which all fields are in the body. Always read; written only if configured."""
+"""Celery's message protocol 1, the format of Celery 3, in which all fields are in the body.
+
+The body is one mapping with the task's name, its id, its arguments and its options (see `body_of`). Protocol 2 has most
+of these as headers, so this module reads them into the same `HeaderFields`. ``taskset`` is the old name of ``group``.
+
+A worker always accepts this protocol. A sender writes it only with ``task_protocol=1``.
+"""
 
 from __future__ import annotations
 
@@ -99,13 +105,16 @@ def body_of(call: Call) -> dict[str, Any]:
 
 
 def _callbacks(call: Call) -> list[Mapping[str, Any]] | None:
-    """Return the call's callbacks plus its chain, with each step nested as a callback of the previous one."""
+    """Return the call's callbacks plus its chain, with each step nested as a callback of the previous one.
+
+    Protocol 1 has no field for the rest of a chain, so this is the only way to send it.
+    """
     callbacks = plain_list(call.callbacks)
     if not call.chain:
         return callbacks
 
     step: dict[str, Any] | None = None
-    for signature in call.chain:  # the last step comes first
+    for signature in call.chain:  # it is in reverse order, so `step` is the one that runs after `before`
         before = dict(plain(signature))
         if step is not None:
             if before.get("subtask_type") == "group":
@@ -155,7 +164,7 @@ def decode_request(
     args, kwargs = check_arguments(body.get("args"), body.get("kwargs"))
     check_links(body)
 
-    # A signature does not cover headers.
+    # In a signed message, only the body is signed. The headers could be forged, so the task does not get them.
     headers = {} if message.content_type == SIGNED else decode_mapping("headers", message.headers)
 
     return RequestFields(
@@ -227,7 +236,10 @@ def eta_in(body: Mapping[str, Any]) -> float | None:
 
 
 def _local(text: str | None, body: Mapping[str, Any], name: str) -> object:
-    """Interpret a timestamp. With ``"utc": false``, a naive one is in the local time of sender and reader."""
+    """Return the timestamp `text` unchanged, or as an aware datetime if the body has ``"utc": false``.
+
+    With that flag, a time without a zone is in the sender's local time, which is assumed to be the reader's too.
+    """
     if text is None or body.get("utc", True):
         return text
     try:

@@ -87,9 +87,13 @@ HEADERS_BYTES_MAX = 1024 * 1024
 _TYPE_KEY = TYPE_MARK + b":"
 _BEFORE_LINKS = slice(-len(NO_LINKS))
 _LAZY_BYTES_MAX = 1500
-"""Headers of this size hold no number that is too long, and no value that is nested too deeply."""
+"""The largest headers whose decoding `decode_lazily` defers.
+
+Decoding must not fail later, and headers of this size have no room for a number that is too long or a value that is
+nested too deeply.
+"""
 _NO_STAMPS = b"{}}"
-"""The end of the standard headers of a call without stamps: ``"stamps":{}}``.
+"""The end of the standard headers of a call without stamps, which are labels that a user sets: ``"stamps":{}}``.
 
 Custom headers come after the standard ones, so headers that end in this way most likely have none.
 """
@@ -251,7 +255,11 @@ _last_chord: tuple[object, bytes] = (None, NO_LINKS)
 
 
 def _chord_links(call: Call) -> bytes | None:
-    """Return the end of the JSON body of a call that has only a chord, or None if the caller may change that chord."""
+    """Return the end of the JSON body, from the links on, of a call whose only link is a chord.
+
+    The encoding is cached by the identity of the chord, which is safe only for the immutable classes in `NODES`. For a
+    chord in another form, such as a dict that its owner may change, return None.
+    """
     global _last_chord
     chord = call.chord
     known, encoded = _last_chord
@@ -270,10 +278,15 @@ def _chord_links(call: Call) -> bytes | None:
 
 
 def _chain_links(chain: Sequence[Linked]) -> bytes | None:
-    """Return the end of the JSON body of a call that has only a chain, or None unless its steps hold only simple values."""
+    """Return the end of the JSON body, from the links on, of a call whose only link is a chain.
+
+    This is a shortcut for steps that are single calls without callbacks, whose values are only integers, ASCII text,
+    booleans and None. For any other chain, return None.
+    """
     steps = []
     values = list[Any]()
     for step in chain:
+        # A step with the keyword "it" may be a map, which has its items there.
         if type(step) is not Leaf or step.links or step.errlinks or "it" in step.kwargs:
             return None
         values += (*step.args, *step.kwargs.values(), *step.options.values())
@@ -364,7 +377,11 @@ def decode_head(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -> H
 
 
 def decode_head_fields(headers: bytes) -> tuple[HeaderFields | None, bool]:
-    """Return the standard headers, or None if they need the lenient decoder, and `Head.has_special_headers`."""
+    """Return the standard headers, or None if they need the lenient decoder, and whether there may be special headers.
+
+    A *special* header is one of Celeriac's own custom headers, or one with a typed JSON value such as a date. The test
+    is only a search for bytes, so it may also be true for other headers.
+    """
     if headers[_NO_STAMPS_SLICE] == _NO_STAMPS:
         try:
             return _decode_fields(headers), False
@@ -380,7 +397,8 @@ def decode_head_fields(headers: bytes) -> tuple[HeaderFields | None, bool]:
 def head_of(task_id: str, task: str, fields: HeaderFields, body: bytes, has_special_headers: bool) -> Head:
     """Return the head of a message in protocol 2. May raise `DecodeError`."""
     time_limit_s, soft_time_limit_s = fields.timelimit or _NO_LIMITS
-    # A cheap, conservative test: a differently formatted or compressed body counts as linked.
+    # `linked` says that the message may have links. The body is not decoded here, so one that is compressed or
+    # formatted differently counts as linked too.
     linked = True if fields.compression else body[NO_LINKS_SLICE] != NO_LINKS
 
     # In the order of the fields, because keywords make this call twice as slow.
@@ -414,6 +432,7 @@ def _is_valid_eta(text: str) -> bool:
 def without_eta(message: Message) -> Message:
     """Return a message whose ``eta`` header is null, unless that header is signed or cannot be read."""
     for sealed in (SIGNED, ENCRYPTED):
+        # If the real body is in the blob store, `message.body` is a reference to it, which names its content type.
         is_sealed_blob = message.content_type == BLOB and sealed.encode() in message.body
         if message.content_type == sealed or is_sealed_blob:
             return message

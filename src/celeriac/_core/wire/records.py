@@ -97,7 +97,10 @@ class ResultMeta(Struct, frozen=True, gc=False, kw_only=True):
     status: str
     result: Any = None
     marked_result: Any = None
-    """The result as it was stored, if that says which fields of its pydantic models were not set. Otherwise None."""
+    """The result as it was stored, if it has *marks*, and otherwise None.
+
+    A mark is an extra key in the data of a pydantic model that lists its unset fields. `result` is without the marks.
+    """
     traceback: str | None = None
     children: Sequence[Any] | None = None
     date_done: str | None = None
@@ -279,6 +282,7 @@ def _extended(extended: ExtendedFields) -> dict[str, Any]:
 SAVED_GROUP = "celery-taskset-meta-"
 """The id prefix of saved group records. It cannot collide with a task id, and Celery looks groups up by it."""
 _GROUP = "GROUP"
+"""Takes the place of the state in the record of a saved group, which has none."""
 _RESULT_TUPLE_LENGTH = 2
 
 
@@ -318,10 +322,13 @@ def _is_result_tuple(value: Any) -> bool:
 
 
 def decode_record(record: Record, accept: Collection[str] = ACCEPT_DEFAULT, decrypts: bool = True) -> ResultMeta:
-    """Decode a result record. Unless it `decrypts`, an encrypted result stays as `encrypt_result` has made it.
+    """Decode a result record.
+
+    `accept` lists the serializers that may be read, and also names the keys that decrypt. An encrypted result is stored
+    as a *token*, a text in the place of the result. If `decrypts` is false, it is returned in that form.
 
     Raises:
-        DecodeError: The record is malformed or was sealed for another task, or `accept` names no key for it.
+        DecodeError: The record is malformed or was encrypted for another task, or `accept` names no key for it.
         ContentDisallowed: Its serializer is not in `accept`.
         SecurityError: It names an exception type that is not an exception class.
     """
@@ -345,11 +352,12 @@ def decode_record(record: Record, accept: Collection[str] = ACCEPT_DEFAULT, decr
             meta |= decrypt_result(token, record.id, status, accept)
             result = meta.get("result")
         elif not record.id.startswith(SAVED_GROUP):
-            check_clear_result(accept)
+            check_clear_result(accept)  # raises if the app requires encrypted results
 
     if status in EXCEPTION_STATES and result is not None:
         result = exception_from(result)
     stored = result
+    # Searching the bytes for a mark is cheaper than walking the result, but cannot see into a token.
     may_have_marks = type(result) in (dict, list) and (token or UNSET_BYTES in payload)
     if may_have_marks:
         result = without_marks(stored)
@@ -402,7 +410,11 @@ def _load_meta(record: Record, payload: bytes, accept: Collection[str]) -> dict[
 
 
 def _check_signed_id(record_id: str, meta: Mapping[str, Any]) -> None:
-    """Check the place of a signed record, which Celery's format has within the signed fields. The id may be unknown."""
+    """Raise SignatureError if a signed record is stored under the id of another task.
+
+    The signature covers the field ``task_id``, so a record that was copied to another id still names its own task.
+    There is nothing to compare for a saved group, or if `record_id` is empty, which means that the id is unknown.
+    """
     if record_id and not record_id.startswith(SAVED_GROUP) and meta.get("task_id") != record_id:
         raise SignatureError("the signed result belongs to another task")
 
@@ -410,14 +422,20 @@ def _check_signed_id(record_id: str, meta: Mapping[str, Any]) -> None:
 def may_be_split(content_type: str) -> bool:
     """Return whether a store may keep the fields of a record one by one, and join them when it reads them.
 
-    Celery does that in databases. The signature of a single field says nothing about its task or its state, so a signed
-    record has to stay whole once no Celery process remains.
+    Celery does that in databases. But the signature of a single field says nothing about its task or its state, so the
+    field could be moved to another task. A signed record therefore has to stay whole if the app has declared, with the
+    setting `security_signed_headers`, that no Celery process uses the store any more.
     """
     return content_type != SIGNED or not signs_strictly()
 
 
 def join_fields(record_id: str, state: str, fields: Mapping[str, Any], serializer: Serializer) -> Record:
-    """Return the record for fields that a store has kept one by one. Raises EncodeError, or SignatureError if it may not."""
+    """Return the record for fields that a store has kept one by one.
+
+    Raises:
+        EncodeError: The fields cannot be serialized.
+        SignatureError: `may_be_split` is false, so the record should have been stored whole.
+    """
     if not may_be_split(serializer.content_type):
         raise SignatureError("the result is not signed together with its task's id")
     return Record(record_id, state, serializer.dumps(fields), content_type=serializer.content_type)

@@ -1,8 +1,9 @@
 r"""Sealing stored values, so that someone without a key can neither change them nor move them (ADR 93).
 
-A worker signs or encrypts the messages that it builds from stored values, such as the next step after a recorded one.
-Whoever could write those values could therefore have a call of their choice run. So `seal` binds a value to its *place*,
-and `unseal` returns it only for the same place.
+A worker builds some messages from stored values. For example, it passes a recorded result on to the next step of a
+workflow. It signs or encrypts those messages with its own key, so whoever could write the stored values could have a
+call of their choice run. To *seal* a value is to sign or encrypt it together with its *place*, a tuple that says what
+the value is for, such as ``("chord result", group_id)``. `unseal` returns the value only for the same place.
 
 | Form | Bytes |
 |---|---|
@@ -41,7 +42,7 @@ class Sealing(Struct, frozen=True, kw_only=True):
 
 
 def seal(sealing: Sealing, place: Place, data: bytes) -> bytes:
-    """Return the bytes to store. Sealing the same data twice gives different bytes.
+    """Return the bytes to store. If they are signed or encrypted, the same data gives different bytes each time.
 
     Raises:
         ImproperlyConfigured: The value has to be signed, and this process has no key.
@@ -88,7 +89,8 @@ def is_encrypted(stored: bytes) -> bool:
 def require_key(sealing: Sealing, place: Place, stored: bytes) -> None:
     """Raise ImproperlyConfigured unless this process could seal a value as a stored one is sealed.
 
-    Call it before you replace or continue that value, which the holders of the key would otherwise refuse from then on.
+    Call it before you replace or extend the stored value. A process without the key would write an unsealed value, and
+    the processes that have the key would refuse that from then on.
     """
     if stored.startswith(_SIGNED_PREFIX) and not (sealing.signs and current_signer()):
         raise _no_signing_key(place)
@@ -113,5 +115,8 @@ def _split_signature(stored: bytes) -> tuple[bytes, bytes]:
 
 
 def _encode_place(place: Place) -> bytes:
-    """Return a JSON array, such as ``["result", "order-17", "SUCCESS", ""]``, of which none begins with another."""
+    """Return a place as a JSON array, such as ``["result", "order-17", "SUCCESS", ""]``.
+
+    No such array is the beginning of another, so the data can follow it without a separator.
+    """
     return json.dumps(place).encode("ascii")

@@ -1,5 +1,9 @@
 """Conversion between workflow nodes and the signature dicts sent in messages.
 
+In this module, a *node* is a part of the immutable tree that describes a workflow, and not the worker's process. It is
+a `Leaf`, which is one call, or a `Chain`, a `Group` or a `Chord` of further nodes. A *signature dict* is Celery's form
+of the same thing. An *errback* is an error callback.
+
 A signature dict has six keys: ``task, args, kwargs, options, subtask_type, immutable``. Chains and groups keep their
 members in ``kwargs["tasks"]``, and chords in ``kwargs["header"]`` and ``kwargs["body"]``. Callbacks are in the options
 ``link`` and ``link_error``.
@@ -37,7 +41,10 @@ _PARTS_MAX = 1_000_000
 """Maximum number of elements visited in one signature, because a pickled signature can be circular."""
 
 _LEAF_KINDS = (None, "xmap", "xstarmap")
-"""The `subtask_type` of a single call. A map is written with None, as Celery does: its workers cannot route the others."""
+"""The values of `subtask_type` that are read as a single call.
+
+The last two stand for maps. A map is written with None, as in Celery, whose workers cannot route those two types.
+"""
 
 
 def mapping_of(node: Node) -> dict[str, Any]:
@@ -78,6 +85,7 @@ def _mapping_of(node: Node) -> dict[str, Any]:
         if isinstance(node.body, Chain):
             _expose_errbacks(node.body, parts["body"]["options"])
         _expose_errbacks(node, options)
+        # The chord's options repeat the id of its header. `_chord_of` removes that copy again.
         if "task_id" in node.header.options:
             options = {"task_id": node.header.options["task_id"], **options}
         return _mapping("celery.chord", [], parts, options, "chord", node.immutable)
@@ -88,8 +96,12 @@ def _mapping_of(node: Node) -> dict[str, Any]:
 
 
 def _expose_errbacks(node: Chain | Chord, options: dict[str, Any]) -> None:
-    """Repeat the error callbacks of a whole chain or chord in its own options. Celery's workers look for them only there
-    when it is the body of a failed chord. Reading them back changes nothing."""
+    """Add the error callbacks that apply to a whole chain or chord to `options`, the options of its signature dict.
+
+    In a node, only the leaves hold error callbacks. But when a chord fails and its body is a chain or a chord, Celery's
+    workers look for them only in the options of that body, so they are repeated there. When Celeriac reads them back,
+    it adds them to leaves that already have them, which changes nothing.
+    """
     last: Node = node
     while isinstance(last, (Chain, Chord)) and parts_of(last):
         last = parts_of(last)[-1]

@@ -31,25 +31,39 @@ from celeriac.worker.child.env import ProcessEnv
 from celeriac.worker.child.guards import UNAVAILABLE_DELAY_S, DeliveredCall, RunGuard
 
 _YIELDING_ERRORS = frozenset({"WorkerLostError", "TimeLimitExceeded", "TaskRevokedError", "Terminated"})
-"""The final states that a node decides without knowing whether the body has committed."""
+"""The errors with which a node ends a task without knowing whether its body has committed.
+
+If the call has a completion record, the error is dropped and the task succeeds.
+"""
 
 
 class AtomicRun:
-    """Implements `AtomicControl`. The value is left out of the record unless `needs_value`."""
+    """Writes and reads the completion record for one run of an atomic task. Implements `AtomicControl`.
+
+    The record has the body's return value only if `needs_value`, that is, if the value is stored as a result or may be
+    passed on to other tasks. `sealing` says how the app signs or encrypts stored values.
+    """
 
     def __init__(self, env: ProcessEnv, run: Run, receipt: Receipt, needs_value: bool, sealing: Sealing) -> None:
         self.call = AtomicCall(run.task.name, run.context.id or "", receipt)
         self.completion: Record | None = None
+        """The record of an earlier run, if `AtomicGuard.admit` has looked it up and found it."""
         self.release_after_s = 0.0
-        # Not the run, which refers to this object and must be freed without a garbage collection.
+        """The delay of the message, which `transaction.py` sets when it returns the message to its queue."""
+        # `run` itself is not kept. It refers to this object, and only a garbage collection could free such a cycle.
         self._env = env
         self._context = run.context
         self._needs_value = needs_value
         self._sealing = sealing
         self._place = ("completion record", self.call.task, self.call.task_id)
+        """What the seal binds the record to, so that it is refused as the record of any other call."""
 
     def encode(self, value: Any, dump: DumpResult | None) -> Record:
-        """Return the record of the value, the tasks that were sent, and the changes to the workflow."""
+        """Return the completion record, with all that a later delivery needs in order to skip the body.
+
+        That is the return value, the tasks that the body has sent (`children`), and the `links`: the chain, callbacks
+        and error callbacks of the request, as far as the body may have changed them.
+        """
         env = self._env
         attributes = vars(self._context)
         children = [*map(tuple_if_handle, self._context.children)]
@@ -87,7 +101,11 @@ class AtomicGuard(RunGuard):
         self._task = task
 
     def admit(self, final_state: FinalState | None) -> JobResult | FinalState | None:
-        """Set aside a final state that the node has decided without knowing that the body had committed."""
+        """Attach an `AtomicRun` to the run, and drop `final_state` if the call turns out to have committed.
+
+        `final_state` is the state that the call is to end in without running its body, as after a crash. Returning
+        None lets the run go ahead. It then continues from the completion record, if there is one.
+        """
         builder = self._delivery.builder
         fields = builder.fields
         job = self._delivery.slot.job

@@ -1,8 +1,9 @@
 """The transaction around the body of an atomic task.
 
-The body's writes are committed with a completion record. The node then settles the message as it does for any task, and
-a delivery that finds the record continues from it. A run reports an error only if it knows that nothing was committed;
-otherwise it returns its message to the queue, and the next delivery finds out.
+The body's writes are committed together with a *completion record*, which shows that this call has committed and holds
+its return value. The node then settles the message as it does for any task. If the process dies before that, the next
+delivery finds the record and continues from it instead of running the body. A run reports an error only if it knows
+that nothing was committed; otherwise it returns its message to the queue, and the next delivery finds out.
 """
 
 from __future__ import annotations
@@ -86,6 +87,7 @@ def perform_atomic(task: TaskLike, body: Callable[[], Any]) -> Any:
 
         if completion is None:
             phase = "body"
+            # The messages that the body sends are collected, and stored in the same transaction.
             sends = AtomicBatch(app._celeriac.producer, transaction.connection)
             with sends.collecting():
                 with _inside(run, transaction):
@@ -113,7 +115,10 @@ def perform_atomic(task: TaskLike, body: Callable[[], Any]) -> Any:
 
 
 def _repeatable_caller(run: Run) -> Run | None:
-    """Return the enclosing run whose body a worker may start again, or None."""
+    """Return the run in a worker whose body has called `run` in this process, directly or not, or None.
+
+    Such a body starts again after a crash or a retry. Eager runs and plain calls in between are passed over.
+    """
     caller = run.parent
     while caller is not None:
         # A worker calls the function of a batch directly, so that run does not look like a worker's.
@@ -128,6 +133,7 @@ def _repeatable_caller(run: Run) -> Run | None:
 def _refuse_in_task_body(run: Run) -> None:
     """Refuse a call without a completion record if a worker may start its caller again after the commit."""
     caller = _repeatable_caller(run)
+    # Inside another atomic task the call is safe, because it commits only with that task's transaction.
     if caller is None or _enclosing(run) is not None:
         return
     from celeriac._features.durable.run import refuse  # imported lazily: not every app needs it
@@ -165,6 +171,7 @@ def connection_of(task: TaskLike) -> Any:
 
 
 def _enclosing(run: Run | None) -> TaskTransaction | None:
+    """Return the transaction of `run`, or else that of the nearest run which has called it, or None."""
     while run is not None and run.transaction is None:
         run = run.parent
     return None if run is None else run.transaction
@@ -202,7 +209,8 @@ def _watch_sessions() -> None:
     from sqlalchemy import event, orm
 
     def close(session: Any) -> None:
-        if session in _sessions.get(()) and sys.exc_info()[0] is None:  # after an error, they are meant to be lost
+        # While an error is being handled, the pending changes are meant to be lost.
+        if session in _sessions.get(()) and sys.exc_info()[0] is None:
             _require_flushed(session)
         type(session).close(session)
 
@@ -217,6 +225,7 @@ def _watch_sessions() -> None:
 
 def _end_interrupts(run: Run) -> None:
     """Keep time limits from raising from here on, because the error could arrive after the commit."""
+    # A time limit interrupts only while `in_body` is true. The shield defers interruptions while the flag is changed.
     guard = shield.mine
     guard.enter()
     run.in_body = False
@@ -240,6 +249,8 @@ def _committed_despite(app: AppLike, run: Run, control: AtomicControl, error: Ba
 
 def _requeue_if_transient(run: Run, control: AtomicControl, transaction: TaskTransaction, error: BaseException) -> None:
     """Requeue the message if the error is transient: a conflict, a lost connection or a lost claim."""
+    # A `TaskPredicate`, such as `Retry`, is the task's own decision, and `interrupted_by` is set by a time limit or a
+    # termination. Neither is a failure of the database.
     if not isinstance(error, Exception) or isinstance(error, TaskPredicate) or run.interrupted_by is not None:
         return
     attempt = run.context.attempt
@@ -249,6 +260,7 @@ def _requeue_if_transient(run: Run, control: AtomicControl, transaction: TaskTra
 
 
 def _requeued(run: Run, control: AtomicControl, error: BaseException, after_s: float) -> Reject:
+    """Note the delay in `control`, and return the exception that sends the message back to its queue."""
     control.release_after_s = after_s
     text = format_exception(shown_error(run.context, error)).partition("\n")[0]
     return Reject(f"its transaction did not complete ({text})", requeue=True)
@@ -283,6 +295,7 @@ def _key_of(call: AtomicCall) -> str:
 def _unblocked_broker(app: AppLike) -> Broker:
     """Return a new broker that the sandbox lets work, because a body needs a transaction on the real database."""
     broker = make_broker(app.conf)
+    # A sandbox blocks the brokers in this registry.
     CLIENT_BROKERS.pop(id(broker), None)
     return broker
 

@@ -3,6 +3,9 @@
 Each message of a batch task runs as a coroutine, which adds its item to the task's `BatchBuffer` and waits. The buffer
 calls the body with a list of items when it has enough of them, when one has waited long enough, or when the worker is
 shutting down. Until then the worker holds each message as it holds any running task, so a killed worker loses none.
+
+The *item* is the one argument of a message, and the *body* is the user's function, which takes a list of items. Each
+message has a `Run` of its own, and the body runs in one more `Run`, which belongs to no message.
 """
 
 from __future__ import annotations
@@ -44,7 +47,11 @@ class BatchItems(list[Any]):
 
 
 class RetryOfItems(Retry):
-    """What `Task.retry` gives in the body of a batch. Each item that has it as its outcome retries itself."""
+    """The exception of `Task.retry` in the body of a batch.
+
+    The body may raise it for all items, or return it as the value of some. The coroutine of each such item then calls
+    `retry_item`, which retries that item's own message.
+    """
 
     retry_item: Callable[[], object]
     """Retries the current run, and always raises."""
@@ -81,7 +88,10 @@ def value_of(outcome: Any) -> Any:
 
 
 def limits_of_batch(runs: Iterable[Run]) -> list[tuple[float, BaseException]]:
-    """Return the time limits of a batch in their order, with their exceptions. They are the shortest of its items."""
+    """Return the time limits of a batch as pairs of seconds and the exception to raise, the soft limit first.
+
+    Each is the shortest among the items. A soft limit is left out unless it comes before the hard one.
+    """
     soft_s = inf
     hard_s = inf
     for soft, hard in {time_limits_of(run.context) for run in runs}:
@@ -97,10 +107,12 @@ async def await_batch(task: Any, body: Coroutine[Any, Any, Any]) -> Any:
 
 
 class _Member(NamedTuple):
+    """One message in the buffer, with its run and its item."""
+
     run: Run
     item: Any
     due_at: float
-    """The time of the loop at which it stops waiting for others."""
+    """When it stops waiting for more items, by the clock of the event loop."""
 
 
 class BatchBuffer:
@@ -121,22 +133,26 @@ class BatchBuffer:
         self._running: dict[asyncio.Future[Any], _Member] = {}
         """The items of the running batch, without those whose coroutines were interrupted."""
         self._due_at = inf
+        """The earliest `due_at` among the waiting items, at which a batch runs even if it is not full."""
         self._changed = asyncio.Event()
+        """Wakes `_flush` to check again whether a batch is full or due."""
         self._flusher: asyncio.Task[None] | None = None
         self._thread = ThreadPoolExecutor(1, "batch")
         self._call: tuple[asyncio.Future[Any], Callable[[BaseException], None]] | None = None
-        """The latest call of the body, and the function that interrupts it."""
+        """The future of the latest execution of the body, and the function that raises an exception in it."""
 
     def call_for(self, run: Run) -> asyncio.Future[Any] | None:
-        """Return the call of the body that is processing the item of `run`, if any. Any thread may ask."""
+        """Return the future of the body if it is processing the item of `run`, or else None. Any thread may ask."""
         is_running = any(member.run is run for member in tuple(self._running.values()))
         return self._call[0] if is_running and self._call is not None else None
 
     async def add(self, run: Run, item: Any, wait_s: float) -> Any:
         """Return the value of an item once its batch has run, which begins within `wait_s` unless another is running."""
         loop = asyncio.get_running_loop()
+        # The last attempt of a message that keeps crashing runs in a process of its own. No other message arrives
+        # there, so the item does not wait for any.
         if run.context.attempt > 1 and run.context.attempt >= self._task.app.conf["task_crash_limit"]:
-            wait_s = 0.0  # a last attempt has a process of its own, where no other message arrives
+            wait_s = 0.0
 
         done = loop.create_future()
         due_at = loop.time() + wait_s
@@ -220,8 +236,8 @@ class BatchBuffer:
         if not call.done():
             assert hard_limit is not None
             call.cancel()
-            # A thread cannot be stopped, so later batches get a new one. The stuck call is charged to one item, whose
-            # outcome then makes the worker replace this process.
+            # A thread cannot be stopped, so later batches get a new one. The stuck call is also entered in the run of
+            # the first item, as if that run had made it. The outcome of that run makes the worker replace this process.
             if isinstance(call, ThreadCall):
                 self._thread = ThreadPoolExecutor(1, "batch")
                 for member in islice(self._running.values(), 1):
@@ -237,6 +253,7 @@ class BatchBuffer:
         return returned
 
     def _scopes(self, members: Sequence[_Member]) -> ExitStack:
+        """Enter the contexts around the body: the named limits that the items have run under, and `BODY_SCOPES`."""
         with ExitStack() as scopes:
             scopes.enter_context(under_limits(member.run.limited_call for member in members))
             for scope in BODY_SCOPES:

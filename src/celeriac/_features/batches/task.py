@@ -31,6 +31,7 @@ _REFUSED = {
     "pool": "a batch task has a pool of its own",
     "pydantic": "annotate the parameter as list[Model] instead",
 }
+"""The task options that a batch task cannot have, each with the explanation for the error message."""
 
 
 def batch_decorator(task: Callable[..., Any], size: object, wait: Any, options: Mapping[str, Any]) -> Any:
@@ -57,10 +58,13 @@ def batch_decorator(task: Callable[..., Any], size: object, wait: Any, options: 
 def _of_one_item(function: Callable[..., Any], batching: Batching) -> Callable[..., Any]:
     """Return the `run` of a batch task. Models, argument checks and retries treat it as any function of one argument."""
     parameters = [*signature_of(function).parameters.values()]
+    # The kinds above POSITIONAL_OR_KEYWORD are ``*args``, keyword-only and ``**kwargs``.
     if len(parameters) != 1 or parameters[0].kind > inspect.Parameter.POSITIONAL_OR_KEYWORD:
         raise ValueError(f"{function.__name__}: a batch task has exactly one parameter, the list of items")
     calls = _ItemCalls(function, parameters[0].name, batching)
 
+    # `call` is for a plain function, and `call_later` is the same for a coroutine function. If the item runs alone, an
+    # error of the function becomes the only value of its batch, which `only_value` raises or turns into a retry.
     def call(*args: Any, **kwargs: Any) -> Any:
         proceed, is_alone = calls.begin(args, kwargs)
         if not is_alone:
@@ -82,6 +86,7 @@ def _of_one_item(function: Callable[..., Any], batching: Batching) -> Callable[.
         return calls.only_value(returned)
 
     run = wraps(function)(call_later if inspect.iscoroutinefunction(function) else call)
+    # The function's annotations describe lists, but the task takes and returns one element of them.
     setattr(run, CONVERT_HINTS, lambda hints: {name: _element_of(hint) for name, hint in hints.items()})
     return run
 
@@ -123,6 +128,7 @@ class _ItemCalls:
 
         buffer = task._celeriac.batch_buffer
         if buffer is None:
+            # The task is also the buffer's body: calling it with `BatchItems` leads to the first case above.
             buffer = batches.BatchBuffer(task, task, self._batching.size)
             task._celeriac.batch_buffer = buffer
         return partial(buffer.add, run, item, self._batching.wait_s), False
@@ -141,7 +147,10 @@ class _ItemCalls:
 
 
 def _element_of(hint: Any) -> Any:
-    """Return the type of the values in a list of this type, without exceptions."""
+    """Return the type of the elements in a list of this type, such as ``int`` for ``list[int | ValueError]``.
+
+    Exception classes are left out, because an exception in the returned list is raised for its item and is no value.
+    """
     elements: list[Any] = []
     for alternative in _alternatives(hint):
         origin = get_origin(alternative)
@@ -161,7 +170,11 @@ def _alternatives(hint: Any) -> Sequence[Any]:
 
 
 def retry_in_batch(task: Any, retry: Callable[..., object], exc: BaseException | None, *, throw: bool) -> Retry:
-    """Raise or return the exception with which the body of a batch has items retried, each by a call of `retry`."""
+    """Implement `Task.retry` in the body of a batch: raise a `RetryOfItems`, or return it unless `throw`.
+
+    The body has no message of its own, so nothing is retried yet. Each item that gets the exception as its outcome
+    later calls `retry_item` in its own run, where `retry` is the ordinary `Task.retry` with the body's options.
+    """
     from celeriac._features.batches.buffer import RetryOfItems  # imported lazily, as it loads asyncio
 
     def retry_item() -> object:

@@ -1,9 +1,15 @@
 """Deciding whether a message of a durable task may run, and claiming the journal for it.
 
+The *journal* of a durable task is the record of its progress in the state store. A task that waits ends its run, and
+goes on with a later message, a *continuation*. One wait can have several: a delayed *timer*, and *wakeups* that are
+sent when the wait ends early. Each has a *copy id*, which the sender's own message lacks. To *claim* the journal is to
+write into it that this message is its *owner*, and that this run is the only one that may write.
+
 A delivered message may be the first call of its task, a continuation, a redelivery of either, or a second call with the
 same id. `rules.admit` tells these apart by the journal. This module reads and writes the journal for that decision, and
-returns a `DurableRun` if the body is to run, or else how to settle the message. It also records a final state that the
-node has decided, and opens the journal of an eager run.
+returns a `DurableRun` if the body is to run, or else how to settle the message. It also opens the journal of an eager
+run, and records a *final state*: one that the node has decided, as after a crash or a revocation. The job then runs
+only the *failure path*, which stores that state and tells the hooks and the workflow, and does not call the body.
 """
 
 from __future__ import annotations
@@ -73,7 +79,7 @@ class DurableJob(NamedTuple):
     is_redelivered: bool
     on_record: OnRecord | None
     may_stay: bool
-    """See `JobFrame.may_stay`."""
+    """Whether the task may spend short waits inside this run, instead of being suspended (`JobFrame.may_stay`)."""
 
 
 class Duplicate(NamedTuple):
@@ -92,13 +98,18 @@ class Duplicate(NamedTuple):
 
 
 class _Claim(Struct):
-    """One message's attempt to become the owner of a journal."""
+    """One message's attempt to become the owner of a journal.
+
+    `StoredJournal.change` calls `apply`, and calls it again if another process has written first. The fields from
+    `admission` on are set by `apply` and `apply_to_first`, for the caller to read afterwards.
+    """
 
     claimant: Claimant
     job: DurableJob
     is_expired: bool
     now: float
     token: str
+    """A random id of this run. The claim has succeeded if the journal has this token afterwards."""
     admission: Admission = Admission.RUN
     is_of_other_task: bool = False
     """Whether the first journal of the id belongs to a task of another name."""
@@ -110,7 +121,11 @@ class _Claim(Struct):
     """Whether the task's custom state and stream need a new lifetime."""
 
     def apply_to_first(self, journal: Journal) -> Journal | None:
-        """Like `apply`, for the id's first journal. If another task owns it, add this task to its `others`."""
+        """Like `apply`, for the journal that is stored under the id alone.
+
+        Tasks with different names may share an id, and only the first of them gets that journal. If it is another
+        task's, only add this task's name to its `others`. `_make_claim` then claims a separate journal.
+        """
         self.is_of_other_task = not rules.is_journal_of(journal, self.claimant)
         if not self.is_of_other_task:
             return self.apply(journal)
@@ -147,12 +162,18 @@ class _Claim(Struct):
                 journal = rules.claimed(journal, claimant, self.token, self.now)
             return rules.ended(replace(journal, token=self.token), final_state, claimant.copy, time.time())
 
+        # The task goes on waiting, and the write renews the journal's lifetime. `end` is cleared because a task that
+        # has ended during its wait may be retried, and is then unfinished again.
         if self.admission is not Admission.RUN:
-            return replace(journal, end="")  # the write renews its lifetime
+            return replace(journal, end="")
         return None if self.ends_unrun(journal) else rules.claimed(journal, claimant, self.token, self.now)
 
     def ends_unrun(self, journal: Journal) -> bool:
-        """Return whether the task is revoked or expired, and ends without running its body for cleanup."""
+        """Return whether a revoked or expired task ends without running its body.
+
+        A cancelled task usually runs once more, so that it can undo its work. It does not if it has never begun, if it
+        has already ended as revoked with nothing left to undo, or if it was terminated before it had a result.
+        """
         if journal.owner is None:
             return self.is_expired or self.job.is_cancelled or bool(journal.revocation)
         if journal.end == states.REVOKED:
@@ -260,7 +281,8 @@ def _workflow_of(fields: RequestFields) -> str:
 
 def _make_claim(stored: StoredJournal, claim: _Claim) -> StoredJournal:
     """Apply a claim to the task's journal, and return the journal."""
-    if claim.claimant.copy:  # otherwise there is usually no journal yet
+    # A continuation expects a journal. A sender's message usually finds none, so it tries to write without a read.
+    if claim.claimant.copy:
         stored.read()
     stored.change(claim.apply_to_first)
 
@@ -272,6 +294,8 @@ def _make_claim(stored: StoredJournal, claim: _Claim) -> StoredJournal:
         return stored
 
     wait = stored.journal.wait
+    # The task waits for the tasks of a `durable.call`. Those may all have ended without telling it, so that is checked
+    # before the timer goes back to its queue.
     if claim.admission is Admission.WAIT and wait and wait.kind == "call":
         recover_call(stored, wait.key)
         stored.change(claim.apply)
@@ -314,7 +338,12 @@ def _clean_up(stored: StoredJournal, fields: RequestFields) -> None:
 
 
 def _settle_duplicate(stored: StoredJournal, claim: _Claim, fields: RequestFields) -> JobResult | Duplicate:
-    """Drop or answer a duplicate call. Delay it while it awaits the first call's outcome or may be that call itself."""
+    """Decide about a second call with the id of a task that has begun: delay it, drop it, or answer it.
+
+    While the task is unfinished, the call is delayed if it needs the task's outcome, or if it cannot be told from a
+    redelivery of the first call. It needs the outcome if other steps follow it than follow the first call, or if the
+    result backend is *addressed*, that is, sends each result only to the sender of that one call.
+    """
     journal = stored.journal
     claimant = claim.claimant
     is_same_workflow = claimant.workflow in ("", journal.workflow)
@@ -351,7 +380,12 @@ def _error_of_ended(journal: Journal, fields: RequestFields) -> Exception | None
 
 
 def begin_eager_run(task: TaskLike, run: Run, earlier_run: Run | None) -> DurableRun:
-    """Implement `TaskLike.open_eager_journal`."""
+    """Give an eager run or a plain call a journal in memory. Implements `TaskLike.open_eager_journal`.
+
+    `earlier_run` is the previous attempt, if this is a retry. That attempt, or else the nearest durable caller, is the
+    `related_run`, through which the journal of an earlier attempt is found again. The call is refused inside a task
+    that a worker runs.
+    """
     caller = get_current_run()
     related_run = None if earlier_run is None else earlier_run.durable
     while caller is not None:

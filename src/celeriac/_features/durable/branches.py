@@ -1,7 +1,12 @@
 """The threads and asyncio tasks of one run that make durable calls.
 
-Each of them is a *branch*, and the task's body is the first. A replay must match each call to the same journal entry
-as before, and concurrent calls must return in the same order.
+A *durable call* is a step or a wait of a durable task, whose outcome is recorded in the task's journal. A later run
+*replays* the body, and gives each call its recorded outcome. The record is found by a *key*, which is the name of the
+call and the number of that name's use: ``charge``, then ``charge#2``.
+
+Each thread or asyncio task that makes such calls is a *branch*, and the task's body is the first. A replay must match
+each call to the same record as before. Two branches may therefore use one name only if their order is the same in every
+run (`Branches`). Concurrent calls must also return in the same order as before (`EndOrder`).
 """
 
 from __future__ import annotations
@@ -33,6 +38,7 @@ class Branch(Struct, eq=False):
     """A thread or an asyncio task. A *moment* is a value of a counter that orders the events of a run."""
 
     run_id: object
+    """Identifies the `Branches` of its run. A context variable may still hold a branch of another run."""
     caller: Any
     """The thread or the asyncio task."""
     parent: Branch | None = None
@@ -79,6 +85,7 @@ class Use(Struct, eq=False):
 
     name: str
     occurrence: int
+    """The number of this use of the name, from 1."""
     key: str
     branch: Branch
     end_moment: int | None = None
@@ -95,7 +102,10 @@ running_step: ContextVar[object] = ContextVar("celeriac_step", default=None)
 
 
 class ShieldedBlock:
-    """The context manager of `durable.shielded`. The branches that start in it inherit it with their context."""
+    """The context manager of `durable.shielded`, in which a cancellation of the task does not stop durable calls.
+
+    The branches that start in the block inherit it with their context.
+    """
 
     def __init__(self, run_id: object) -> None:
         self._run_id = run_id
@@ -124,6 +134,7 @@ class Branches:
         self.has_others = False
         """Whether any branch but the body has made a call."""
         self._outer_error: BaseException | None = None
+        """The exception that was already being handled when the body began. It is not one of the body's own."""
         self._moments = itertools.count(1)
         self._body_call_moment = 0
         """The moment at which the body began its latest call, which is `_body_use`."""
@@ -131,6 +142,7 @@ class Branches:
         self._last_uses: dict[str, Use] = {}
         """The latest use of each name."""
         self._open_uses: set[Use] = set()
+        """The calls that have begun, and have not yet returned or raised."""
         self._lock = threading.Lock()
 
     def begin_body(self) -> None:
@@ -139,11 +151,13 @@ class Branches:
         self._outer_error = sys.exc_info()[1]
 
     def current(self) -> Branch:
-        """Return the caller's branch."""
+        """Return the branch of the current thread or asyncio task, and create it at the first call from there."""
         caller = current_caller()
         if self.body.caller is None or self.body.caller is caller:
             return self.body
 
+        # An asyncio task starts with a copy of its creator's context. So the variable holds either the caller's own
+        # branch, or the branch that has started the caller.
         context_branch = _branch.get()
         parent = self.body
         if context_branch is not None and context_branch.run_id is self._id:
@@ -202,7 +216,10 @@ class Branches:
         return key if run_id is self._id else ""
 
     def place_of(self, use: Use) -> Place:
-        """Return the place of a call that has not returned."""
+        """Return who is making a call that has not returned: the ``body`` or another ``branch``.
+
+        The answer is ``overlap`` instead if the body and another branch are both in a call at this moment.
+        """
         if use.branch is self.body:
             return "body" if len(self._open_uses) == 1 else "overlap"
         return "overlap" if self._body_use in self._open_uses else "branch"
@@ -237,7 +254,11 @@ class Branches:
         return call_branch.has_ended_before(branch.start_moment)
 
     def surely_precedes(self, use: Use, branch: Branch) -> bool:
-        """Like `precedes`, but ignore that a thread has ended: other threads of its pool may just be slower."""
+        """Like `precedes`, but stricter if `use` was made by an unrelated thread.
+
+        That this thread has ended proves no order, because `branch` may be a slower thread of the same pool. The use
+        counts as earlier only if the body has made a call between its end and the first call of `branch`.
+        """
         call_branch = use.branch
         is_related = call_branch is branch or call_branch.descends_from(branch) or branch.descends_from(call_branch)
         if is_related or not isinstance(call_branch.caller, threading.Thread):
@@ -299,6 +320,7 @@ class EndOrder:
         self._returned_keys: set[str] = set()
         self._waiters: dict[str, Future[None]] = {}
         self._is_given_up = False
+        """Whether the recorded order is no longer enforced."""
         self._lock = threading.Lock()
 
     async def wait_for_turn(self, driver: Driver, previous_key: str) -> None:

@@ -1,8 +1,18 @@
 """The base class of durable calls, which are the steps, loops and waits in the body of a durable task.
 
-Each call first gets a key from its name. It then works or waits until the journal has an outcome for that key, and
-finally returns or raises the recorded outcome. A replay finds the outcome already there. Since the first run also takes
-its values from the record, the body sees the same values in both.
+Each call first gets a key from its name. It then works or waits until the task's journal has an outcome for that key,
+and finally returns or raises the recorded outcome. A later run starts the body from its first line, which is a
+*replay*, and finds the outcome already there. Since the first run also takes its values from the record, the body sees
+the same values in both.
+
+The journal has a `RecordedStep` for each call that has ended, and an `OpenStep`, its *progress*, for one that has only
+begun. An error is at first *provisional*, and kept in `OpenStep.raised`. It becomes final if the body catches it and
+makes another call. If it ends the run instead, it is forgotten, so that a retry of the task repeats the call.
+
+A *branch* is a thread or an asyncio task that makes durable calls. *Clean-up* is a call in the handler of an error or
+under `durable.shielded`. A *dry run* replays a journal before a deploy, and stops where it would have to do work.
+
+`refuse`, `JournalWriter.fail`, `DurableRun.stop` and `DurableRun.suspend` never return. They unwind the body.
 """
 
 from __future__ import annotations
@@ -44,8 +54,8 @@ class DurableCall(ABC):
     """One durable call.
 
     Args:
-        run: The run that makes it.
-        driver: The driver of its caller.
+        run: The run that makes it. Its attribute `run` is in turn the ordinary `Run`, which every task has.
+        driver: Performs blocking operations in the way that suits the caller, which is a function or a coroutine.
         name: Its name, already validated.
         options: The options of its `Step`.
     """
@@ -54,12 +64,15 @@ class DurableCall(ABC):
     is_wait: ClassVar[bool] = False
     """Whether it waits for something outside the run."""
     has_effect: ClassVar[bool] = True
-    """Whether it does any work. Such a call may be a refund."""
+    """Whether it does any work, which as clean-up may undo earlier steps. A sleep or a wait for an event does none."""
     _arguments: object = ()
     """What it passes to the user's code."""
     _checksum = 0
+    """A checksum of its function and arguments, by which the retry of a task recognizes a renamed step, or 0."""
     _use: Use
+    """Its key and its branch. `perform` sets this attribute and the next two."""
     _is_in_handler: bool
+    """Whether it does work while the body handles an error."""
     _is_cleanup: bool
     """Whether it is exempt from a cancellation."""
 
@@ -71,6 +84,7 @@ class DurableCall(ABC):
         self._options = options
         self._started_at = run.now()
         self._original_error: BaseException | None = None
+        """The error of an attempt in this run. The body gets a copy that is rebuilt from the record instead."""
 
     @abstractmethod
     async def _advance(self) -> None:
@@ -191,9 +205,7 @@ class DurableCall(ABC):
             self._writer.fail(RuntimeError, forgotten_call.name, forgotten_call.problem)
 
     def _leave(self) -> None:
-        """Note that the call returns or raises. An outcome that is only provisional is added to the run's
-        `uncaught_calls`.
-        """
+        """Note that the call returns or raises, and add it to `uncaught_calls` if its outcome is provisional."""
         run = self.run
         run.branches.end_use(self._use)
         run.order.note_return(self.key)
@@ -298,7 +310,11 @@ class DurableCall(ABC):
         return await self._lasting_problem(find_problem) if is_concurrent else find_problem()
 
     async def _problem_of_repeat(self, *, is_work: bool) -> str | None:
-        """Take the checksum, before the function can change its arguments, and return how this call is mistaken for another."""
+        """Set `_checksum`, and describe the problem if this call would repeat or skip recorded work, or return None.
+
+        Only the retry of a failed task has a `repeat_check`, which compares the checksum with the recorded ones. The
+        checksum is taken now, because the function may change its arguments.
+        """
         check = self.run.repeat_check
         if is_work or check is not None:
             self._checksum = self._make_checksum()
@@ -310,9 +326,11 @@ class DurableCall(ABC):
         return await self._lasting_problem(find_problem) if self.run.replay.is_concurrent else find_problem()
 
     async def _problem_among_branches(self) -> str | None:
-        """Return why a branch must not do work before the records of other branches have been reached.
+        """Return why a branch must not do new work while a record of an earlier run is still unreached, or None.
 
-        That is certain only if all asyncio tasks wait here. Any other may be slow, or may wait for this one's semaphore.
+        The branch first waits for another one to reach that record. If none does, the step may have been renamed, and
+        its work would be repeated. That is certain only if all pending asyncio tasks are waiting here too. Any other
+        may just be slow, or may wait for a semaphore that this branch holds, so the step then runs with a warning.
         """
         run = self.run
         replay = run.replay
@@ -426,7 +444,10 @@ class DurableCall(ABC):
         return not any(run.branches.surely_precedes(use, branch) for use in noticed_calls)
 
     def _ended(self, outcome: StepOutcome, payload: Payload | None = None, **fields: Any) -> RecordedStep:
-        """Mark this call as the latest to end, and return its record."""
+        """Mark this call as the latest to end, and return its record without writing it.
+
+        With several branches, the record names the call that ended before it, so that a replay can keep that order.
+        """
         run = self.run
         previous_key = self._latest_key() if run.branches.has_others else ""
         run.order.last_key = self.key

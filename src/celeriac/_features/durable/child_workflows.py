@@ -1,8 +1,12 @@
 """Building the messages with which `durable.call` sends a task or a workflow.
 
+A durable task uses `durable.call` to send other tasks and wait for their outcome. It is then their *caller*. If it
+calls a group, each task or workflow in the group is one *member* of the call. Anything else is a single member. A
+`Node` here is a workflow or a part of one, and a `Leaf` is one task in it.
+
 A called task does not know that a durable task waits for it. Each member of a call is therefore extended by a last step
-and an error callback, both of the built-in task ``celery.notify``, which name the caller. They are sent only by a worker
-that cannot store the outcome itself (`member_ends.py`).
+and an error callback, both of the built-in task ``celery.notify``, which name the caller. Our workers read the caller
+from them and store the outcome directly (`member_ends.py`). Only a worker that cannot do that sends them.
 
 This module also gives the returned values the types that the called tasks have annotated.
 """
@@ -83,7 +87,9 @@ def needs_chord(member: Node) -> bool:
 def add_member(
     children: Children, task: TaskLike, fields: RequestFields, node: Node, caller: Caller, cancel_scope: str | None
 ) -> tuple[str, ...]:
-    """Encode a workflow, followed by the task that notifies the caller, and return the ids of its tasks.
+    """Add the first messages and the chords of the member `node` to `children`, and return the ids of its tasks.
+
+    `task` and `fields` are the calling task and its message.
 
     Raises the errors of `apply_async`.
     """
@@ -108,7 +114,11 @@ def add_member(
 
 
 def _ids_of_call(caller: Caller, purpose: str) -> DerivedIds:
-    """The id of a call is its own secret: it is random, and nothing shows it."""
+    """Return a generator of task ids, which gives the same ids again for the same call and `purpose`.
+
+    `DerivedIds` needs a secret, so that outsiders cannot compute the ids. The id of the call serves as that too,
+    because it is random and is shown nowhere.
+    """
     return DerivedIds(caller.call_id, purpose, lambda: caller.call_id)
 
 
@@ -127,11 +137,16 @@ def with_durable_ids(app: AppLike, node: Node, caller: Caller) -> Node:
 
 
 def relay_messages(task: TaskLike, fields: RequestFields, offer_id: str) -> Sequence[Message]:
-    """Encode the task that sends an offered call. Raises the errors of `apply_async`."""
+    """Encode the *relay*, a ``celery.notify`` task that sends a member on behalf of its caller.
+
+    A caller that waits without ending its run cannot safely publish the member itself. It stores the member's messages
+    as an *offer*, which the relay finds by `offer_id` (`journals/offers.py`). Raises the errors of `apply_async`.
+    """
     return task._celeriac.follow_ups(NOTIFY_TASK, (), {"offer": offer_id}, _options_like(task, fields))
 
 
 def _options_like(task: TaskLike, fields: RequestFields) -> dict[str, Any]:
+    """Return the options that give a ``celery.notify`` message the caller's queue, serializer, pool and priority."""
     return {
         "queue": fields.queue,
         "serializer": by_content_type(fields.content_type).name,
@@ -143,6 +158,7 @@ def _with_notification(node: Node, task: TaskLike, fields: RequestFields, caller
     options = _options_like(task, fields)
     options["headers"][CALLER_HEADER] = [*caller]
     options["headers"][STORE_HEADER] = store_digest(task.app)
+    # An empty workflow has no task to wait for, so its result, an empty list, is reported at once.
     if is_empty(node):
         return Leaf(NOTIFY_TASK, args=([],), options=options)
     on_success = Leaf(NOTIFY_TASK, options=options)

@@ -1,12 +1,18 @@
 """The implementation of `durable.call`, which sends a task or a workflow and waits for its outcome.
 
-The *children* in this feature are the tasks that a durable task has called, and not the processes of a worker. They are
-usually sent with the suspension of their caller, which is woken when each member of the call has stored its outcome.
+The *children* in this feature are the tasks that a durable task has called, and not the processes of a worker. A call
+of a group has one *member* for each task or workflow in it, and any other call has a single member. Members are known
+by their index. They are usually sent with the *suspension* of their caller: its run ends, and their messages are
+published with the acknowledgement of its message. The caller is woken when each member has stored its outcome. It then
+runs its body again up to this call, and continues from the call's *progress*, an `OpenStep` in its journal.
 
-The members run in the name of their caller, so its revocation keeps them from starting. The call raises `Cancelled`
-only when those that had started have stopped, because the caller's clean-up has to undo their work too. It waits
-in the same way after the deletion of a member, and after the timeout of an interruptible call. Only a plain timeout
-ends the call while members may still run, because a fallback must not wait for a member that hangs.
+A caller with a long journal may instead *stay* in its run for a short call. It then stores the member's messages as an
+*offer*, and publishes a *relay*, a built-in task that accepts the offer and sends them (`journals/offers.py`).
+
+The members run in the name of their caller, which means that its revocation keeps them from starting. The call raises
+`Cancelled` only when those that had started have stopped, because the caller's clean-up has to undo their work too. It
+waits in the same way after the deletion of a member, and after the timeout of an interruptible call. Only a plain
+timeout ends the call while members may still run, because a fallback must not wait for a member that hangs.
 """
 
 from __future__ import annotations
@@ -94,8 +100,9 @@ class WorkflowCall(WaitCall):
         return [(leaf.task, leaf.args, leaf.kwargs) for leaf in tasks_of(self._node)]
 
     async def _advance(self) -> None:
-        """Send the members if that is still to do. Otherwise read their outcomes, and take the next step that they
-        allow.
+        """Send the members if that is still to do, and otherwise read their outcomes and act on them.
+
+        `DurableCall` calls this again and again, until it has recorded an outcome or has suspended the run.
         """
         is_cancelled = await self._is_cancelled()
         progress = self._progress()
@@ -124,7 +131,8 @@ class WorkflowCall(WaitCall):
         elif not pending_members and not errors:  # even after a revocation, so that the body knows what it has to undo
             await self._record_values(outcomes, errors)
         elif is_cancelled:
-            # An id that the user has chosen may be another call's too. The task's own id reaches only its members.
+            # Revoking the caller's own id reaches all its members. Their ids are revoked as well, but only those that
+            # were derived for this call, because an id that the user has chosen may be another call's too.
             await self._revoke([self.run.fields.id, *filter(is_derived, _task_ids_of(sent_call, pending_members))])
             self._keep_open(stopping_since=self.run.now(), is_reopened=False, retry_at=None)
         elif progress.is_reopened and old_errors:
@@ -167,7 +175,9 @@ class WorkflowCall(WaitCall):
         errors: Mapping[int, Exception],
     ) -> None:
         for error in errors.values():
-            if _is_stop(error):  # that task has only stopped, so this one must not undo its own work
+            # A called durable task whose code no longer fits its journal has only stopped, and can be resumed. The body
+            # must not catch that as a failure and undo its own work, so this task stops in the same way.
+            if _is_stop(error):
                 self._keep_open(is_reopened=True)
                 self._writer.fail(JournalMismatch, self.key, f"a task that it has called has stopped: {error}")
         if retryable_errors := self._to_retry(errors, progress.retries):
@@ -240,7 +250,8 @@ class WorkflowCall(WaitCall):
             text = f"it had {sent_count} members and now has {len(self._members)}; retry the task --from this call"
             self._writer.fail(DecodeError, self.key, text)
 
-        if not self.run.is_eager:  # the messages name the state store by this, which a process reads only once
+        # The messages identify the state store by its `id_seed`. A process reads that only once, and does so here.
+        if not self.run.is_eager:
             await self._driver.do_io(partial(self._writer.use_store, self._app._celeriac.state_store.id_seed))
 
         children = workflows.Children()
@@ -267,7 +278,11 @@ class WorkflowCall(WaitCall):
             await self.run.suspend(self._driver, Suspension("call", self.key, progress.until_at, children=children))
 
     def _stay_s(self, progress: OpenStep) -> float:
-        """Return how long the call may stay in the run, or 0. Staying could use up a deadline. A chord always has one."""
+        """Return how long the caller may wait for this call inside its run, or 0 if it has to be suspended.
+
+        A call with a deadline never stays, because staying could use the deadline up. That covers every chord, which
+        always has one (`_implicit_deadline`).
+        """
         is_first_attempt = self._writer.open_step(self.key) is None
         if self._is_group or progress.until_at is not None or not is_first_attempt:
             return 0.0
@@ -326,6 +341,7 @@ class WorkflowCall(WaitCall):
             return workflows.add_member(children, self.run.task, self.run.fields, node, caller, self._cancel_scope())
         outcome = await self._driver.do_io(partial(self._apply, node, caller))
         self._eager_outcomes()[caller.call_id, caller.member] = outcome
+        # This text takes the place of a task id in the error of a group (`_error_of_call`).
         return (f"number {caller.member + 1}",)
 
     def _owner(self) -> str | None:
@@ -382,10 +398,11 @@ class WorkflowCall(WaitCall):
     def _note_errors(
         self, progress: OpenStep, outcomes: Sequence[MemberOutcome | None], errors: Mapping[int, Exception]
     ) -> Mapping[int, Exception]:
-        """Note that these errors have been read, and return those that had been read before.
+        """Note in the progress that these errors have been read, and return those that had been read before.
 
-        An operator retries a failed task together with its members. One of them may fail again before the task runs,
-        and has then had its retry.
+        The retry of a failed caller sends again only the members whose errors it had already read. A new error does
+        not count: an operator retries a failed task together with its members, and a member that fails again before
+        the caller runs has had its retry.
         """
         ids = {member: outcome.id for member, outcome in enumerate(outcomes) if outcome and outcome.is_error}
         old_ids = set(progress.read_errors)

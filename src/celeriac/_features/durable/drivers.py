@@ -1,7 +1,8 @@
 """Drivers, which let functions and coroutines share one implementation of durable calls.
 
-Each call is a coroutine that delegates blocking operations to a driver. `ON_LOOP` awaits them on the event loop.
-`BLOCKING` never yields, so `run_blocking` can run the same coroutine in a plain function.
+A durable call, such as `durable.step`, has a blocking form and an ``async`` form. Both are implemented by one
+coroutine, which delegates its blocking operations to a *driver*. `ON_LOOP` awaits them on the event loop. `BLOCKING`
+performs them directly and never yields, so `run_blocking` can run the same coroutine in a plain function.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ class Driver(Protocol):
         ...
 
     def iterate(self, items: Any) -> Any:
-        """Return the iterator of a loop."""
+        """Return the iterator over the items of a `durable.loop`."""
         ...
 
     def next_item(self, iterator: Any) -> Any:
@@ -54,7 +55,7 @@ class Driver(Protocol):
         ...
 
     async def settle(self) -> None:
-        """Pause briefly, so that the other branches can run."""
+        """Pause briefly, so that the other threads or asyncio tasks of the run can go on."""
         ...
 
     async def wait_for(self, future: Future[None], timeout_s: float) -> bool:
@@ -102,9 +103,11 @@ class _OnLoop:
         integration = task.app._celeriac.integration
 
         async def finish() -> Any:
-            # Accept plain functions too. They have already run, so an error here would make a retry repeat them.
+            # `work` may be a plain function too. That shows only after it has run, so refusing it with an error would
+            # make a retry repeat its work.
             value = work()
-            is_pending = inspect.isawaitable(value) and not isinstance(value, ResultBase)  # returned by `delay`
+            # The result that `delay` returns can be awaited too, but here it is the value of the step.
+            is_pending = inspect.isawaitable(value) and not isinstance(value, ResultBase)
             return await value if is_pending else value
 
         if integration is None:

@@ -1,8 +1,9 @@
 """Rebuilding recorded errors, and checking that the same ``except`` clause catches them as in the first run.
 
-If a step fails and the body catches the error, every replay has to raise an error of the same class, or the body would
-take another path. The replay may run in a process that has not loaded that class. The error then gets a stand-in class
-with the same bases, which is correct only if the body cannot name the real class.
+A durable task records the outcome of each step, and every later run *replays* the body with the recorded outcomes. If a
+step fails and the body catches the error, every replay has to raise an error of the same class, or the body would take
+another path. The replay may run in a process that has not loaded that class. The error then gets a stand-in class with
+the same bases, which is correct only if the body cannot name the real class.
 
 The body can name it in two cases. If the class has moved to another module, the task fails with an explanation. If the
 ``except`` clause itself loads the class, as ``client.exceptions.NoSuchKey`` does, the run ends, and the task is
@@ -23,18 +24,24 @@ from celeriac._core.wire.exceptions import caught_error_from, classes_of, identi
 from celeriac._features.durable.writer import JournalWriter
 
 _REPLAYS_MAX_IF_UNLOADED = 50
-"""Each process has to load the class once."""
+"""The limit on replays for a class that was not loaded. It is high, because each process has to load the class once."""
 _REPLAYS_MAX_IF_LOADED = 3
-"""Replays do not help a body that makes a new class each time, but another task may have made this one."""
+"""The limit on replays if a class of that name existed already, and another one has appeared since.
+
+Replays do not help a body that makes a new class each time. A few are allowed, because another task may have made it.
+"""
 _GONE = "keep the class importable under that name, import it in the task's module, and retry the task"
 _LATE = "its class is made only after the error is raised; name the class before the step, and retry the task"
 _FINAL = "catch it inside the step"
 
 
 class _Watched(NamedTuple):
+    """An error that the body has got, and whose real class may be loaded later. `key` names its durable call."""
+
     key: str
     error: BaseException
     identity: Mapping[str, Any]
+    """The fields of the error's record that name its class, such as ``exc_module`` and ``exc_type``."""
     replays_max: int
 
 
@@ -102,14 +109,21 @@ class RecordedErrors:
 
 
 def _can_substitute(record: Mapping[str, Any], is_remote: bool) -> bool:
-    """Return whether a class is merely not loaded yet, so that its bases can take its place."""
+    """Return whether a class is merely not loaded yet, so that a stand-in with its bases can take its place.
+
+    In the record, ``exc_bases`` has the bases of the class, and ``exc_defines`` the public names that it adds to them.
+    ``exc_variant`` is present if the class is made at run time, so that it cannot be found in its module.
+    """
+    # Whether this task has raised the error itself, so that an earlier run of the body has seen the real class.
     had_class = not is_remote and "exc_bases" in record
-    if had_class and record["exc_defines"]:  # an earlier run may have branched on these
+    if had_class and record["exc_defines"]:  # that run may have branched on attributes which a stand-in lacks
         return False
     if _has_namesake(record):
         return False
     if "exc_variant" in record:
         return True
+    # If the module is loaded and lacks the class, the class is gone. So it is if an earlier run had the class, and the
+    # module is no longer installed.
     module = record["exc_module"]
     return module not in sys.modules and (not had_class or _is_installed(module))
 

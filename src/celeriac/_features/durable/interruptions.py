@@ -1,8 +1,9 @@
 """Cancelling the coroutine of an interruptible step when its task is revoked.
 
-A run usually looks for a revocation only between its durable calls. While a step with ``interruptible=True`` is running,
-a thread also reads the journal several times a second. The journal is the one place that every revocation of a durable
-task reaches, so this needs no remote control, and works in the same way on every broker and in the sandbox.
+A run of a durable task usually looks for a revocation only between its steps and waits. While a step with
+``interruptible=True`` is running, a thread also reads the task's *journal*, the record of its progress in the state
+store, several times a second. The journal is the one place that every revocation of a durable task reaches, so this
+needs no remote control, and works in the same way on every broker and in the sandbox.
 
 The step is cancelled as by `asyncio.timeout`: its coroutine sees `CancelledError` once, in the asyncio task that awaits
 the step, and the code around the step does not see that error.
@@ -51,12 +52,14 @@ class _Block:
         self._run = run
         self._task = sys.modules["asyncio"].current_task()
         self._earlier_cancellations = self._cancellations()
+        """How many requests to cancel the asyncio task were pending when the block began."""
         self._is_open = True
         self.loop = self._task.get_loop()
         self.is_cancelled = False
 
     def cancel(self) -> None:
         """Cancel the block, but only once: a second cancellation would interrupt its ``finally`` clauses."""
+        # `ended_by` is set if a hard time limit or a termination is already ending the run.
         if self._is_open and not self.is_cancelled and self._run.ended_by is None:
             self.is_cancelled = True
             self._task.cancel()
@@ -73,6 +76,7 @@ class _Block:
         if not self.is_cancelled or isinstance(error, INTERRUPT_ERRORS):
             return False
         if is_asyncio_cancellation(error):
+            # `cancel` has made one request. A further one comes from other code, which must get its `CancelledError`.
             return self._cancellations() <= self._earlier_cancellations + 1
         return isinstance(error, Exception)
 

@@ -1,5 +1,9 @@
 """The part of the worker that ends a member of a `durable.call`: it stores the member's outcome for the caller.
 
+A durable task that sends other tasks with `durable.call` is their *caller*, and waits until each *member* of the call
+has an outcome. A member is one task or workflow; only a call of a group has several. The wait is noted in the caller's
+*journal* in the state store, and a *wakeup* is a message that makes the caller run again.
+
 A message with the outcome would wait behind all others in the caller's queue, and could miss the call's deadline. So
 the child that has run the member's last task writes, in this order:
 
@@ -66,6 +70,8 @@ def end_members(task: TaskLike, workflow: Workflow, result: JobResult) -> JobRes
 
 
 def _end_member(task: TaskLike, workflow: Workflow, end: MemberEnd, result: JobResult) -> JobResult:
+    """Store the outcome of one member, or else add a message with it to the follow-ups of `result`."""
+    # The worker sets this attribute if its node is going on without the state store.
     is_store_down = workflow.run.context.get("_is_store_down")
     # If the outcome cannot be stored, it is sent as a message below. That needs neither store, and ``celery.notify``
     # retries or reports what has gone wrong here. Serializers and result backends may be the user's, so any error can
@@ -86,6 +92,7 @@ def _store(task: TaskLike, workflow: Workflow, end: MemberEnd, result: JobResult
     """Make the three writes. Raises the errors of the serializer and of the stores."""
     fields = workflow.fields
     caller = end.caller
+    # The journal is not read here. The object only encodes the value in the format of recorded values.
     codec = StoredJournal(task.app, caller.task_id)
     if type(end.value) is PassedResult:
         payload = codec.encode_result(end.value.value, end.value.dump)
@@ -110,7 +117,8 @@ def _store(task: TaskLike, workflow: Workflow, end: MemberEnd, result: JobResult
         message_digest=_digest_of(fields),
         state=result.state,
         verdict=result.verdict,
-        records=tuple(record for record in records if record.state != states.SUCCESS),  # nothing replaces a success
+        # A success is in the result store already, and a late STARTED state does not replace it, so it is left out.
+        records=tuple(record for record in records if record.state != states.SUCCESS),
         follow_ups=result.follow_ups,
     )
     is_encrypted = hides_all(fields) or is_encrypted_run(workflow.run)
@@ -141,9 +149,12 @@ def _wake_if_complete(task: TaskLike, caller: Caller) -> Sequence[Message]:
     if wait is None:
         return ()
 
-    if task._celeriac.policy.acks_late is False:  # no further delivery would make up for a lost commit
+    # The message of an at-most-once task is acknowledged already. If the commit were lost, no further delivery would
+    # make up for it, so the wakeup is published now.
+    if task._celeriac.policy.acks_late is False:
         wake(task.app, wait)
         return ()
+    # The first message of a wait is the one that continues the caller, and each wakeup is a copy of it.
     return (new_copy(wait.messages[0]),)
 
 
@@ -183,6 +194,8 @@ class MemberGuard(RunGuard):
         """Return the stored settlement, if an earlier job for this message has left one."""
         delivery = self._delivery
         builder = delivery.builder
+        # `history` is 0 for the first delivery of a message. `final_state` is set if the job is not to run the body,
+        # but only to record a state such as that after a crash, which is called the failure path.
         is_repeated = delivery.history > 0 and builder.policy.acks_late is not False
         # An earlier job can have left a settlement only if the message was delivered before, or if this job is the
         # failure path that follows a run. In the second case alone, an outage of the store does not delay the message.
@@ -207,7 +220,8 @@ class MemberGuard(RunGuard):
                 continue
 
             follow_ups = (*settlement.follow_ups, *_wake_if_complete(self._task, caller))
-            # The node would take REVOKED from an ordinary run as a request for the failure path.
+            # If a job that was to run the body reports REVOKED, the node starts the failure path. That must not happen
+            # for a message that has ended already, so the job reports SKIPPED.
             is_unasked_revocation = settlement.state == states.REVOKED and final_state is None
             state = states.SKIPPED if is_unasked_revocation else settlement.state
             log_tasks.member_end_found(fields)

@@ -1,4 +1,9 @@
-"""The retry options and the limits of one step."""
+"""The retry options and the limits of one step of a durable task.
+
+The functions `durable.step`, `durable.loop` and `durable.call` take a name, or a `Step`, which is a name with options.
+A step that fails is retried by itself, without the steps before it. `retries_of` works out how, from the options of the
+step and, where it has none, from those of its task.
+"""
 
 from __future__ import annotations
 
@@ -89,6 +94,7 @@ class Step:
             "retry_kwargs": retry_kwargs,
             "soft_time_limit": soft_time_limit,
             "limits": limits,
+            # No task has this option. The sentinel only keeps the default out of `self.options`.
             "interruptible": _OF_TASK if interruptible is False else interruptible,
         }
 
@@ -109,6 +115,7 @@ class Step:
 
 
 def _checked(option: str, value: Any) -> Any:
+    """Validate the value of an option, and return it. Exception classes and limits are returned as a tuple."""
     if option in _ERROR_OPTIONS:
         classes = tuple(value) if isinstance(value, (list, tuple, set, frozenset)) else (value,)
         if not all(isinstance(cls, type) and issubclass(cls, BaseException) for cls in classes):
@@ -181,7 +188,8 @@ def retries_of(task: Any, options: Mapping[str, Any]) -> StepRetries:
     arguments = dict(option("retry_kwargs") or {})
     retry_backoff = option("retry_backoff")
 
-    # A step's option also overrides any task option that would normally take precedence over it.
+    # Normally `retry_kwargs` takes precedence over `max_retries` and `default_retry_delay`, and `retry_backoff` over
+    # `default_retry_delay`. An option that is only inherited from the task must not override one of the step.
     if "retry_kwargs" not in options and "max_retries" in options:
         arguments.pop("max_retries", None)
     if "retry_kwargs" not in options and "default_retry_delay" in options:
@@ -208,7 +216,11 @@ def retries_of(task: Any, options: Mapping[str, Any]) -> StepRetries:
 
 
 def warn_of_unused_retries(task: Any, name: str, options: Mapping[str, Any], *, may_call_retry: bool = False) -> None:
-    """Warn if a step has retry options, but no error that they could apply to."""
+    """Warn if a step has retry options, but no error that they could apply to.
+
+    With `may_call_retry`, the task is bound, so the step can call `Task.retry`. The options that apply to that method
+    then cause no warning.
+    """
     has_retried_errors = "autoretry_for" in options or task._celeriac.retried_errors
     if has_retried_errors or options.get("max_retries") == 0:
         return

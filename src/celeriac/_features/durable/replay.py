@@ -1,9 +1,15 @@
 """The check that a replay takes the same path through the body as the earlier runs did.
 
+Every run of a durable task starts the body from its first line. A step or wait (a *durable call*) that already has an
+*entry* in the task's journal returns the recorded outcome, which is the *replay*. An entry is a *record* if its call
+has ended, and an *open step* if the call has only begun. A *branch* is a further thread or asyncio task that makes
+calls. The `Place` of a call says who has made it: the ``body``, a ``branch``, or either while the other was in a call
+too (``overlap``).
+
 The code of a task may be changed while the task waits. Durable calls find their entries by name, so a replay may skip
-entries without harm. A call without an entry is different: if it comes before the place at which the last run stopped,
-it may be a renamed step, whose work would be done twice. New work is therefore allowed only from that place on, and
-otherwise the task fails with `JournalMismatch`.
+entries without harm. A call without an entry is different: if it comes before the point at which the last run stopped,
+it may be a renamed step, whose work would be done twice. New work is therefore allowed only from that point on, and
+otherwise the task fails with `JournalMismatch`. The methods return such a *problem* as the text of that error.
 
 The task also fails if the replay passes over recorded *clean-up*, which is work that was done in the handler of an
 error or under `durable.shielded`. That work may have undone the steps that the replay takes for done.
@@ -42,13 +48,15 @@ class Replay:
         records = writer.stored.steps
         open_steps = writer.journal.open_steps
         self._positions = {key: position for position, key in enumerate(records)}
-        """The place of each record in the order of recording, by key."""
+        """The index of each record in the order of recording, by key."""
         self._wait_position = -1
         """The position of the last wait that the body has passed."""
 
+        # Records of the kind "done" are no calls, but the answers of `durable.done` and `durable.changed`. An abandoned
+        # call is one that the body has cancelled itself, so it has given the body no outcome.
         calls = {key: step for key, step in records.items() if step.kind != "done" and step.outcome != "abandoned"}
         self._last_keys: dict[Place, str] = {}
-        """The key of the record that has to be reached before a new call, by the place of that call."""
+        """For a new call of the ``body`` and for one of a ``branch``, the key of the record to reach before it."""
         for key, step in calls.items():
             if step.place != "overlap":
                 self._last_keys["body"] = key
@@ -67,7 +75,9 @@ class Replay:
         self._last_uses = {rules.name_of(key): key for key, step in calls.items() if step.place == "body"}
         """For each name, the key of the body's last recorded use of it, such as ``charge#3``."""
         self._void_steps = {key: step for key, step in open_steps.items() if _is_void(step)}
+        """The steps that have failed without progress. Changed code may pass over them, and `end` then drops them."""
         self._last_guards = _last_guards(records)
+        """The recorded answers of `durable.changed` after which no call has ended."""
         self.is_concurrent = any(step.place != "body" for step in calls.values())
         """Whether the earlier runs had branches, which may reach their entries later in this run."""
 
@@ -127,7 +137,11 @@ class Replay:
             self._last_keys = {}
 
     def end(self) -> None:
-        """Note that the body does new work. What it has passed over must not run later, when that code is back."""
+        """End the replay, because the body is about to do new work.
+
+        This also changes the journal. The failed steps that the body has passed over are dropped, so that they do not
+        run later if the old code is deployed again.
+        """
         writer = self._writer
         for key, step in self._void_steps.items():
             if not self._branches.has_used(key):
@@ -152,7 +166,10 @@ def _problem_of_new_call(key_ahead: str | None) -> str | None:
 
 
 def _is_void(step: OpenStep) -> bool:
-    """Return whether a step has failed without any progress, so that a repair may take another path."""
+    """Return whether a step's error has ended an earlier run, and the step has left nothing to continue from.
+
+    It has no new error, no cursor of a loop and no sent tasks, so the repaired code may take another path.
+    """
     return step.is_reopened and step.raised is None and step.cursor is None and step.sent is None
 
 

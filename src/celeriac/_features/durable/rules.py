@@ -1,7 +1,14 @@
 """The journal of a durable task, and the pure functions that decide about it.
 
-A *transition* takes a journal and returns the changed one. It may be applied twice, because the reply to a write may
-be lost.
+The *journal* is the value in the state store that records a task's progress. It has an *entry* for each *durable call*,
+that is, for each step, loop or wait of the body. In the names of this module, "step" means any of these. A plain
+"call" of the body is a `durable.call`, which sends tasks or workflows, its *members*, and waits for them. Older entries
+move to separate values, the *pages*. A *transition* takes a journal and returns the changed one. It may be applied
+twice, because the reply to a write may be lost.
+
+A task that waits is *suspended*: its run ends, and a later message, a *continuation*, runs the body again. The *timer*
+is a continuation that is sent with a delay, and a *wakeup* is one that is sent when the wait ends early. Each has a
+*copy id* of its own. The *sender's message*, with which the task was called, has none.
 
 No transaction covers both the broker and the journal, and a process may be killed between a write to one and a write to
 the other. A task can therefore have several messages, each of which may be delivered more than once. The journal names
@@ -60,9 +67,11 @@ _EARLY_S = 0.001
 _OCCURRENCE = re.compile(r"#\d+\Z")
 
 StepKind = Literal["step", "loop", "sleep", "wait_for", "call", "done"]
+"""The function that has made an entry. ``done`` is a recorded answer of `durable.done` or `durable.changed`."""
 StepOutcome = Literal["value", "error", "timeout", "cancelled", "abandoned"]
 """`cancelled` stands for `durable.Cancelled`, and `abandoned` for a coroutine that the body has cancelled itself."""
 WaitKind = Literal["sleep", "wait_for", "call", "retry", "limit", "pause"]
+"""``limit`` is a step's wait for its rate limit. ``pause`` waits for nothing, and only moves the task to a new run."""
 Place = Literal["body", "branch", "overlap"]
 """Who has made a call: the body, or another thread or asyncio task. It is `overlap` if both were in a call."""
 Revocation = Literal["", "cancel", "terminate"]
@@ -97,7 +106,7 @@ class RecordedStep(Struct, frozen=True, gc=False, array_like=True):
     is_in_handler: bool = False
     """Whether it is clean-up for the first of those reasons."""
     checksum: int = 0
-    """Of a step's function and arguments, or 0."""
+    """A checksum of the step's function and arguments, by which a renamed step is recognized, or 0 if it has none."""
 
 
 class SentCall(Struct, frozen=True, gc=False, array_like=True):
@@ -206,15 +215,18 @@ class Journal(Struct, frozen=True, omit_defaults=True):
     event_ids: tuple[int, ...] = ()
     """The ids of the latest events, read or not."""
     signals: int = 0
-    """Counts the revocations and the ends of calls."""
+    """A counter that grows with each revocation, and when all members of a call have ended. A change ends a wait."""
     revocation: Revocation = ""
     may_be_in_step: bool = False
-    """Set when a run is revoked or taken over, until its step has ended. That step may have had its effect, so the next
-    run repeats it before it raises `Cancelled`."""
+    """Whether a step may have been cut off before it was recorded.
+
+    It is set when a running task is revoked or is taken over by another run, and cleared when a step has ended. The
+    step may have had its effect, so the next run repeats it before it raises `Cancelled`.
+    """
     class_replays: int = 0
     """The runs since the last end of a step that were repeated, because the body loaded the class of an error late."""
     slow_call_entries: int = 0
-    """The number of entries when a call last stayed in its run in vain, or 0."""
+    """The number of entries when the task last waited for a call inside its run, and the call took too long, or 0."""
     wait: Wait | None = None
     has_timers: bool = False
     """Whether the task was ever suspended. That adds it to the index, and may leave a timer in its queue."""
@@ -234,7 +246,11 @@ class Journal(Struct, frozen=True, omit_defaults=True):
     ended_by: str = ""
     """The copy id of the message that has ended it without a result. A timer that the broker refused is not the owner."""
     displaced: str | None = None
-    """The copy id of a kept failure that the sender's message has resumed in its place, possibly without a lease."""
+    """The copy id of the continuation that had ended the task, if a sender's message has since resumed the task.
+
+    That continuation is kept as the task's failure. It may still run if it is retried, because the sender's message
+    may have no lease.
+    """
     result: Payload | None = None
     """The return value. It is None even after a success if that could not be encoded."""
 
@@ -360,7 +376,11 @@ def may_be_owner(journal: Journal, message: Claimant) -> bool:
 
 
 def _resumes(journal: Journal, message: Claimant) -> bool:
-    """Return whether another call runs a task again that has failed. One that was made before the failure does not."""
+    """Return whether a second call with the task's id resumes the task, instead of being a duplicate.
+
+    Only a task that has ended and is not `is_over` can be resumed, usually one that has failed. A call that was sent
+    before that end is a duplicate, unless it belongs to the `durable.call` of another task.
+    """
     if not journal.end or journal.is_over:
         return False
     if journal.end == IGNORED and not message.has_caller:
@@ -631,7 +651,11 @@ def with_refusal(journal: Journal, event_id: int, refusal: str) -> Journal:
 
 
 def suspended(journal: Journal, wait: Wait) -> Journal:
-    """Record a suspension. A lost step that has to wait for its limit is still to be repeated afterwards."""
+    """Record a suspension, which usually shows that no step is running.
+
+    A step that is to be repeated after a lost run may first have to wait for its rate limit. `may_be_in_step` then
+    stays set, so that the step is still repeated afterwards, unless the task is revoked already.
+    """
     if wait.kind != "limit" or journal.revocation:
         journal = between_steps(journal)
     return replace(journal, wait=wait, has_timers=True)

@@ -1,9 +1,15 @@
 """One run of a durable task, which calls the body and records how it has ended.
 
+The *durable calls* are the steps, loops and waits in the body. Their outcomes are recorded in the task's *journal*, so
+a later run can *replay* the body without repeating their work. A *branch* is a thread or an asyncio task that makes
+such calls. A task that waits is *suspended*: its run ends, and a new message, the *continuation*, runs it again later.
+A *pause* is a suspension that waits for nothing, and only moves the task to a new message.
+
 `DurableRun` holds the state that the durable calls of a run share. A call that has to end the run, because it waits or
-has found a problem, notes the reason and raises `Suspended`. The reason counts even if the body catches that exception.
-A suspension is written to the journal only after the body has unwound, so that its ``finally`` blocks have ended before
-another worker can continue the task.
+has found a problem, notes the reason in `JournalWriter.ending` and raises `Suspended`. That exception only unwinds the
+body, so it is also raised for a failure. The reason counts even if the body catches the exception. A suspension is
+written to the journal only after the body has unwound, so that its ``finally`` blocks have ended before another worker
+can continue the task.
 """
 
 from __future__ import annotations
@@ -117,9 +123,10 @@ class DurableRun:
 
     Args:
         task: The task.
-        run: Its run.
+        run: The ordinary `Run`, which every task has. Its `ended_by` is set by a hard time limit or a termination, and
+            its `interrupted_by` also by a soft time limit.
         stored: The journal, which this run has claimed.
-        on_record: See `OnRecord`.
+        on_record: Called before and after a step is recorded. The sandbox simulates crashes with it.
     """
 
     def __init__(self, task: TaskLike, run: Run, stored: StoredJournal, on_record: OnRecord | None = None) -> None:
@@ -130,9 +137,11 @@ class DurableRun:
         self.follows_retry = False
         """Whether the run follows the wait for a retry, or resumes a task that has failed."""
         self.has_lost_state = False
+        """Set by the worker if the start of this run has overwritten the state that `Task.update_state` had stored."""
         self.eager_caller: Caller | None = None
         """The call whose member an eager run is running at this moment."""
         self.is_dry = isinstance(stored, JournalCopy)
+        """Whether it only checks the code against a copy of the journal, and must do no work."""
 
         self.writer = JournalWriter(stored, task.name, self._fresh_s(), run)
         self.errors = RecordedErrors(self.writer)
@@ -145,7 +154,7 @@ class DurableRun:
         self.stays = Stays(run, self.writer)
 
         self.limits_lock = threading.Lock()
-        """Lets one branch at a time ask for a turn. A conflict between the writes of two buckets can lose one."""
+        """Lets one branch at a time ask its rate limits for a start, since conflicting writes could lose a turn."""
         self.order = EndOrder()
         self.unawaited = UnawaitedCalls()
 
@@ -173,7 +182,7 @@ class DurableRun:
         self.may_repeat_output = False
         """Whether an earlier run, which has failed or was lost, may have emitted values beyond its last record."""
         self.transactions: TransactionCheck | None = None
-        """None outside the body."""
+        """Detects database transactions that the body opens. It is None outside the body, which callers test for."""
         self.sessions = SessionCheck(counts_earlier=not self.is_eager and not self._is_in_sandbox())
 
         self._on_record = on_record
@@ -183,10 +192,13 @@ class DurableRun:
         self._predicate: TaskPredicate | None = None
         """The first exception given to `end_with`, such as `Retry`. It ends the run even if the body catches it."""
         self._pause_at = task.app._celeriac.times.monotonic() + _TIME_LIMIT_SHARE * self._default_time_limit_s()
+        """The monotonic time from which the task is paused before its next step, to stay within its time limit."""
         self._has_progress = False
+        """Whether this run has recorded a call or has finished an item of a loop."""
         self._has_returned = False
 
     def _fresh_s(self) -> float:
+        """Return for how long after a read or a write the journal need not be read again for a revocation."""
         if self.is_eager:
             return math.inf
         return 0.0 if self._is_in_sandbox() else _FRESH_S
@@ -201,7 +213,10 @@ class DurableRun:
         return min(environment.soft_time_limit_s or math.inf, environment.time_limit_s or math.inf)
 
     def _was_only_unfit(self) -> bool:
-        """Return whether the earlier runs of this message have all ended before the body, for its arguments."""
+        """Return whether the earlier runs of this message have all ended because its arguments did not fit the task.
+
+        Such a run has claimed the journal, and so looks like a lost one, but it cannot have begun a step.
+        """
         return UNFIT_PROPERTY in self.fields.properties and self.run.context.attempt == 1
 
     def _is_in_sandbox(self) -> bool:
@@ -209,17 +224,17 @@ class DurableRun:
 
     @property
     def release_after_s(self) -> float:
-        """See `DurableControl`."""
+        """The delay of the message, if the run has given up because of its store or another run."""
         return self.writer.release_after_s
 
     @property
     def is_in_body(self) -> bool:
-        """See `DurableControl`."""
+        """Whether the body has begun and not ended."""
         return self.transactions is not None
 
     @property
     def is_replaying(self) -> bool:
-        """See `DurableControl`."""
+        """Whether an earlier run has already got beyond this point of the body."""
         return self.replay.key_ahead() is not None
 
     @property
@@ -239,11 +254,11 @@ class DurableRun:
             log_tasks.durable_note(self.fields, text)
 
     def has_custom_state(self) -> bool:
-        """See `DurableControl`."""
+        """Read whether an earlier run has left a custom state that the replay would not store again."""
         return self.is_replaying and custom_state_of(self.task, self.fields.id) is not None
 
     def output_place(self) -> OutputPlace | None:
-        """See `DurableControl`."""
+        """Return in which step, or after which call, the caller emits a value. Return None outside the body."""
         step: Any = running_step.get()
         if step is not None and step.run is self:
             progress = self.writer.open_step(step.key)
@@ -336,7 +351,7 @@ class DurableRun:
             await self._wait_for_steps(ON_LOOP)
 
     async def finish_steps(self) -> None:
-        """See `DurableControl`."""
+        """Let the running steps end and be recorded, before the asyncio tasks that run them are cancelled."""
         await self._wait_for_steps(ON_LOOP)
         grace_s = _STEPS_GRACE_S if self.run.ended_by is None else 0.0
         deadline = time.monotonic() + grace_s
@@ -367,13 +382,13 @@ class DurableRun:
             await driver.sleep(_STEPS_POLL_S)
 
     def running_step(self) -> RunningStep | None:
-        """See `DurableControl`."""
+        """Return the step whose function the caller is in, or None."""
         step: Any = running_step.get()
         is_running = step is not None and step.run is self and step.key in self.running_keys
         return step if is_running else None
 
     def end_with(self, predicate: TaskPredicate) -> None:
-        """See `DurableControl`."""
+        """End the run with an exception such as `Retry`, even if the body catches it. The first one counts."""
         if self._predicate is None and self.writer.may_write:
             self._predicate = predicate
 
@@ -410,7 +425,11 @@ class DurableRun:
 
     @property
     def should_pause(self) -> bool:
-        """Whether to continue in a new message: the worker is stopping, or to reset the crash count or the time limits."""
+        """Whether the task should continue in a new message before its next step.
+
+        It should if the worker is stopping. Once the run has made progress, it also should if its message has been
+        started before, or if the run is short of time. A new message resets the crash count and the time limits.
+        """
         context = self.run.context
         if self.is_eager or self.running_keys or self.repeats_lost_steps:
             return False
@@ -482,7 +501,7 @@ class DurableRun:
                 self.errors.forget()
 
     def has_raised(self, error: BaseException) -> bool:
-        """See `DurableControl`."""
+        """Return whether a durable call has raised `error`, or each error in it if it is a group."""
         members = members_of(error)
         return id(error) in self._raised_errors or (bool(members) and all(map(self.has_raised, members)))
 
@@ -691,7 +710,10 @@ def refuse(error: Exception) -> NoReturn:
 
 
 def _close_generators(error: BaseException) -> None:
-    """Release the variables of a suspended body. Later, a generator's ``finally`` could make calls in another task's run."""
+    """Close the generators of a suspended body now, by clearing its frames.
+
+    If they were collected later, a generator's ``finally`` could make durable calls in another task's run.
+    """
     if isinstance(error, Suspended):
         traceback.clear_frames(error.__traceback__)
 

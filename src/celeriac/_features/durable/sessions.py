@@ -1,7 +1,11 @@
 """Detection of the SQLAlchemy transactions that stay open across durable calls.
 
-A wait unwinds the body, which rolls back an open transaction while the steps in it stay recorded. A durable call inside
-such a transaction is therefore refused.
+The steps and waits of a durable task are its *durable calls*. A wait ends the run with an exception that unwinds the
+body. That rolls back an open transaction, but the steps in it stay recorded as done, and are never repeated. A durable
+call inside such a transaction is therefore refused.
+
+In this module, the *caller* is the current thread or asyncio task. The checks return the description of an offending
+transaction, for an error message, or None.
 
 SQLAlchemy has no notion of a current transaction, so this module listens to its events to learn which sessions and
 connections a run uses. SQLAlchemy also begins a transaction for any query. One that has only read loses nothing in a
@@ -40,14 +44,18 @@ class SessionCheck:
     """The sessions and connections of one run, both called *holders*. It keeps none of them alive.
 
     Args:
-        counts_earlier: Whether changes count in a transaction that was not seen to begin. In a test, it is the test's.
+        counts_earlier: Whether to check a transaction that this run has not seen begin. It is false in eager mode and
+            in a sandbox, where such a transaction may be that of the surrounding test.
     """
 
     def __init__(self, *, counts_earlier: bool) -> None:
         self._counts_earlier = counts_earlier
         self._transactions: WeakKeyDictionary[Any, _Transaction] = WeakKeyDictionary()
         self.steps_that_raised: set[object] = set()
-        """The steps whose functions have raised. `uncommitted_by` has not checked them, so the next wait does."""
+        """The steps whose functions have raised. `uncommitted_by` has not checked them, so the next wait does.
+
+        `steps.py` adds them.
+        """
         self.sessions: WeakKeyDictionary[Any, ref[Any]] = WeakKeyDictionary()
         """The latest session of each connection."""
         _listen()
@@ -55,7 +63,8 @@ class SessionCheck:
     def around_caller(self, *, is_wait: bool) -> str | None:
         """Describe a transaction of the caller that must not enclose a durable call, if there is one."""
         _listen()  # the body may have imported SQLAlchemy
-        # A refund may follow a failed step at once, but a wait would drop the changes that the step has left.
+        # A failed step may have left changes in a transaction. Another step, such as one that undoes earlier work, may
+        # follow it all the same. A wait may not, because it would drop those changes.
         users: list[object] = [current_caller()]
         if is_wait:
             users += self.steps_that_raised
@@ -101,6 +110,7 @@ class SessionCheck:
             self.note_use(connection, is_write=is_write)
 
     def _open_for(self, *users: object) -> Iterator[tuple[Any, _Transaction]]:
+        """Yield the holders that are in a transaction which one of these steps or callers has used."""
         for reference in self._transactions.keyrefs():  # a copy, because other threads may add to it
             if (holder := reference()) is not None:
                 transaction = self._transactions[holder]
@@ -124,6 +134,7 @@ def _has_changes(holder: Any, transaction: _Transaction) -> bool:
 
 
 def _current_check() -> SessionCheck | None:
+    """Return the check of the durable run that the caller is in, or None. The listeners receive all events."""
     run: Any = get_current_run()
     while run is not None and run.durable is None:
         run = run.parent

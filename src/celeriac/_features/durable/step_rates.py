@@ -1,8 +1,11 @@
 """Making a step wait for its rate limits, which ``durable.Step(name, limits=[...])`` declares.
 
-The node applies the limits of a task before the task starts, but it knows nothing of steps. A step therefore asks the
-state store for its own turn before each attempt. If the turn is not due soon, the task is suspended until the step
-should ask again. `celeriac._features.durable.step_turns` makes the decision, and this module reads and writes for it.
+The node applies the limits of a task before the task starts, but it knows nothing of the steps of a durable task. A
+step therefore asks the state store for its own *turn*, the permission for one start, before each attempt. Each limit is
+stored as a *bucket*, which has the time of the next turn and a queue of those that wait for one.
+
+If the turn is due soon, the step waits inside its run. Otherwise the task is suspended until the step should ask again.
+`celeriac._features.durable.step_turns` makes the decision, and this module reads and writes for it.
 """
 
 from __future__ import annotations
@@ -30,8 +33,11 @@ from celeriac._features.durable.run import DurableRun
 from celeriac._features.durable.step_turns import decide_step, without_step
 
 _SWAPS_MAX = 16
+"""How often a request tries to write the buckets while other processes keep changing them."""
 _AHEAD_S = 0.02
+"""A turn is granted this long before it is due, which leaves time for the store's answer."""
 _CATCH_UP_S = 0.05
+"""A turn that is taken at most this late does not postpone the next one."""
 _STAY_S = 0.5
 """A step waits this long in its run. A suspension for each turn could not keep up with a high rate."""
 
@@ -43,7 +49,11 @@ def limited_call_of(
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
 ) -> LimitedCall | None:
-    """Return an attempt under a step's limits, if it has any. Raises TypeError or ValueError if they do not fit."""
+    """Return the limits of a step, with the keys and costs that its arguments give, or None if it declares none.
+
+    A `partial` or `asyncio.to_thread` is unwrapped, because the limits name parameters of the function inside it.
+    Raises TypeError or ValueError if the limits do not fit that function or the task.
+    """
     if isinstance(function, partial):
         return limited_call_of(run, declared, function.func, (*function.args, *args), {**function.keywords, **kwargs})
     if args and function is getattr(sys.modules.get("asyncio"), "to_thread", None):  # without the cost of importing it
@@ -71,7 +81,11 @@ def limited_call_of(
 def _require_known_positions(
     limits: TaskLimits, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> None:
-    """Raise TypeError if a key or a cost may be among `*args`, or shifted by a decorator as in a task."""
+    """Raise TypeError if it is unclear which positional argument is the key or the cost of a limit.
+
+    The `by` and the `cost` of a limit name parameters. Their values cannot be found if they may be among ``*args``, or
+    if a decorator may add or remove arguments, which would move the others to different positions.
+    """
     names = ArgumentNames(function)
     left_out = [*names.consumed, *names.left_out(args, kwargs)]
     keys = [key for group in (*limits.key_groups, limits.cost_arguments) for key in group]
@@ -98,7 +112,10 @@ def _refuse_bypass(called: TaskLike, caller: TaskLike, declared: Sequence[Limit]
 
 
 async def take_turn(run: DurableRun, driver: Driver, call: LimitedCall, since_at: float) -> float | None:
-    """Charge a step to its limits and return None, or return the POSIX time at which it should ask again."""
+    """Charge a step to its limits and return None, or return the POSIX time at which it should ask again.
+
+    `since_at` is when the task first reached the step, from which its wait is counted.
+    """
     stay_s = _STAY_S if run.stays.is_allowed else 0.0
     stays_until = time.monotonic() + stay_s
 
@@ -129,9 +146,12 @@ def _short_digest(text: str) -> str:
 
 
 def _request(run: DurableRun, call: LimitedCall, since_at: float) -> float | None:
+    """Ask once for a turn, and return like `take_turn`."""
     table = call.table()
-    # The branches of a task share one position, because they have one timer.
+    # The step is known in a bucket's queue by its task's id. Concurrent steps of one task thus share one position,
+    # because a suspended task has only one delayed message to wake it.
     waiter = _short_digest(run.fields.id)
+    # The fair lane is the group of calls, such as those of one customer, that takes turns with other groups.
     line = _short_digest(as_served(run.task._celeriac.policy, run.fields).fair_lane)
     wanted = [(limit, call.key(name).digest) for name, limit in call.limits.items()]
     costs = {name: [cost] for name, cost in call.costs.items()}
@@ -150,6 +170,7 @@ def _request(run: DurableRun, call: LimitedCall, since_at: float) -> float | Non
         turn = decide_step(limits, before, asker, waited_s)
 
         for bucket, record in zip(buckets, turn.records, strict=True):
+            # `minute` changes with the first start in each minute, so the listing is updated about once a minute.
             if record.minute != bucket.record.minute:
                 _show_to_operators(run, call, bucket.limit.name)
         if table.write_buckets(buckets, before, turn.records):
@@ -159,6 +180,7 @@ def _request(run: DurableRun, call: LimitedCall, since_at: float) -> float | Non
 
 
 def _show_to_operators(run: DurableRun, call: LimitedCall, name: str) -> None:
+    """Enter a step's limit and its key in the lists from which operators see the limits in use."""
     table = call.table()
     limit = call.limits[name]
     table.add_step_limit(run.task.name, limit)

@@ -1,10 +1,12 @@
 """Deciding when a durable step may start under its rate limits.
 
-A cluster-wide limit is stored as a *bucket*, which has the time of the next turn and a queue of those that wait for one
-(`_core/limits/buckets.py`). Nodes ask for turns on behalf of tasks, and steps ask for their own. These rules apply:
+A *turn* is the permission for one start under a rate limit. A cluster-wide limit is stored as a *bucket*, which has the
+time of the next turn and a queue of those that wait for one (`_core/limits/buckets.py`, imported here as `rules`).
+Nodes ask for turns on behalf of tasks, and the steps of durable tasks ask for their own. A step that is refused is
+told when to ask again, and its task is usually suspended until then. These rules apply:
 
-- A step is charged only when its turn is due, as a task is. If the limit is held or corrected in the meantime, that
-  also affects the steps that are already waiting.
+- A step is charged only when its turn is due, as a task is. If all starts are held back or an earlier cost is corrected
+  in the meantime, that also affects the steps that are already waiting.
 - A step joins the same queue as the nodes. Otherwise the nodes would always take a free turn before it.
 - A step does not give way to other steps that are ahead of it, because they are suspended and may come back late. Among
   steps, the queue only spreads the times at which they ask again.
@@ -44,6 +46,7 @@ _RECHECK_SHARE = 1 / 3
 """A step asks again after this share of its expected wait, which a refund or a higher rate may shorten."""
 _RECHECK_MIN_S = 60.0
 _RECHECK_WITH_COST_MIN_S = 2.0
+"""The least time before a step asks again, unless its turn comes sooner. The second is for a limit with a `cost`."""
 _WAIT_MAX_S = 3600.0
 """A longer wait counts as this, so that a step notices when an operator ends a mistaken hold."""
 
@@ -88,6 +91,7 @@ def decide_step(
 
     recheck_s = _RECHECK_MIN_S if limit.cost is None else _RECHECK_WITH_COST_MIN_S
     retry_at = asker.now + min(wait_s, max(recheck_s, wait_s * _RECHECK_SHARE))
+    # The step keeps its position in the queue until this time, and loses it if it has not asked again by then.
     until = retry_at + min(_ABSENT_MAX_S, _ABSENT_S + waited_s * _GROWTH_SHARE)
     waiter = Waiter(asker.node, until, asker.cost(limit), is_step=True, line=asker.line)
     changed[index] = rules.queued(record, waiter, asker.now)
@@ -100,7 +104,10 @@ def without_step(record: BucketRecord, node: str) -> BucketRecord:
 
 
 def _with_position(record: BucketRecord, asker: Asker) -> BucketRecord:
-    """Return the record with a placeholder for a step that is new to its queue. The last step may have to make room."""
+    """Return the record with a placeholder for a step that is new to its queue.
+
+    If the queue is then too long, the steps beyond `_WAITERS_MAX` are dropped, possibly the new one. Nodes are kept.
+    """
     waiters = [waiter for waiter in record.waiters if waiter.until > asker.now]
     if any(waiter.node == asker.node for waiter in waiters):
         return record
@@ -132,4 +139,5 @@ def _is_due(limit: SharedLimit, record: BucketRecord, asker: Asker) -> bool:
 
 
 def _wait_s(limit: SharedLimit, record: BucketRecord, asker: Asker, before: Sequence[Waiter]) -> float:
+    """Return the time until the asker's turn, if the waiters in `before` have theirs first. It may be negative."""
     return rules.first_turn_at(limit, record, asker) + rules.cost_of(before) * limit.interval_s - asker.now

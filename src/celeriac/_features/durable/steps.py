@@ -1,4 +1,15 @@
-"""The durable calls that run the user's code: steps and loops."""
+"""The durable calls that run the user's code: steps and loops.
+
+A *step* calls a function and records its value in the task's journal, so that later runs do not call it again. A *loop*
+runs a generator, which yields a *cursor* after each item. The cursor is saved, and a later run continues from it.
+
+`DurableCall` calls `_advance` until the call has an outcome. Each time, that checks for a revocation, waits for a
+pending retry and for the step's rate limits, and makes one *attempt*. A wait usually *suspends* the task, which ends
+the run: `suspend`, `stop`, `_wait_for_retry`, `refuse` and `fail` never return. A run is *lost* if its process has
+died, and a *branch* is a thread or an asyncio task of the run that makes durable calls.
+
+`self.run` is the `DurableRun`, and `self.run.run` is the ordinary `Run` that every task has.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +43,7 @@ from celeriac._features.durable.step_rates import leave_queues, limited_call_of,
 from celeriac._features.durable.step_values import codecs_of
 
 _CURSOR_EACH_S = 1.0
+"""A running loop writes its cursor to the journal at most this often."""
 
 
 def _require_function(name: str, function: object) -> None:
@@ -72,7 +84,9 @@ class _Work(DurableCall):
 
         self._codecs = codecs_of(function)
         self.attempt_count = 0
+        """The number of attempts in this run, without those of earlier runs."""
         self._limited_call: LimitedCall | None = None
+        """The rate limits of the current attempt, if the step has any. `_wait_for_limits` sets it."""
         self.requested_retry: tuple[float, StepRetry] | None = None
         """The time and the details of the retry that the current attempt has asked for."""
 
@@ -89,7 +103,7 @@ class _Work(DurableCall):
             refuse(TypeError(self.describe(text)))
 
     def retry_terms(self, max_retries: int | None) -> RetryTerms:
-        """See `RunningStep`."""
+        """Return the step's own retry count and options, for a `Task.retry` in its function. See `RunningStep`."""
         task: Any = self.run.task
         if max_retries is not None:  # `autoretry_for` must not retry the error with which `retry` gives up
             self._options = {**self._options, "max_retries": max_retries}
@@ -100,7 +114,7 @@ class _Work(DurableCall):
         )
 
     def request_retry(self, options: Mapping[str, Any], cause: BaseException | None) -> None:
-        """See `RunningStep`."""
+        """Note that the function has called `Task.retry`. The step is then retried, however the function ends."""
         try:
             retry_at = start_time_of(self.run.task.app._celeriac.times.placed(options), self.run.now())
         except (TypeError, ValueError) as error:
@@ -125,8 +139,8 @@ class _Work(DurableCall):
                 await self._leave_limits()
                 await self._record_cancellation()
                 return
-            # A wait is over once the journal's count of signals differs from the run's. Lowering the run's count treats
-            # the revocation as unseen, so that it ends any wait for a retry at once.
+            # Each revocation raises the counter `Journal.signals`, and a wait is over once that differs from the run's
+            # count. Lowering the run's count treats the revocation as unseen, so it ends any wait for a retry at once.
             run.signals -= 1
 
         retry_at = self._progress().retry_at
@@ -135,6 +149,7 @@ class _Work(DurableCall):
         if run.should_pause:
             await run.suspend(self._driver, Suspension())
 
+        # While a watched step runs, a thread looks for a revocation and cancels its coroutine (`interruptions.py`).
         is_watched = self._is_interruptible and not run.is_eager and self._is_cancellable()
         try:
             if is_watched:
@@ -154,6 +169,7 @@ class _Work(DurableCall):
         self.attempt_count += 1
 
         run.restore_states()
+        # An earlier attempt may have emitted values to the task's output stream. Readers are told to discard them.
         if run.may_repeat_output or self._writer.open_step(self.key) is not None:
             run.withdrawals.drop_call(self.key, self._progress().item_count)
         self.requested_retry = None
@@ -262,7 +278,8 @@ class _Work(DurableCall):
             if self.requested_retry is not None:  # the function has caught it, or has given ``throw=False``
                 raise Retry
         except Exception as error:
-            # Its subtasks would run beside the next attempt, or beside the refund.
+            # The asyncio tasks that the function has started are cancelled. Otherwise they would run beside the next
+            # attempt, or beside the clean-up that undoes the task's work.
             if run.subtasks is not None and self._driver is ON_LOOP:
                 await run.subtasks.cancel_since(run, subtask_count)
             if isinstance(error, Interrupted):

@@ -1,4 +1,13 @@
-"""The durable calls that wait for a time or an event."""
+"""The durable calls that wait for a time or an event.
+
+A wait usually *suspends* the task: the run ends, so `DurableRun.suspend` never returns. A later run *replays* the body
+from its first line, and creates the call again. What has to outlast the run, such as the deadline, is therefore kept in
+the task's journal, as the call's *progress* (an `OpenStep`). `DurableCall` calls `_advance` until that has recorded an
+outcome or has suspended the task.
+
+An *event* is a named value that another program sends to the task with `AsyncResult.notify`. It stays in the journal's
+*mailbox* until a wait takes it.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +48,9 @@ class WaitCall(DurableCall):
         # A replay ignores `until`, because a duration such as `due - now` may have become negative.
         has_begun = run.writer.step(key) or run.writer.open_step(key)
         self._until_at = None if has_begun else self._deadline_of(until)
+        """The deadline for a call that is new to the journal. All other code reads it from `_progress`."""
         self._timeout_s: float | None = None
+        """The timeout of a `durable.call`, if it is a duration. It starts again when the failed task is retried."""
         if self.kind == "call" and self._until_at is not None and not isinstance(until, datetime):
             self._timeout_s = self._until_at - self._started_at
 
@@ -88,6 +99,7 @@ class SleepCall(WaitCall):
         run = self.run
         until_at = self._keep_open().until_at
         assert until_at is not None
+        # A short sleep may stay in this run, if a replay would cost too much (`stays.py`). The limit is 0 otherwise.
         if max(0.0, until_at - run.now()) >= run.stays.limit_s():
             await run.suspend(self._driver, Suspension("sleep", self.key, until_at))
         await self._driver.do_io(self._writer.save)  # the deadline has to survive a kill
@@ -98,7 +110,10 @@ class SleepCall(WaitCall):
 
 
 class EventCall(WaitCall):
-    """`durable.wait_for_any`, and so also `durable.wait_for`. It returns the name and the value of the event."""
+    """`durable.wait_for_any`, and so also `durable.wait_for`. It returns the name and the value of the event.
+
+    `kinds` maps the name of each awaited event to the type of its value. The first name is also that of the call.
+    """
 
     kind = "wait_for"
     has_effect = False
@@ -107,6 +122,7 @@ class EventCall(WaitCall):
         super().__init__(run, driver, next(iter(kinds)), {}, timeout)
         codecs = {name: codec_of(kind) for name, kind in kinds.items()}
         self._converters = {name: partial(_load_event, codec) for name, codec in codecs.items()}
+        """The function that gives a value its type, by event name. It also serves as the set of awaited names."""
 
     async def _advance(self) -> None:
         run = self.run
@@ -125,7 +141,8 @@ class EventCall(WaitCall):
         events = rules.events_for(self._writer.journal, self._converters, sent_until_at)
         event = next(filter(self._accepts, events), None)
 
-        # An event that was committed in time may still be in the broker, and must not be lost to the timeout.
+        # An event that is sent in a database transaction travels as a message. It may have been committed in time and
+        # still be in the broker, and must not be lost to the timeout.
         if event is None and is_due:
             passed_over = {each.id for each in events}
             events = await self._driver.do_io(partial(self._committed_events, until_at))
@@ -148,6 +165,7 @@ class EventCall(WaitCall):
         return rules.events_for(writer.journal, self._converters, until_at, undelivered)
 
     def _check_unread_values(self) -> None:
+        """In a dry run before a deploy, fail the task if the new code could not read an event in the mailbox."""
         for event in rules.events_for(self._writer.journal, self._converters, self._progress().until_at):
             try:
                 self._writer.try_decode(event.payload, self._converters[event.name])
@@ -179,6 +197,7 @@ class EventCall(WaitCall):
 
 
 def _load_event(codec: Codec | None, data: Any) -> Any:
+    # The sender adds marks to the data of models, such as those of pydantic. A reader that builds no model drops them.
     if codec is None or not codec.names_models:
         data = without_marks(data)
     return data if codec is None else codec.load(data)

@@ -1,4 +1,11 @@
-"""One run's view of its journal: the stored state plus the changes that are not written yet."""
+"""One run's view of its journal: the stored state plus the changes that are not written yet.
+
+The *journal* is the record of a durable task's progress in the state store. It has the final record of each step or
+wait that has ended, and the progress of each *open* one. A run queues its changes here until it calls `save`.
+
+The message may be delivered again while this run is still alive. Each run therefore writes a random *token* into the
+journal when it begins, and a run that finds another token there has been *taken over*, and must stop.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +56,8 @@ def describe(task: str, name: object, problem: object) -> str:
 class JournalWriter:
     """Collects the changes of one run and writes them. Several threads may use it.
 
-    A method that fails sets `ending` and raises `Suspended`, so that the body cannot catch the error and continue.
+    A method that fails puts the error into `ending`, and raises `Suspended` in its place. That exception only unwinds
+    the body. The run ends with `ending` even if the body catches it.
 
     Args:
         stored: The journal, which this run has claimed.
@@ -64,7 +72,9 @@ class JournalWriter:
         self.ending: BaseException | None = None
         """The exception that ends this run, whatever the body does next."""
         self.may_write = True
+        """False once the run must not change the journal any more, as after it was taken over or has ended."""
         self.release_after_s = 0.0
+        """The delay of the message, if `release` has returned it to its queue."""
 
         self._task = task
         self._fresh_s = fresh_s
@@ -76,6 +86,7 @@ class JournalWriter:
         """The time from which `is_stale` counts. It is later than `_synced_at` after `discount_loop_delay`."""
 
         self._lock = threading.Lock()
+        # The changes that are not written yet. A transition is a function from the old journal to the new one.
         self._open_steps: dict[str, OpenStep] = {}
         self._steps: dict[str, RecordedStep] = {}
         self._transitions: list[Callable[[Journal], Journal]] = []
@@ -150,6 +161,7 @@ class JournalWriter:
             if self.may_write and self._run.output is not None:
                 self.use_store(self._run.output.flush)
 
+            # The `durable.call`s that were open before this write. `apply` fills this, and may run more than once.
             calls: dict[str, SentCall] = {}
 
             def apply(journal: Journal) -> Journal:
@@ -201,6 +213,7 @@ class JournalWriter:
         raise _TakenOver
 
     def _sync(self, call: Callable[[], None], keys: str = "") -> None:
+        """Make a read or a write of the journal, or end the run if it fails. `keys` names the steps for an error."""
         if not self.may_write:
             raise Suspended
 
@@ -226,8 +239,12 @@ class JournalWriter:
         self.may_write = False
 
     def release(self, reason: str) -> NoReturn:
-        """End the run and requeue its message. Acknowledging is unsafe: a run that took over may have no lease."""
-        # The delay keeps two copies of a message from displacing each other for ever.
+        """End the run and return its message to the queue.
+
+        The message is not acknowledged even if another run has taken over. That run may have no lease, so the task
+        would be lost if it died.
+        """
+        # The delay keeps two copies of a message from taking the task over from each other for ever.
         self.release_after_s = max(_RELEASE_S_MIN, 2 * (self.stored.app._celeriac.times.monotonic() - self._began_at))
         self.abort(Reject(reason, requeue=True))
         raise Suspended

@@ -18,8 +18,9 @@ its record exists, so if it is lost, revoked, deleted or forgotten, the next cal
 A superseded call on which no callback or workflow depends needs no outcome, so the child revokes it instead. If
 something depends on the later call, that may be cancelled with its workflow, so the child waits for the end of its run.
 
-An owner that replaces itself ends when its replacement does. So does a periodic run with ``overlap="skip"``, and both
-use the *watched replacements* of `replacements.py`.
+An owner that replaces itself (`Task.replace`) ends when its replacement does. So does a periodic run with
+``overlap="skip"``. Such a replacement is *watched*: it has a record in the state store, by which the waiting calls
+learn of its end (`replacements.py`).
 
 A sender takes a *shortcut* if nothing depends on the call and it is published at once. That is, the call has no given id,
 callback or workflow, is no retry, and is not sent in a transaction or in ``app.batch()``. A unique call is then not

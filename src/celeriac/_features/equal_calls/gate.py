@@ -1,5 +1,10 @@
 """Deciding in a worker whether a call runs or shares the run of an equal call (ADR 91).
 
+Calls are *equal* if they have the same *key*, which consists of the task's name and a digest of the arguments. Of the
+equal calls of a unique task within its period, the first runs. Debounced calls that follow each other closely form a
+*burst*, whose last call runs and *supersedes* the others. The *history* of a key has its latest runs and bursts. The
+*stamp* of a message says when it was sent, and has a *token* that tells it from other calls with the same id.
+
 A `CallGate` is created for each delivery of a unique or debounced task. It reads the history of the call's key from the
 state store, and applies `celeriac._features.equal_calls.rules`. The call then runs, waits, takes the outcome of another
 call, or is superseded.
@@ -165,19 +170,25 @@ after_fork(key_renewer.reset)
 
 
 class _Run(Struct, frozen=True, omit_defaults=True):
-    """How far an owner has got."""
+    """The record of an owner in the state store, which shows how far it has got. It is unrelated to `Run`."""
 
     key: str
     nesting: int
+    """How many calls of `Task.replace` have led to the owner. A replacement keeps the id, and has a higher number."""
     phase: Literal["running", "queued", "replaced", "ended"] = "running"
     """It is ``queued`` while another delivery is to continue the run, and ``replaced`` after `Task.replace`."""
     outcome: Record | None = None
     queue: str = ""
     purge: str = ""
-    """The last purge of `queue` before the owner was queued there."""
+    """The random name of the last purge of `queue` before the owner was queued there, or "" if there was none."""
     cleared_links: tuple[str, ...] = ()
+    """The attributes of its request that the owner has emptied, as with ``self.request.chain = None``."""
     has_succeeded: bool = False
-    """Without an `outcome`, it tells a value that cannot be stored from a replacement that has failed."""
+    """Whether the owner has succeeded.
+
+    It matters if there is no `outcome`, which is so after a success whose value could not be stored, and after a
+    replacement that has left no result.
+    """
     ended: Moment | None = None
     """When the body has ended, which is before anyone can have seen its result."""
     debounced_call: ComparedCall | None = None
@@ -238,6 +249,7 @@ class CallGate:
 
         self._now = self._app._celeriac.times.wall()
         self._sent_stamp = read_stamp(fields.properties)
+        """The stamp as the message has it, or None. `_call.stamp` is the same, completed with the time of arrival."""
         self._call = _compared_call(fields, self._sent_stamp, self._now)
         self._is_continued = bool(fields.retries) or COPY_PROPERTY in fields.properties
         """Whether the message continues a call that has run before: it is a retry, or a durable task's continuation."""
@@ -258,7 +270,10 @@ class CallGate:
 
     @cached_property
     def _own_run(self) -> _Run | None:
-        """The record of this call, if it is an owner. Another call may have the same id."""
+        """The record of this call if it is an owner, or else None. The methods that write the record also assign this.
+
+        A record under the call's id is not enough, because another call may have the same id.
+        """
         history_data, run_data = self._store.get_many([HISTORY_KEY + self._key, self._run_key])
         history = decode(history_data, KeyHistory) or KeyHistory()
         is_owner = self._is_continued or history.has_started(self._call)
@@ -280,7 +295,8 @@ class CallGate:
 
     def _decide(self, *, is_redelivered: bool) -> Decision:
         policy = self._policy
-        # A durable or atomic task has to go on from what it has recorded.
+        # Once such a call has started, it does not give way to an equal one. For a unique task, the first call is the
+        # one that runs, and a durable or atomic task has to go on from what it has recorded.
         must_finish = policy.unique is not None or policy.is_durable or (policy.is_atomic and is_redelivered)
         if (must_finish and self._is_continued) or not self._key:
             return None
@@ -333,7 +349,11 @@ class CallGate:
         return None
 
     def _owners_in(self, history: KeyHistory) -> list[ComparedCall]:
-        """Return the owners whose run can stand for this call, except those that could not end while it waits."""
+        """Return the owners whose run can stand for this call, except those that could not end while it waits.
+
+        In an ordered lane, a waiting call holds up the messages behind it, so a call that has to run anyway waits for
+        no owner. An owner also cannot end before this call if the call is part of the owner's replacement.
+        """
         if self._fields.lane.startswith(ORDER) and self._runs_after_owners():
             return []
         part_of = decode_scope(self._fields.cancel_scope).watched
@@ -360,6 +380,7 @@ class CallGate:
 
     def _runs_after_owners(self) -> bool:
         """Return whether `unique_until` only delays this call, because its schedule runs every due time."""
+        # This is the mark of a periodic call, and not the one under `_mark_key`. `must_run` means ``missed="all"``.
         mark = mark_of(self._fields)
         is_until_finished = isinstance(self._rule, Uniqueness) and self._rule.until_finished
         return is_until_finished and mark is not None and mark.must_run
@@ -372,6 +393,7 @@ class CallGate:
         self._own_run = run
 
     def _may_be_revoked(self, history: KeyHistory) -> bool:
+        """Return whether this is a debounced call whose outcome nothing needs, so that it can simply be revoked."""
         return isinstance(self._rule, Debounce) and rules.may_be_revoked(history, self._call)
 
     def _known_successor(self, history: KeyHistory, mark: bytes | None) -> Superseded | None:
@@ -475,14 +497,19 @@ class CallGate:
         return self._postponed(rules.poll_delay_s(waited_s))
 
     def _mark_skipped(self, mark: bytes = b"1") -> None:
-        """Keep senders from dropping equal calls in favor of this one, which does not run."""
+        """Keep senders from dropping equal calls in favor of this one, which does not run.
+
+        Senders only test whether the key exists. Its value is a `_waiting_mark`, or ``1`` if no owner is to be named.
+        """
         if isinstance(self._rule, Uniqueness):
             with best_effort_writes():
                 self._store.set(self._mark_key, mark, self._rule.for_s + LEASE_S)
 
     def _outcome_of(self, run: _Run, owner: ComparedCall) -> SharedOutcome:
+        """Return the outcome to take from an owner. If it has left none, the call fails unless it needs none."""
         if run.outcome is not None:
             return self._outcome_in(run.outcome, owner)
+        # The links that the owner has emptied are emptied for this call too, so they need no outcome.
         fields = replace(self._fields, **dict.fromkeys(run.cleared_links))
         has_successors = fields.callbacks or fields.chain or fields.chord
         needs_outcome = _passes_value_on(fields) if run.has_succeeded else has_successors
@@ -550,6 +577,7 @@ class CallGate:
         return None
 
     def _postponed(self, delay_s: float) -> Postponed:
+        """Return the decision to wait, with the completed stamp if the next delivery needs this time of arrival."""
         stamp = self._call.stamp
         needs_arrival = self._sent_stamp is None or isinstance(self._rule, Debounce)
         if needs_arrival and stamp != self._sent_stamp:
@@ -728,7 +756,10 @@ def _is_retry_after(run: _Run, fields: RequestFields) -> bool:
 
 
 def _end_of(app: AppLike, store: AtomicKvStore, owner: ComparedCall) -> Moment | None:
-    """Return when an owner has got its final state, or None if it has none or is lost."""
+    """Return when an owner has got its final state, or None if it has none or is lost.
+
+    A `Moment` is a time and an id that orders equal times. The id is empty where only the time is known.
+    """
     if owner.ended is not None:
         return owner.ended
 
@@ -754,7 +785,10 @@ def _end_of(app: AppLike, store: AtomicKvStore, owner: ComparedCall) -> Moment |
 
 
 def last_end_of(app: AppLike, store: AtomicKvStore, key: str, *, sent_since: float) -> Moment | None:
-    """Return when a run of a key has last finished. Of the runs before the newest, older calls are left out."""
+    """Return when a run of a key has last finished, or None.
+
+    The newest owner always counts. An earlier one counts only if it was sent after `sent_since`.
+    """
     owners = _read_history(store, key).owners
     recent = [owner for owner in owners if owner is owners[-1] or owner.stamp.sent_at > sent_since]
     return max(filter(None, (_end_of(app, store, owner) for owner in recent)), default=None)
@@ -777,10 +811,12 @@ def successors_of_runs(store: AtomicKvStore, task_ids: Sequence[str]) -> dict[st
 
 
 def forget_revoked_calls(app: AppLike, task_ids: Sequence[str], *, cleaning_up: Container[str]) -> None:
-    """Free the keys of revoked calls that have not ended. A missing result does not show that, because it may be ignored.
+    """Free the keys of revoked calls that have not ended, so that senders publish equal calls again.
 
-    Equal calls are then published again. A call that is running may still succeed, so it keeps its record, and workers
-    have those calls wait for its end. So do the durable tasks in `cleaning_up`, which might undo the work of the next run.
+    The owner's record shows whether a call has ended. Its result would not, because results may be ignored.
+
+    A call that is running may still succeed, so it keeps its record, and workers make equal calls wait for its end.
+    The durable tasks in `cleaning_up` keep their records too, because they might undo the work of the next run.
     """
 
     def forget(store: AtomicKvStore) -> None:

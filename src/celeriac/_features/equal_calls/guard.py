@@ -1,7 +1,12 @@
 """The worker's part in equal calls: it asks the gate whether a call runs, and shares the outcome of one that did.
 
-A call that does not run takes the outcome of the one that did, its *owner*. Its workflow goes on with that outcome, but
-neither its body nor its hooks are called.
+Calls of a unique or debounced task are *equal* if they have the same arguments, and only one of them runs. The *gate*
+(`gate.py`) decides which, and keeps the progress of that call, the *owner*, in the state store. A call that does not
+run takes the outcome of the owner. Its workflow goes on with that outcome, but neither its body nor its hooks are
+called. A debounced call whose outcome nothing needs is instead *superseded*, that is, revoked in favor of a later one.
+
+A call that has to wait for the decision returns to its queue with a delay. It may then get `WAITING_PROPERTY`, with
+which the node lets it pass the task's rate and concurrency limits, because it will only be compared again.
 """
 
 from __future__ import annotations
@@ -47,7 +52,7 @@ class EqualCallGuard(RunGuard):
         message = delivery.message
         builder = self._builder
         if builder.policy.is_durable and (delivery.slot.is_cancelled or _has_expired(message, builder)):
-            return None  # its journal ends it
+            return None  # the guard of durable tasks ends it, and lets it clean up first if it has begun
 
         try:
             decision = self._gate.decide(is_redelivered=delivery.history > 0)
@@ -117,7 +122,11 @@ def _has_expired(message: Message, builder: OutcomeBuilder) -> bool:
 
 
 def _requeue(message: Message, builder: OutcomeBuilder, postponed: Postponed, *, is_waiting: bool) -> JobResult:
-    """Delay a message. A copy takes its place if it needs other properties, or is already acknowledged."""
+    """Return a message to its queue with a delay, and with `WAITING_PROPERTY` if `is_waiting`.
+
+    The message itself is released if possible. A copy is published in its place if it needs other properties, or if
+    the task is at-most-once, so that the message is already acknowledged.
+    """
     properties = dict(builder.fields.properties)
     properties.pop(WAITING_PROPERTY, None)
     if is_waiting:
@@ -161,6 +170,7 @@ def _answer_equal_call(delivery: DeliveredCall, shared: SharedOutcome) -> JobRes
 
 
 def _shared_record(builder: OutcomeBuilder, outcome: Outcome) -> Record | None:
+    """Encode the owner's outcome for the equal calls. Return None if its value cannot be encoded or is too large."""
     env = builder.env
     results = env.results
     head = RecordHead(

@@ -1,4 +1,11 @@
-"""The worker's part in a watched replacement: it begins the record, shows that a task is running, and ends the record."""
+"""The worker's part in a watched replacement: it begins the record, shows that a task is running, and ends the record.
+
+A task can hand its work to other tasks with `Task.replace`. They are its *replacement*, and the last of them takes over
+its id. If the task is unique, debounced, or periodic without overlap, other calls have to wait until the replacement
+has ended. The replacement is then *watched*: it has a record in the state store, under the id of the replaced call
+(`replacements.py`). Each of its messages lists that id in `CancelScope.watched`. The list has several ids if a task of
+a watched replacement has begun another one.
+"""
 
 from __future__ import annotations
 
@@ -42,6 +49,10 @@ class ReplacementGuard(RunGuard):
         self._builder = delivery.builder
         self._is_store_down = delivery.slot.is_store_down
         self._scope = decode_scope(delivery.builder.fields.cancel_scope)
+        """Has the ids of the replacements that this task is part of (`watched`), and the time of the outermost call.
+
+        That time, `sent_at`, tells a replacement's record from the record of another call with the same id.
+        """
         self._started_at = app._celeriac.times.wall()
 
     @cached_property
@@ -70,12 +81,14 @@ class ReplacementGuard(RunGuard):
     def record_outcome(self, outcome: Outcome, result: JobResult) -> None:
         """Begin a replacement, or record what the run means for those that it is part of."""
         run = self._builder.run
-        is_left_to_node = run.ended_by is not None or result.state == states.REVOKED  # a failure path follows
+        # After a hard time limit or a revocation, the node decides the final state, and `record_final_state` follows.
+        is_left_to_node = run.ended_by is not None or result.state == states.REVOKED
         if is_left_to_node or isinstance(result.verdict, Release):
             return
 
         if isinstance(outcome.raised, Replaced) and not run.retry_calls:
             self._begin(result.follow_ups)
+            # PENDING is no final state, so the replacements that this task is part of go on with its follow-ups.
             self._record(states.PENDING, (), result.follow_ups)
         else:
             self._record(result.state, result.records, result.follow_ups, outcome.runtime_s)
@@ -95,6 +108,7 @@ class ReplacementGuard(RunGuard):
         self._record(result.state, result.records, result.follow_ups)
 
     def _begin(self, messages: Sequence[Message]) -> None:
+        """Create the record for this call's replacement, unless it has one already or no other call waits for it."""
         policy = self._builder.policy
         fields = self._builder.fields
         if fields.id in self._scope.watched or not holds_back_others(policy, fields):
@@ -115,6 +129,7 @@ class ReplacementGuard(RunGuard):
     def _record(
         self, state: str, records: Sequence[Record], follow_ups: Sequence[Message], runtime_s: float = 0.0
     ) -> None:
+        """End each replacement that ends with this delivery, and note the follow-ups in the records of the others."""
         with self._logging_errors(), best_effort_writes():
             for task_id in self._scope.watched:
                 replacement = WatchedReplacement(self._app, self._store, task_id)
@@ -126,8 +141,11 @@ class ReplacementGuard(RunGuard):
     def _end_of(self, task_id: str, state: str, records: Sequence[Record], runtime_s: float) -> End | None:
         """Return how the replacement of a call ends with this delivery, or None if it goes on.
 
-        It ends in three cases: the delivery stores a final state under the call's id, or it is that of the last
-        task, which has this id, or it leaves the last task without any state (`_drops`).
+        `task_id` is the id of the replaced call, and so also of the replacement's last task. There are three ends:
+
+        - The delivery has a final result for that id among its `records`, as when an earlier step has failed.
+        - The delivery is that of the last task, and ends in a final state without such a record.
+        - The delivery keeps the last task from ever getting a state (`_drops`).
         """
         builder = self._builder
         if builder.run.retry_calls:
@@ -146,7 +164,8 @@ class ReplacementGuard(RunGuard):
         else:
             return None
 
-        # The hooks may have sent the next call already, so the present time would be too late.
+        # The end is dated at the end of the body. The hooks may have sent the next call since, and with the present
+        # time, that call would seem to have been made before the end.
         ended = (min(self._started_at + runtime_s, self._app._celeriac.times.wall()), new_id())
         if state == states.REVOKED:
             return End(ended, "abandoned")

@@ -1,14 +1,16 @@
 """Whether the tasks that have replaced a call have ended (ADR 91).
 
-A call that has replaced itself goes on in other messages, and equal calls and the next run of its schedule wait for
-those. Its result does not show their end: it may be ignored, and a deletion stores it while other tasks still run. Such
-a replacement is therefore *watched*. It has a record in the state store, and its messages name the call in their scope.
+A call that has replaced itself (`Task.replace`) goes on in other messages, its *replacement*. If its task is unique,
+debounced or periodic, equal calls or the next run of its schedule wait for those. Its result does not show their end:
+it may be ignored, and a deletion stores it while other tasks still run. Such a replacement is therefore *watched*. It
+has a record in the state store, and each of its messages names the call in a header (`CancelScope.watched`).
 
 Every replacement leads to one last task, which has the id of the call, and a chord waits for all of its members even if
 one fails. So the worker that ends that task, or finds that it will never run, ends the record (`replacement_guard.py`).
 
-If a message is deleted, purged or lost, no worker gets that far. Running tasks therefore keep a second key alive. A
-reader that misses this key searches the broker, and ends the record if no message of the replacement is left.
+If a message is deleted, purged or lost, no worker gets that far. Running tasks therefore keep a second key alive,
+`ACTIVE_KEY`. A *reader* is whoever asks whether the replacement has ended. One that finds this key absent searches the
+broker, and ends the record if no message of the replacement is left.
 """
 
 from __future__ import annotations
@@ -49,6 +51,7 @@ from celeriac._features.equal_calls.unique import (
 
 ACTIVE_KEY = "replacement-active:"
 ACTIVE = b"1"
+"""The value of `ACTIVE_KEY` while a task runs. A reader that searches the broker stores ``searching`` instead."""
 ACTIVE_S = 90.0
 """The lifetime of `ACTIVE_KEY`. It is also the least time between two searches for one replacement."""
 _UNFINISHED_S = 7 * 86400.0
@@ -81,7 +84,10 @@ class Replacement(Struct, frozen=True, omit_defaults=True):
     seen_at: float = 0.0
     """When it was last known to exist or, if that is later, when its last message is due."""
     purges: dict[str, str] = {}
-    """Its queues, each with the last purge before a message was sent there."""
+    """Its queues, each with the random name of the last purge before a message was sent there, or "" for none.
+
+    If a queue's last purge has another name now, the message may have been deleted.
+    """
     is_revoked: bool = False
     end: End | None = None
 
@@ -115,7 +121,8 @@ class WatchedReplacement:
         """End the replacement unless it has ended before, and return its record."""
         record = self._update(sent_at, partial(replace, end=end))
         if record is not None and record.end == end and end.kind == "abandoned":
-            self._store.delete_many([CALL_KEY + self._task_id])  # senders must not be given its id any more
+            # While this key exists, the sender of an equal call drops that call and gets the id of the abandoned one.
+            self._store.delete_many([CALL_KEY + self._task_id])
         return record
 
     def record_revoked(self, sent_at: float | None) -> None:
@@ -161,7 +168,8 @@ class WatchedReplacement:
         if record is None or record.end is not None:
             return record
 
-        # A child may store the result first, and Celery's workers store nothing else.
+        # A final result also shows the end. A child may store it before it ends the record, and Celery's workers never
+        # end the record.
         result = self.result(record)
         if result is not None:
             ended = (date_of(self._app, result) or self._now, "")
@@ -172,7 +180,8 @@ class WatchedReplacement:
             self.record_sent(record.sent_at, ())
         has_stopped = record.is_revoked and self._has_stopped()
         if has_stopped or (active is None and self._is_lost(record)):
-            # Not the present time, because the call that is asking was made after the loss.
+            # The end is dated back. The call that is asking was made after the loss, and with the present time it would
+            # seem to have been made before the end.
             return self.record_end(record.sent_at, End((self._now - ACTIVE_S, ""), "abandoned"))
         return record
 
@@ -217,6 +226,7 @@ class WatchedReplacement:
         return is_lost and self._store.get_many([self._active_key])[0] == searching
 
     def _may_start(self, record: Replacement, message: Message) -> bool:
+        """Return whether a message in the broker belongs to this replacement, and will run when it is delivered."""
         has_to_clean_up = COPY_BYTES in message.properties  # it continues a durable task
         if record.is_revoked and self._task_id in revocable_ids(message) and not has_to_clean_up:
             return False
@@ -224,7 +234,11 @@ class WatchedReplacement:
         return self._task_id in scope.watched and scope.sent_at == record.sent_at
 
     def _is_presumed_lost(self, record: Replacement) -> bool:
-        """Decide for a broker that cannot be searched, by purges and by the lengths of the replacement's queues."""
+        """Guess whether the replacement is lost, if the search could not cover all messages of the broker.
+
+        A revoked one is. Any other has to be overdue: briefly if one of its queues was purged, and otherwise by more
+        than a backlog is expected to last. Its queues that were not purged must also have no ready messages.
+        """
         if record.is_revoked:
             return True
 

@@ -1,9 +1,17 @@
 """The rules by which a worker decides which of several equal calls runs (ADR 91).
 
+Calls are *equal* if they have the same *key*, which consists of the task's name and a digest of the arguments.
+Debounced calls that follow each other closely form a *burst*, whose last call runs and *supersedes* the others.
+
 The `KeyHistory` of a key remembers the latest calls that have started, the *owners*, and the latest bursts of debounced
 calls. The functions here add a call to that history, and find the owners whose run can stand for it. For a unique task,
 those were sent within `unique_for` of the call. For a debounced task, they were sent later than the call, and have
 started late enough to see what its sender had written. Times are POSIX seconds.
+
+Each call has a *stamp* from its sender. The stamp's `token` identifies the call, since an id may be used again. Its
+`arrived_at` is when the call was first compared with others. Its *logical time*, if it has one, replaces the time of
+sending in the order of calls, so that a sender with a slow clock still puts its call after those that it has seen. A
+`Moment` is a pair of a time and an id that orders equal times.
 """
 
 from __future__ import annotations
@@ -45,16 +53,23 @@ class ComparedCall(Struct, frozen=True, omit_defaults=True):
     id: str
     stamp: SendStamp
     periodic_entry: str = ""
+    """The name of the schedule's entry that has sent it, or "" if it is not periodic."""
     root_id: str = ""
     nesting: int = 0
-    """The number of replacements that have led to it."""
+    """The number of replacements (`Task.replace`) that have led to it."""
     started_at: float = 0.0
     """Set for an owner."""
     runs_for: tuple[str, ...] = ()
-    """For part of a replacement, the ids of the calls in whose name it runs, if its message tells all of them."""
+    """If it is part of a replacement, the ids of the calls that it works for, such as the replaced one.
+
+    It is empty if its message may not name all of them.
+    """
     has_dependents: bool = False
-    """Whether a callback or a workflow needs its outcome. It can then be cancelled with other work, by someone who
-    knows nothing of equal calls. So no call is revoked in its favor until its run has ended."""
+    """Whether a callback or a workflow needs its outcome.
+
+    Such a call may be cancelled with that other work, by someone who knows nothing of equal calls. So no call is
+    revoked in its favor until its run has ended.
+    """
     ended: Moment | None = None
     """With `unique_until`, when an owner has finished. The next owner notes it, so that later calls need not look."""
 
@@ -175,7 +190,10 @@ def with_debounced(history: KeyHistory, call: ComparedCall, debounce: Debounce) 
 
 
 def _has_run_before_commit(history: KeyHistory, burst: Burst, call: ComparedCall) -> bool:
-    """Return whether the run that stands for a burst has started too early to stand for a call."""
+    """Return whether the run for a burst has started before the sender of `call` had committed its writes.
+
+    That run may have missed those writes, so the call must not join the burst.
+    """
     own_runs = [owner for owner in history.owners if owner.stamp.token == burst.last.stamp.token]
     runs = [*own_runs, *_later_owners(history, burst.last)]
     return any(owner.started_at < _committed_by(call.stamp) for owner in runs)
@@ -188,13 +206,20 @@ def displaced_call(before: KeyHistory, burst: Burst) -> ComparedCall | None:
 
 
 def may_be_revoked(history: KeyHistory, call: ComparedCall) -> bool:
-    """Return whether a superseded call needs no outcome. A later call with its id does, because they have one result."""
+    """Return whether a call can be revoked if it is superseded, instead of taking the later call's outcome.
+
+    It cannot if a callback or a workflow needs its outcome. Nor can it if a later call has the same id, because the two
+    have one result, which would show as revoked.
+    """
     known = (*history.owners, *(burst.last for burst in history.bursts))
     return not call.has_dependents and not any(other.id == call.id and supersedes(other, call) for other in known)
 
 
 def successor_of_run(history: KeyHistory, call: ComparedCall) -> ComparedCall | None:
-    """Return the call because of which a debounced call that has started is revoked instead of running again."""
+    """Return the later call that makes a further run of a started debounced call needless, or None.
+
+    That is the waiting last call of a later burst, if nothing depends on it, or else a later call that has started.
+    """
     later_calls = [burst.last for burst in history.bursts if burst.began_at > call.stamp.sent_at]
     waiting = [later for later in later_calls if supersedes(later, call) and not history.has_started(later)]
     successors = [later for later in waiting if not later.has_dependents] + _later_owners(history, call)
@@ -216,7 +241,9 @@ def _later_owners(history: KeyHistory, call: ComparedCall) -> list[ComparedCall]
 def _has_started_after(owner: ComparedCall, stamp: SendStamp) -> bool:
     """Return whether the run of a later call sees what the sender of an earlier one had done."""
     if stamp.logical_at is not None and _can_follow(stamp, owner.order):
-        return True  # whatever the clocks say, since the sender has put its call after all that had started
+        # The sender has put its call after all that had started by then. The owner comes later in that order, so it
+        # has started after the call was made, whatever the clocks say.
+        return True
     return owner.started_at >= _committed_by(stamp)
 
 
@@ -243,6 +270,7 @@ def supersedes(later: ComparedCall, call: ComparedCall) -> bool:
 
 def _committed_by(stamp: SendStamp) -> float:
     """Return a time from which a run sees what the sender had done before the call."""
+    # A transaction may commit long after the call was made. Its message arrives only after that commit.
     if stamp.is_transactional and stamp.arrived_at is not None:
         return stamp.arrived_at
     return stamp.sent_at

@@ -1,16 +1,22 @@
 """The stamp that a sender gives to a unique or debounced call, and by which workers put equal calls in order.
 
+The *stamp* is a property of the message that says when and how the call was sent. Calls are *equal* if they have the
+same *key*, which consists of the task's name and a digest of the arguments. Debounced calls that follow each other
+closely form a *burst*, of which only the last call runs, once the burst is due. The state store has a *history* for
+each key, with its latest runs and bursts.
+
 Workers have to know which of two debounced calls is the later one, and whether a call with `unique_until` was made
 before or after a run has finished. The time of sending answers that only as well as the clocks agree. A sender therefore
 looks up the last such event of the call's key in the state store, and gives the call a *logical time*, which is its own
 time unless that would be before the event.
 
-If nothing depends on a debounced call, its sender also does what a worker would do on first seeing it, so that the call
-waits in its queue only once. It gives the call the delay until its burst is due, and enters it in the history of its key.
-That happens after the publish, so a sender that stalls or dies causes at most an extra run.
+The first worker that sees a debounced call enters it in its burst, and returns it to the queue until the burst is due.
+The sender can do both itself, so that the call waits in its queue only once. It does so if the call is published at
+once, has no given id, callback or workflow, and is no retry (`app/sending.py` decides that). It publishes the call with
+the delay, and only then enters it in the history, so a sender that stalls or dies causes at most an extra run.
 
-A call in a workflow, a batch or a transaction goes by the clock alone. A batch must not cost a request for each call, and
-a transaction may hold a lock on the state store.
+A call in a workflow, in ``app.batch()`` or in a transaction gets no logical time, and is ordered by its time of sending
+alone. A batch must not cost a request for each call, and a transaction may hold a lock on the state store.
 """
 
 from __future__ import annotations
@@ -55,7 +61,8 @@ _warnings = LogThrottle(1, 60.0)
 
 def check_times(task: TaskLike, debounce: Debounce, options: Mapping[str, Any]) -> None:
     """Raise ValueError if a call has a time of its own, or would expire while it waits."""
-    is_tick = TICK_HEADER in (options.get("headers") or ())  # its countdown is a scheduler's jitter
+    # A periodic call may have a countdown, because that is only the scheduler's jitter.
+    is_tick = TICK_HEADER in (options.get("headers") or ())
     for name in ("eta",) if is_tick else ("eta", "countdown"):
         if options.get(name) is not None:
             raise ValueError(f"{name}: {task.name} has debounce, which decides when a call runs; leave {name} out")
@@ -70,6 +77,8 @@ def new_stamp(app: AppLike, options: Mapping[str, Any]) -> SendStamp:
     return SendStamp(
         new_id(),
         app._celeriac.times.wall(),
+        # Whether the call is part of a workflow. No option says so directly, but the code that sends a workflow gives
+        # each of its calls an id, and passes ``add_to_parent=False``.
         is_step=bool(options.get("task_id")) and not options.get("add_to_parent", True),
         is_transactional=app._celeriac.producer.is_in_transaction(),
         finished_run_id=finished_run_id(),
@@ -78,6 +87,9 @@ def new_stamp(app: AppLike, options: Mapping[str, Any]) -> SendStamp:
 
 class CallOrder:
     """The place of one new call among the equal ones. If the state store fails, the call goes by the clock.
+
+    The sender calls `look_up` first. If it is to delay a debounced call itself, it then calls `delay_until_due`. If
+    that has set `stamp.is_delayed_by_sender`, it calls `record_published` after it has published the message.
 
     Attributes:
         stamp: The stamp for its message.
@@ -94,7 +106,12 @@ class CallOrder:
         self._rule = rule
         self._option = "debounce" if isinstance(rule, Debounce) else "unique_for"
         self._debounce_key = ""
+        """The key of a debounced call, once `look_up` has read its history.
+
+        It stays empty if the task is unique, or if the history was not read. The sender then does not delay the call.
+        """
         self._history_data: bytes | None = None
+        """The history as it is stored, or None if there is none. A write succeeds only if the store still has this."""
         self._history = KeyHistory()
 
     def look_up(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
@@ -107,7 +124,8 @@ class CallOrder:
             return
 
         resolved = task._celeriac.resolved()
-        if resolved.models is not None:  # workers look for the key of the arguments in the message
+        # Workers compute the key from the arguments as the message has them, so models are converted to that form.
+        if resolved.models is not None:
             serializer = self._options.get("serializer") or resolved.serializer.name
             args, kwargs = resolved.models.plain(args, kwargs, serializer)
         key = call_key(self._option, rule.by, task, args, kwargs)
@@ -127,12 +145,17 @@ class CallOrder:
                 self.stamp = stamped_after(self.stamp, self.last_end)
 
     def delay_until_due(self) -> Mapping[str, Any]:
-        """Return the call's options. A debounced call whose history was read gets a countdown, which its stamp notes."""
+        """Return the call's options, with a countdown until its burst is due if `look_up` has read its history.
+
+        The stamp is changed too, to tell workers that the call has had its delay.
+        """
         options = self._options
         if not self._debounce_key or options.get("eta") is not None or options.get("countdown") is not None:
             return options
         assert isinstance(self._rule, Debounce)
         self.stamp = replace(self.stamp, arrived_at=self.stamp.sent_at, is_delayed_by_sender=True)
+        # This only works out which burst the call will join, and stores nothing. The call has no id until its message
+        # is built, but the burst's due time depends only on the stamp, so an empty id will do.
         _, burst = with_debounced(self._history, ComparedCall("", self.stamp), self._rule)
         return {**options, "countdown": min(burst.due_at(self._rule) - self.stamp.sent_at, self._rule.wait_s)}
 
@@ -142,6 +165,7 @@ class CallOrder:
         call = ComparedCall(task_id, self.stamp)
         with self._using_store():
             for _ in range(_TRIES_MAX):
+                # `join_burst` returns None if another process has changed the history since it was read.
                 if join_burst(self._store(), self._debounce_key, self._history_data, call, self._rule):
                     return
                 (self._history_data,) = self._store().get_many([HISTORY_KEY + self._debounce_key])
@@ -151,6 +175,7 @@ class CallOrder:
 
     @contextmanager
     def _using_store(self) -> Iterator[None]:
+        """Enclose requests to the state store. An error of the store ends the block, and is only logged."""
         shield.mine.enter()  # a time limit must not interrupt the store's connection
         try:
             yield

@@ -1,6 +1,9 @@
 """The sender's shortcut for unique tasks, which publishes only the first of several equal calls.
 
-It applies to calls that nothing depends on. Workers decide about all others (`celeriac._features.equal_calls.gate`).
+Calls are *equal* if they have the same *key* (`call_key`). Of the equal calls within the task's *period*, `unique_for`,
+only the first runs. The sender can drop the others itself, and return the id of the first. It does so only for a call
+that is published at once, has no given id, callback or workflow, and is no retry. Workers decide about all other calls
+(`celeriac._features.equal_calls.gate`).
 
 Several senders may make the same call at once, and none of them may be given the id of a message that was never
 published. The first sender therefore claims the call's key in the state store, publishes, and only then marks the key
@@ -9,7 +12,7 @@ as sent. The others wait for that mark. If the first sender dies, its claim expi
 The first call may turn out never to run, and an equal call must then be sent again. A sender checks four more keys:
 
 - ``unique-call:ID`` is missing if the call was deleted or forgotten. Otherwise it has the call's queue, and the name of
-  the last purge of that queue before the call.
+  the last purge of that queue before the call. A *purge* empties a queue, and each one gets a random name.
 - ``unique-purge:QUEUE`` has another name if the queue was purged since. It also lists the calls that survived the purge
   because workers held them.
 - ``unique-skipped:ID`` exists if a worker has decided that the call does not run. It is a key of its own, because the
@@ -68,7 +71,9 @@ CALL_KEY = "unique-call:"
 _EXPIRY_KEY = "unique-expiry:"
 SKIPPED_KEY = "unique-skipped:"
 RUN_KEY = "equal-run:"
+"""The prefix of the record that a worker keeps for a call that has started (`gate.py`)."""
 REPLACEMENT_KEY = "replacement:"
+"""The prefix of the record for the tasks that have replaced a call (`replacements.py`)."""
 _PURGE_KEY = "unique-purge:"
 _NOT_FREED = "unique_for may still refer to the deleted tasks"
 _PURGE_KEEP_S = 366 * 86400.0
@@ -152,10 +157,11 @@ def send_once(
     backoff = Backoff(_POLL_FIRST_S, _POLL_MAX_S)
     deadline = time.monotonic() + _WAIT_MAX_S
     while time.monotonic() < deadline:
-        # A time limit must not interrupt the store's connection, or leave the claim behind.
+        # If the sender is a task, its time limit must not interrupt the store's connection, or leave the claim behind.
         shield.mine.enter()
         try:
             store = app._celeriac.state_store.open(
+                # The text is for error messages. The task's name lies between the first and the last colon of the key.
                 f"option unique_for of task {key.partition(':')[2].rpartition(':')[0]}"
             )
             if store.add_if_absent(key, claim, _CLAIM_S):
@@ -180,6 +186,7 @@ def send_once(
 def _publish_claimed(
     store: AtomicKvStore, key: str, for_s: float, encoded: EncodedCall, publish: Callable[[], object]
 ) -> None:
+    """Publish a call whose key this sender has claimed, and mark the key as sent. If publishing fails, free the key."""
     message = encoded.message
     task_id = message.id
 
@@ -201,7 +208,10 @@ def _publish_claimed(
 
 
 def last_purge(store: AtomicKvStore, queue: str) -> list[str]:
-    """Return the name of a queue's last purge, or "", followed by the ids that workers held then."""
+    """Return a list of the name of a queue's last purge, and the ids of the calls that workers held then.
+
+    It looks like ``[NAME, ID, ID]``, and is ``[""]`` if the queue was never purged.
+    """
     (value,) = store.get_many([_PURGE_KEY + queue])
     purge: list[str] = json.loads(value or b'[""]')
     return purge
@@ -218,7 +228,8 @@ def _still_counts(app: AppLike, store: AtomicKvStore, rule: Uniqueness, task_id:
         (run,) = store.get_many([RUN_KEY + task_id])
         if run is None:
             return False
-    if rule.until_finished and final_record(app, task_id) is not None:  # it may have failed without starting
+    # A call that has failed without starting has no run whose end would give senders a new key. Its result shows it.
+    if rule.until_finished and final_record(app, task_id) is not None:
         return False
 
     # The call still counts unless its queue has been purged since it was sent.

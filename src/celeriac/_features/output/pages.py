@@ -1,13 +1,18 @@
 """Appending and reading the pages of an output stream.
 
-The state store has no lists, so each page is a key with a number, starting at 0. Several runs may write to one stream.
-Each takes the first free number with `add_if_absent`, so there are no holes, and a reader can stop at the first missing
-page.
+A *stream* is the sequence of values that are emitted for one task with `celeriac.emit`, and a *page* holds the values
+of one write. The state store has no lists, so each page is a key with a number, starting at 0. Several runs may write
+to one stream. Each takes the first free number with `add_if_absent`, so there are no holes, and a reader can stop at
+the first missing page.
+
+Pages are never changed. To take back the values of work that is repeated or dropped, a writer appends a *withdrawal*.
+It names that work by its *scope*, such as a task or one step of it, and readers then discard its values (`rules.py`).
 
 The keys of the pages do not contain the task's id, but a random name that ``stream:ID`` holds. That name expires before
 the pages do. If the id is used again later, its stream gets a new name, and no remaining page of the old one joins it.
 
-A page is sealed for its task and its number. One that is refused appears as a gap.
+In an app that signs or encrypts, a page is sealed for its task and its number, so that it is refused anywhere else. A
+page that is refused appears as a *gap*, which tells readers that values are missing.
 """
 
 from __future__ import annotations
@@ -43,7 +48,7 @@ class Pages:
         self._memory = memory
         self._is_encrypted = False
         self._count = 0
-        """The number of pages that this object has passed."""
+        """The number of pages that this object has passed, which is also the number of the next to read or write."""
         self._last: Page | None = None
         """The last page that this object has appended, or has found while seeking the end."""
 
@@ -63,6 +68,7 @@ class Pages:
         page = replace(page, is_encrypted=page.is_encrypted or self._is_encrypted)
         page_bytes = len(msgspec.msgpack.encode(page)) + _PAGE_OVERHEAD_BYTES
 
+        # The page that exceeds `bytes_max` is still stored, but with the gap "limit", after which no page is added.
         while self._last is None or self._last.gap != "limit":
             stream_bytes = page_bytes + (0 if self._last is None else self._last.stream_bytes)
             placed_page = replace(
@@ -85,7 +91,7 @@ class Pages:
         return self._get([0])[0] is None
 
     def discard(self, scope: bytes, bytes_max: int, ttl_s: float | None) -> None:
-        """Withdraw the values that a scope has emitted so far."""
+        """Withdraw the values that a scope has emitted so far, by beginning a new attempt with a random token."""
         if not self.is_empty():
             origin = ValueOrigin("", (ScopeAttempt(scope, os.urandom(_NAME_BYTES)),))
             self.withdraw(origin, bytes_max, ttl_s)
@@ -95,9 +101,7 @@ class Pages:
         self.append(Page(sections=[Section(origin, [])]), bytes_max, ttl_s)
 
     def _seek_end(self) -> None:
-        """Move to the end of the stream with few reads: the stride doubles after a page, and halves after a missing
-        one.
-        """
+        """Move to the end of the stream with few reads. The stride doubles after a page, and otherwise halves."""
         stride = 1
         while stride:
             (data,) = self._get([self._count + stride - 1])
@@ -129,7 +133,9 @@ class StoredPages(Pages):
         self._app = app
         self._key = _name_key(task_id)
         self._name: bytes | None = None
+        """The random name in the keys of the pages, or None while the stream is not known to exist."""
         self._last_read = b""
+        """The last page that was read, still sealed. `_add` refuses to go on if it could not seal a page like that."""
 
     @property
     def _store(self) -> AtomicKvStore:

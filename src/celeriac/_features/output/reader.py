@@ -1,5 +1,9 @@
 """Reading the output stream of a task.
 
+The values that a task emits are stored in *pages*, from which a reader derives *events* (`rules.py`). An event is a
+value, a notice that earlier values no longer count, or a notice that values are missing. Its *offset* is its number in
+the stream, from 1.
+
 A reader polls the task's state and the next pages. A read that fails changes nothing, so a wait goes on polling during
 an outage, and then continues with the page that it has not seen yet. Like `AsyncResult.get`, it gives up on an outage that
 does not end.
@@ -35,7 +39,11 @@ class _Polls:
         self._gives_up_at = math.inf
 
     def is_over(self) -> bool:
-        """Read once, and return whether the wait is over. The outage counts from the first read that has failed."""
+        """Read once, and return whether the wait is over.
+
+        It is over if the read has found events or the end of the task, or if all reads have failed for
+        `_OUTAGE_S_MAX`. The caller then has to call `raise_last_error`.
+        """
         try:
             has_news = self._fetch()
         except (BackendUnavailable, BrokerUnavailable) as exc:  # opening the state store may ask the broker
@@ -92,6 +100,7 @@ class StreamReader:
         self._decrypts = decrypts
         self._builder = EventBuilder(self._decode)
         self._events: list[StreamEvent] = []
+        """The events that have been read from the store, and not yet returned."""
 
     @property
     def is_finished(self) -> bool:
@@ -125,10 +134,11 @@ class StreamReader:
         return self._take()
 
     def _fetch(self) -> bool:
-        """Read what is new, and return whether a wait is over."""
+        """Add the new events to `_events`, and return whether there are any to return or the task has ended."""
         if self.state in states.READY_STATES:
             return True
-        state = self._read_state()  # first, because a final state is stored after the last page
+        # The state is read first. A final state is stored after the last page, so the pages are then complete.
+        state = self._read_state()
         for page in self._pages.read():
             self._events += [event for event in self._builder.events_of(page) if event.offset > self._after]
         self.state = state
@@ -146,6 +156,7 @@ class StreamReader:
         if page.is_encrypted and not self._decrypts:
             return ENCRYPTED_TEXT
         values = load_body(data, page.content_type, accept=self._accept)
+        # The writer wraps each value in a list, because a custom serializer may accept only containers.
         if not isinstance(values, Sequence) or len(values) != 1:
             raise DecodeError("the emitted value is malformed")
         return values[0]

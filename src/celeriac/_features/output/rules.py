@@ -1,8 +1,14 @@
 """The pages of an output stream, and the events that a reader derives from them.
 
+A *stream* has the values that are emitted for one task with `celeriac.emit`, and a *page* holds those of one write. An
+*event* is a value, a ``discard`` of earlier values, or a ``gap`` where values are missing. Its *offset* is its number
+in the stream, from 1.
+
 Code that emits values may run more than once, and its writer cannot always know that, for example after a crash. So
 writers only append, and label each value with its *scope* and its *attempt*. A scope is a part of the work that is
-repeated as a whole, such as a task or a step of a durable task, and an attempt is one execution of it.
+repeated as a whole, such as a task or a step of a durable task, and an attempt is one execution of it. Attempts are
+told apart by a *token*. The body of a durable task is an exception: it starts from its first line in every run (a
+*replay*), and usually emits the same values again. Its values have no token, and are compared by their *position*.
 
 When a reader meets a new attempt of a scope, it produces a ``discard`` event for the values of the earlier attempt, and
 ignores any that arrive from it later. Every reader goes through the same pages from the first on, so all of them derive
@@ -28,7 +34,11 @@ from celeriac._core.model.runs.streams import StreamEvent
 
 
 class ScopeAttempt(Struct, frozen=True, array_like=True):
-    """One execution of a *scope*: a task, a step, a call, one of its members, or a durable body after one of its calls."""
+    """One execution of a scope.
+
+    A scope is a task, a step, a `durable.call`, one task or workflow that such a call has sent, or the part of a
+    durable body between one step or wait and the next.
+    """
 
     scope: bytes
     token: bytes
@@ -41,7 +51,9 @@ class ValueOrigin(Struct, frozen=True, array_like=True):
     """Where a value was emitted."""
 
     source: str
+    """The label that readers see as `StreamEvent.source`, such as the name of a step."""
     attempts: tuple[ScopeAttempt, ...]
+    """All scopes that the value belongs to. It is discarded if any of them is repeated."""
 
 
 class Section(Struct, frozen=True, array_like=True):
@@ -55,12 +67,13 @@ class Page(Struct, frozen=True, array_like=True):
     """What a run has written with one request."""
 
     writer: bytes = b""
+    """A random id that all pages from one run share."""
     content_type: str = ""
     sections: list[Section] = []
     is_open: bool = False
     """Whether another page of this writer has to follow."""
     gap: str = ""
-    """The reason why values are missing after this page, if any are."""
+    """Why values are missing after this page, or "": ``limit``, ``outage``, ``refused`` or ``unreadable``."""
     stream_bytes: int = 0
     """The size of the stream up to and including this page."""
     is_encrypted: bool = False
@@ -153,9 +166,12 @@ class EventBuilder:
 
     def final_events(self) -> list[StreamEvent]:
         """Return a gap if a writer has neither ended nor been repeated. Call it once the task has ended."""
+        # A writer without a last page may have lost values. That does not matter if its last event was discarded,
+        # because its work has then been repeated or dropped.
         if self._discarded.issuperset(self._open_writers.values()):
             return []
-        return [StreamEvent(self._offset, "gap", "unfinished")]  # after a retry, the next offset is another event's
+        # The gap repeats the last offset. If the task is retried later, the next offset belongs to another event.
+        return [StreamEvent(self._offset, "gap", "unfinished")]
 
     def _events_of_value(self, origin: ValueOrigin, data: bytes, page: Page) -> Iterator[StreamEvent]:
         is_readable = True
@@ -178,6 +194,7 @@ class EventBuilder:
     def _discard(
         self, origin: ValueOrigin, remove: Callable[[_Scope, ScopeAttempt], list[int]]
     ) -> Iterator[StreamEvent]:
+        """Apply `remove` to each scope of an origin, and yield one ``discard`` event if that has removed values."""
         replaced: set[int] = set()
         for attempt in origin.attempts:
             replaced.update(remove(self._scopes[attempt.scope], attempt))

@@ -2,8 +2,14 @@
 
 A run gets a `RunOutput` when it first emits a value or reports a state. That object has a writer for each stream that
 the run emits to, and one for custom states, and makes sure that they are flushed before the outcome. It also gives each
-value its *origin*: the scopes and attempts by which a reader recognizes repeated output
-(`celeriac._features.output.rules`).
+value its *origin*, by which a reader recognizes repeated output (`celeriac._features.output.rules`).
+
+An origin consists of scopes and attempts. A *scope* is work that is repeated as a whole, such as a task or a step of a
+durable task. An *attempt* is one execution of it, and is known by a *token*. When a reader meets a new attempt, it
+discards the values of the earlier one. A *withdrawal* makes it discard them although no new value follows.
+
+A task may also emit to the stream of another task. That is often its *caller*, a durable task that has sent it with
+`durable.call` and waits for it. Each task or workflow that such a call sends is a *member* of the call.
 """
 
 from __future__ import annotations
@@ -70,7 +76,10 @@ class RunOutput:
     def __init__(self, run: Run) -> None:
         self.states = StateWriter(run)
         self.skipped_state: Callable[[], None] | None = None
-        """Writes the latest own state that a replay has skipped."""
+        """Writes the task's latest custom state, if a durable task has skipped that while it replayed its body.
+
+        `states.py` sets it, and `restore_states` uses it.
+        """
         self.durable_targets: dict[str, bool] = {}
         """Whether each other task whose state this run has written is durable."""
         is_from_worker = run.context.fields is not None and not run.context.is_eager
@@ -80,11 +89,13 @@ class RunOutput:
         self._run = run
         self._app = cast("TaskLike", run.task).app
         self._token = os.urandom(TOKEN_BYTES)
+        """Tells this run's attempts from those of other runs."""
         self._streams: dict[str, StreamWriter] = {}
         self._body_counts: Counter[str] = Counter()
         """How many values a durable body has emitted after each of its calls."""
         self._count_lock = threading.Lock()
         self._attempt_thread: threading.Thread | None = None
+        """The thread of `begin_attempt`, which writes the withdrawal of the earlier attempts."""
         self._is_finished = False
         self._state = ""
         """The state that `finish` was last given."""
@@ -213,9 +224,7 @@ class RunOutput:
 
     @cached_property
     def _plain_attempts(self) -> tuple[ScopeAttempt, ...]:
-        """The attempts of a task that is not durable: this run and, if a durable task has called it, that of its
-        member.
-        """
+        """The attempts of a task that is not durable: this run and, if it has a caller, the attempt of its member."""
         # A run that calls the body is on an event loop or has `run_coroutine`. Any other only calls the hooks of a task
         # whose earlier run was lost. It is no new attempt, so its values must not displace those of that run.
         if self._run.run_coroutine is None and not self._run.is_on_loop:
@@ -228,10 +237,15 @@ class RunOutput:
 
     @staticmethod
     def attempt_of_member(caller: Caller) -> ScopeAttempt:
-        """Return the attempt of a member. It is a scope, because the retry of a call sends its tasks with new ids."""
+        """Return the attempt of a member.
+
+        The retry of a call sends a member's tasks with new ids, so their own scopes would not show the repetition. The
+        member is therefore a scope too.
+        """
         return ScopeAttempt(digest(caller.task_id, caller.key, caller.member), digest(caller.call_id, caller.attempt))
 
     def _scope(self, *names: str) -> bytes:
+        """Return the scope of this task or, with `names` such as ``("step", key)``, that of a part of it."""
         context = self._run.context
         return digest(context.id, context.replaced_task_nesting, *names)
 
@@ -292,7 +306,8 @@ class RunOutput:
         with suppress(CeleriacError):  # the app may have no state store, and an outage fails no task
             for task_id in task_ids:
                 pages = self._pages(task_id)
-                if not pages.is_empty() and not self._is_finished:  # later, it could displace the next attempt
+                # After the end of this run, the next attempt may have begun, and a withdrawal would discard its values.
+                if not pages.is_empty() and not self._is_finished:
                     ttl_s = open_lifetime_s(self._app, is_durable=task_id != self._run.context.id)
                     origin = ValueOrigin(self._source(task_id), (attempt,))
                     pages.withdraw(origin, self._app.conf["result_stream_bytes_max"], ttl_s)
@@ -317,14 +332,14 @@ class RunOutput:
             self.finish(self._state)
 
     def flush(self) -> None:
-        """See `OutputControl`."""
+        """Store what is buffered. Raises BackendUnavailable if values of a stream remain."""
         for writer in [*self._streams.values()]:
             writer.flush()
         with suppress(CeleriacError):  # the result store may be down on its own
             self.states.flush()
 
     def restore_states(self) -> None:
-        """See `OutputControl`."""
+        """Store `skipped_state`, because the start of this run has overwritten the task's custom state."""
         write = self.skipped_state
         self.skipped_state = None
         if write is not None:
@@ -333,7 +348,7 @@ class RunOutput:
                 self.schedule(self.states)
 
     def finish(self, state: str) -> None:
-        """See `OutputControl`."""
+        """Store what is buffered, or log its loss, because the body has ended in `state`. May be called again."""
         if self._run.is_copy:
             return
         self._state = state
@@ -348,5 +363,5 @@ class RunOutput:
         self.states.finish()
 
     async def afinish(self, state: str) -> None:
-        """See `OutputControl`."""
+        """Like `finish`, without blocking the event loop."""
         await run_in_thread(self.finish, state)

@@ -1,8 +1,9 @@
 """The implementation of `Task.update_state`, which stores the custom state of a task.
 
 A state is usually written at once. On an event loop it is buffered instead, unless it is a final state or the result
-store is a class of the user. The replay of a durable task skips the states that an earlier run has reported. Progress
-that is reported for another task never replaces that task's final state.
+store is a class of the user. A durable task starts its body from the first line in every run, and during this *replay*
+it skips the states that an earlier run has reported. A task may also report a state for another task, by its id.
+*Progress*, which is any state that is not final, never replaces that other task's final state.
 
 These rules do not apply outside a run, or to a task of the compatibility package that Celery could run too. There the
 state is stored at once and unconditionally, as Celery does it.
@@ -46,13 +47,16 @@ def update_state(task: TaskLike, state: CustomState) -> None:
     """Implement `Task.update_state`."""
     run = get_worker_run()
     request = task.request
+    # None means that the state is for another task.
     own_request = request if state.task_id == request.id else None
     try:
+        # `is_copy` means that this is a process which the body has forked.
         if run is None or run.is_copy or _keeps_celerys_rules(run):
             _store_result(task, state, own_request)
         else:
             _write_in_run(task, run, state, own_request)
     except BackendUnavailable as error:
+        # An outage must not fail a task in a worker that only reports its own progress. Other callers get the error.
         if run is None or own_request is None or request.is_eager or state.name in READY_STATES:
             raise
         log_loss(run, "state", error)
@@ -62,6 +66,7 @@ def _keeps_celerys_rules(run: Run) -> bool:
     """Return whether this is a task of the compatibility package that Celery could run too."""
     if not follows_celery() or run.durable is not None or run.task._celeriac.runs_on_loop:
         return False
+    # A task that a durable task has sent with `durable.call` has a caller, and follows our rules.
     return output_of(run).caller is None
 
 
@@ -88,7 +93,8 @@ def _write_in_run(task: TaskLike, run: Run, state: CustomState, own_request: Con
 
     output = output_of(run)
     is_own = state.task_id == run.context.id
-    # The task has to learn if a final state is lost, and a backend class may depend on the thread that calls it.
+    # Two kinds of write are never buffered. The task has to get the error if a final state cannot be stored, and a
+    # backend class of the user may depend on the thread that calls it.
     must_wait = state.name in READY_STATES or results.user_backend() is not None
     if state.name in READY_STATES or (must_wait and is_own):
         write = partial(_store_result, task, state, own_request)
@@ -97,7 +103,7 @@ def _write_in_run(task: TaskLike, run: Run, state: CustomState, own_request: Con
         write = partial(_write_progress, app, run, record)
 
     place = None if run.durable is None else run.durable.output_place()
-    # A retry or a suspension is decided, so the task goes on, and a final state would be wrong.
+    # `is_abandoned` means that a retry or a suspension is decided. The task goes on, so a final state would be wrong.
     if place is not None and place.is_abandoned and state.name in READY_STATES:
         return
     # A replay does not report a state again. If the start of this run has overwritten the custom state, the last
@@ -122,12 +128,14 @@ def _write_in_run(task: TaskLike, run: Run, state: CustomState, own_request: Con
 
 
 def _write_progress(app: AppLike, run: Run, record: Record) -> None:
+    """Store a state that is not final. `owner` is the run in this process that the state is for, if there is one."""
     owner = run_with_id(run, record.id)
     if _is_durable(run, owner, record.id):
         record = replace(record, expires_s=open_lifetime_s(app, is_durable=True))
     if owner is None:
         app._celeriac.result_consumer.backend().write_unless_ready(record)
-    else:  # a final state is that of an earlier call with this id
+    else:
+        # The task is still running, so a final state under its id is that of an earlier call, and may be overwritten.
         write_record(app, record, owner)
 
 

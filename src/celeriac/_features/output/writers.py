@@ -1,4 +1,11 @@
-"""The buffers through which a run stores its custom states and its streams, in order and without waiting."""
+"""The buffers through which a run stores its custom states and its streams, in order and without waiting.
+
+A *custom state* is what a task reports with `Task.update_state`. A *stream* has the values that are emitted for one
+task with `celeriac.emit`. It is stored in *pages*, each with the values of one write. Within a page, a *section* has
+consecutive values of one *origin*, which names the work that has emitted them. A section without values is a
+*withdrawal*, which makes readers discard the values of that work. A page with a *gap* tells readers that values are
+missing (`rules.py`).
+"""
 
 from __future__ import annotations
 
@@ -54,9 +61,12 @@ class BufferedWriter(ABC):
     def __init__(self, run: Run) -> None:
         self._run = run
         self._buffer_lock = threading.Lock()
+        """Protects the buffer. It is never held during a request, so adding to the buffer does not wait for a store."""
         self._write_lock = threading.RLock()
+        """Held during the writes, to keep them in order."""
         self._has_thread = False
         self._gives_up_at = math.inf
+        """The monotonic time at which the thread stops trying. It is set only if the run has ended during an outage."""
 
     @abstractmethod
     def _backlog(self) -> int:
@@ -119,6 +129,7 @@ class StateWriter(BufferedWriter):
             self._writes.append((task_id, write))
             if len(self._writes) > _STATES_MAX:
                 oldest, *others = self._writes  # the oldest may be in progress
+                # The pairs begin with the task's id, so the dict keeps the latest write of each task.
                 self._writes = deque([oldest, *dict(others).items()])
 
     @shielded
@@ -158,6 +169,7 @@ class StreamWriter(BufferedWriter):
         self._task_id = task_id
         self._pages = pages
         self._empty_page = Page(os.urandom(TOKEN_BYTES), content_type, sections=[])
+        """The template of this writer's pages. Its random id tells readers which pages come from this run."""
 
         self._is_plain = run.durable is None
         """Whether the run is not durable. Only such a run ends with a last page, by which readers know that no value is
@@ -172,6 +184,7 @@ class StreamWriter(BufferedWriter):
         self._has_journal = False
         """Whether the stream is that of an unfinished durable task, which looks after its lifetime."""
         self._renews_at = -math.inf
+        """The monotonic time from which `_keep_stream` has work to do again."""
 
     @shielded
     def add(self, origin: ValueOrigin, data: bytes) -> None:
@@ -208,7 +221,9 @@ class StreamWriter(BufferedWriter):
             self._flush_at_end()
         except CeleriacError as error:
             log_loss(self._run, "output", error)
-            with self._write_lock:  # written later, the values could displace those of the next attempt
+            # The unwritten values are dropped, and only a gap is written once the store is back. Written that late,
+            # the values could make readers discard those of the task's next attempt.
+            with self._write_lock:
                 self._add_last_page(gap="outage")
             self._gives_up_at = time.monotonic() + _LATE_GAP_S
             self.flush_soon()
@@ -219,6 +234,7 @@ class StreamWriter(BufferedWriter):
                 self._pages.renew(final_lifetime_s(self._task))
 
     def _add_last_page(self, gap: str = "") -> None:
+        """Queue a page without values that ends this writer's output. With a `gap`, it replaces all unwritten pages."""
         with self._buffer_lock:
             if gap:
                 self._unwritten.clear()
@@ -232,7 +248,9 @@ class StreamWriter(BufferedWriter):
         with self._buffer_lock:
             page = self._unwritten[0]
             if len(self._unwritten) == 1:
-                self._room_bytes = 0  # a repeated write must have the same content
+                # No value may be added to this page any more. If the write is repeated after an error, `Pages.append`
+                # recognizes a page that was stored after all only if its content is the same.
+                self._room_bytes = 0
 
         try:
             self._keep_stream()
@@ -249,7 +267,11 @@ class StreamWriter(BufferedWriter):
         self._pages.append(page, self._bytes_max, open_lifetime_s(self._task.app, is_durable=self._has_journal))
 
     def _keep_stream(self) -> None:
-        """Keep the earlier pages. A durable task does that itself, once its journal says that it has a stream."""
+        """Keep the earlier pages of the stream from expiring. It makes requests at the first write, and rarely after.
+
+        A durable task renews its stream itself, but only if `has_stream` is set in its *journal*, the record of its
+        progress in the state store. For the stream of such a task, this method sets that flag.
+        """
         if time.monotonic() < self._renews_at or not isinstance(self._pages, StoredPages):
             return
 

@@ -1,8 +1,13 @@
 """Administrative operations on RabbitMQ queues.
 
 RabbitMQ only reports how many messages of a queue are ready. It does not expose a queue's delayed messages or those held
-by other consumers, so the claimed counts cover this broker object alone, and the delayed ones only the due tasks that
-a bounded queue has refused (`refused.py`).
+by other consumers. The count of claimed messages therefore covers this broker object alone. The count of delayed
+messages covers only the tasks that are already due, but that a full queue has refused (`refused.py`).
+
+The *parked* messages of all task queues share one queue, `PARKED`. A message is parked if a worker did not know its
+task, or if it was delayed and its task queue no longer existed when it became due. The latter kind is called
+*unrouted*. Workers call `revive` regularly with the names of their tasks. That *scans* the parked queue: it reads the
+messages, and returns those that can run now to their task queues.
 """
 
 from __future__ import annotations
@@ -92,7 +97,7 @@ class _ParkedScan(NamedTuple):
     letters: int
     """The number of messages that the scan left in the queue."""
     tasks: frozenset[str]
-    """The names of the tasks whose messages it revived."""
+    """The names of the tasks whose messages the scan was asked to revive."""
     until: float
     """The monotonic time before which an identical scan is skipped."""
     pause_until: float
@@ -111,6 +116,7 @@ class AmqpAdmin(BrokerAdmin):
         self._broker = broker
         self._browser = QueueBrowser(broker.consume_connection, broker.publisher, broker.publish_topology)
         self._is_parking_refused = False
+        """Whether the server has refused to create the parked queue. This only keeps the warning from repeating."""
         self._denials = Denials()
         # Use the consuming connection, so that a worker needs no second connection to scan.
         self._parking = DeadLetterQueues(broker.consume_connection, broker.consume_topology)
@@ -152,7 +158,8 @@ class AmqpAdmin(BrokerAdmin):
                 Depth(
                     name,
                     ready=ready_count,
-                    # Any message in the queue may be one of the overdue tasks.
+                    # A task is overdue if it is due and no worker has received it, so it is either ready in the queue
+                    # or has been refused. Any ready message may be such a task, so all of them are subtracted.
                     delayed=max(0, self._broker.refused.count_overdue(name) - ready_count),
                     claimed=held[name],
                     dead=0 if dead is None else dead.messages,
@@ -166,8 +173,9 @@ class AmqpAdmin(BrokerAdmin):
     def _dead_queues_to_count(self, server_names: Sequence[str]) -> list[str]:
         """Return the dead-letter queues, except those that were missing and still have no entry in the catalog.
 
-        The server logs each request for a missing queue as an error. Each is asked for once, because a queue that an
-        operator has created has no entry.
+        The server logs each request for a missing queue as an error. To avoid such requests, Celeriac records the
+        queues that it creates in the *catalog* (`catalog.py`). A queue that an operator has created has no entry there,
+        so the server is still asked once for each dead-letter queue.
         """
         dead_queues = [dead_queue(name) for name in server_names]
         missing = self._broker.missing_queues.still_missing(self._browser.last_missing(dead_queues))
@@ -179,7 +187,7 @@ class AmqpAdmin(BrokerAdmin):
 
         def count(letter: StoredDeadLetter) -> bool:
             parked[letter.queue] += 1
-            return False
+            return False  # True would make `visit` remove the message
 
         try:
             with self._denials.skipping(PARKED):
@@ -230,13 +238,14 @@ class AmqpAdmin(BrokerAdmin):
         return [letter for _, _, letter in sorted(newest, reverse=True)]
 
     def find_unclaimed(self, ids: Sequence[str]) -> Sequence[str]:
-        """Return those of `ids` that the state store knows not to be due."""
+        """Return those of `ids` that the state store records as not yet due, so that they cannot be running."""
         return self._broker.delayed_ids.find(ids)
 
     def count_shared_delayed(self) -> int:
         """Return the number of messages in the delay queues, Celeriac's and Celery's."""
         count = 0
         for group in DELAY_GROUPS:
+            # The queues of a group are created in order, and no task waits in the group unless its last queue exists.
             with self._denials.skipping(group[-1]):
                 if self._browser.counts([group[-1]]):
                     count += sum(found.messages for found in self._browser.counts(group).values())
@@ -319,6 +328,7 @@ class AmqpAdmin(BrokerAdmin):
         if not state.has_store or not ids:
             return
         state.cancel(ids, keep_s)
+        # For an empty list of task queues, the result has only the parked queue.
         for dead_queue_name in self._dead_letter_queues([]):
             self._browser.visit(dead_queue_name, _make_matcher(frozenset(ids)), revive=True)
 
@@ -345,6 +355,8 @@ class AmqpAdmin(BrokerAdmin):
         """Return the existing queues that may contain dead letters of `queues` (None: of all known queues).
 
         Queues that seem empty are included, because another client may be browsing them.
+        The parked queue is included for any `queues`. A task queue whose dead-letter queue exists is remembered in
+        `_named`, so that later calls for all known queues cover it too.
         """
         names = {*self._known(), *self._named} if queues is None else set(queues)
         dead_queues = {dead_queue(name): name for name in sorted(names)}

@@ -43,6 +43,7 @@ _EXPIRES_S_MAX = 3650 * _DAY_S
 """The longest ``x-expires`` that the server accepts."""
 _FENCE = "celeriac.fence"
 _OF_HEADER_TASK = re.compile(r"celeriac-kv-chord:.*:(?:slot|result):")
+"""Matches the keys that a chord stores for each task of its header, such as ``celeriac-kv-chord:4:7f3a:slot:0``."""
 
 
 class _Busy(Exception):
@@ -57,7 +58,11 @@ class _Value(NamedTuple):
 
 
 class _Operation:
-    """The channel of one operation on one queue."""
+    """The channel of one operation on one queue.
+
+    The caller uses `declare`, then `lock` to read the value, and then `replace` if it wants to change the value. To
+    find the end of the queue, `lock` publishes a *fence*: an empty message that arrives after all earlier ones.
+    """
 
     def __init__(self, connection: SharedAmqpConnection, queue: str) -> None:
         self._connection = connection
@@ -93,7 +98,7 @@ class _Operation:
                 self._fence_tags.append(event.delivery_tag)
 
     def _publish(self, properties: Properties, body: bytes) -> None:
-        """Publish to the queue, and wait for the event that answers it."""
+        """Publish to the queue, and wait until the server has delivered the fence back or has confirmed the value."""
         connection = self._connection
         awaited = PendingReply()
         self._awaited = awaited
@@ -131,7 +136,8 @@ class _Operation:
         if self._is_deleted:
             raise _Busy
 
-        # More than one value, or another's fence, is left by a process that died.
+        # A process that died may have left its fence, or an old value before the latest one. Acknowledging removes
+        # those and this operation's own fence. The latest value stays unacknowledged, so that it returns to the queue.
         self.channel.acknowledge([*self._fence_tags, *(value.tag for value in self._values[:-1])])
         return self._values[-1].stored if self._values else None
 
@@ -188,9 +194,11 @@ class AmqpBackend(AtomicKeyValueBackend):
         if self._is_result(key):
             ttl_s = self._expires_s
         elif ttl_s is not None:
-            if _OF_HEADER_TASK.search(key):  # a chord has too many of these to keep them for its whole lifetime
+            # A chord has too many of these queues to keep them for its whole lifetime, so they expire as results do.
+            if _OF_HEADER_TASK.search(key):
                 ttl_s = min(ttl_s, self._expires_s or ttl_s)
-            ttl_s = math.ceil(ttl_s / _DAY_S) * _DAY_S  # later declarations must have the same arguments
+            # The server refuses a later declaration with other arguments. Whole days make similar lifetimes equal.
+            ttl_s = math.ceil(ttl_s / _DAY_S) * _DAY_S
         expires = {} if ttl_s is None or ttl_s > _EXPIRES_S_MAX else {"x-expires": math.ceil(ttl_s * 1000)}
         return {"x-queue-type": "classic", **expires}
 
@@ -240,6 +248,7 @@ class AmqpBackend(AtomicKeyValueBackend):
         self._replace(key, value, ttl_s, lambda _: True)
 
     def _set_if(self, key: str, value: bytes, ttl_s: float | None, version: Any) -> bool:
+        # The version of a value is the random id of its message. A `version` of None requires that there is no value.
         return self._replace(key, value, ttl_s, lambda old: (None if old is None else old.version) == version)
 
     def _replace(self, key: str, value: bytes, ttl_s: float | None, allows: Callable[[Stored | None], bool]) -> bool:

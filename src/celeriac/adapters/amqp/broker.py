@@ -16,6 +16,8 @@ other modules, because RabbitMQ differs from the other stores in several ways:
   `publish_follow_ups` and writes its result before it acknowledges the message.
 - The server has no place for cancellations, pauses or failed tasks. They are kept in a *state store*, a separate
   backend, which also detects duplicate copies. Without one, the broker keeps none of these.
+- The server does not say whether the task of a redelivered message was running. Such a message is a *suspect*. Before
+  its task starts, the worker copies it to the hold queue, marked as running, so that a further crash is counted.
 
 The broker has one connection for consuming and one for publishing. A process that only sends uses a single connection.
 """
@@ -83,6 +85,7 @@ from celeriac.adapters.base.state import BrokerState, StateStore
 from celeriac.adapters.base.state_failures import StateFailures
 
 _HOLD_TTL_S = 4.0
+"""The default of ``amqp_hold_ttl_s``: how soon the messages in a dead worker's hold queues return to their queues."""
 _COPY_S = 0.5
 """How long a settlement waits for an in-flight copy of its message, which is late if a publish stalls."""
 _ACK_SYNC_S = 2.0
@@ -150,12 +153,14 @@ class AmqpBroker(Broker):
         self._confirms = confirms is None or parse_flag("confirm_publish", confirms)
 
         self.consume_topology = AmqpTopology(self.consume_connection, entities)
+        """Declares queues and exchanges on the consuming connection. Each connection has its own topology object."""
         self.publish_topology = AmqpTopology(self.publish_connection, entities)
 
         kv = merged.get("state")
         namespace = options.get("state_namespace")
         default_queue = options.get("task_default_queue", "")
         self._store = None if kv is None else StateStore(kv, self, AmqpMarkers.key_prefix, namespace, default_queue)
+        """The state store, or None. `state` offers its cancellations and pauses, and exists even without a store."""
         self.state = BrokerState(self._store)
         self._is_state_optional = bool(options.get("is_state_optional"))
         self.failures = StateFailures.of(self, self._store)
@@ -261,7 +266,7 @@ class AmqpBroker(Broker):
         return f"{self.consume_connection.server.get('cluster_name', '')}/{self.address.vhost}"
 
     def markers(self) -> AmqpMarkers:
-        """Return the markers in the virtual host."""
+        """Return the markers: tokens in the virtual host by which this broker is recognized under any host name."""
         return AmqpMarkers(self.consume_connection)
 
     def foreign_state(self) -> Sequence[ForeignState]:
@@ -275,6 +280,7 @@ class AmqpBroker(Broker):
         if not self._is_open:
             self.consume_connection.open()
             if self._pid != os.getpid():
+                # This is a forked child, and the consumers and deliveries belong to its parent.
                 self._reset_consumers()
             self._is_open = True
         self.bus.open()
@@ -346,8 +352,9 @@ class AmqpBroker(Broker):
     def publish_follow_ups(self, follow_ups: Sequence[tuple[Receipt, list[Message]]]) -> None:
         """Publish the follow-ups of deliveries, marked so that duplicates are recognised, and empty their lists.
 
-        A publish that fails leaves its messages in doubt, and they are sent again. Deliveries therefore share a publish
-        only if a state store discards the duplicates, and only at the first attempt.
+        If a publish fails, some of its messages may be stored nevertheless, and the caller sends all of them again.
+        The larger the publish, the more duplicates that can cause. The follow-ups of several deliveries therefore share
+        one publish only if a state store discards duplicates, and only at the first attempt.
         """
         self._check_open()
         with self._table.lock:
@@ -373,6 +380,7 @@ class AmqpBroker(Broker):
             self._note_published(published)
 
     def _note_published(self, messages: Sequence[Message]) -> None:
+        """Record the queues of published messages, and the delayed ones among them, which the server cannot list."""
         self.delayed_ids.add(messages)
         self.refused.add(messages)
         for message in messages:
@@ -406,12 +414,14 @@ class AmqpBroker(Broker):
         return self.consume_connection.round_trip_s
 
     def _deliveries(self, held: Sequence[UnackedDelivery]) -> list[Delivery]:
+        """Convert the entries of the table of held deliveries to `Delivery` objects, and mark the cancelled ones."""
         revoked_at: dict[str, float] = {}
         if self.state.has_store:
             try:
                 revoked_at = self.state.known_cancelled([one.message for one in held])
             except BaseException:
-                # The caller gets none of the deliveries, so they return to the front of their feeds, in order.
+                # The caller gets none of the deliveries. They go back, in order, to the front of the deliveries that
+                # are ready in this process, so that the next `take` returns them.
                 with self._table.lock:
                     for one in reversed(held):
                         one.is_handed_out = False
@@ -504,7 +514,7 @@ class AmqpBroker(Broker):
     # ---------------------------------------------------------------- Crash counting and maintenance
 
     def report_slots(self, slots: int) -> None:
-        """Record the size of the worker, for the consumers whose window cannot grow."""
+        """Record the size of the worker, which sets the fixed prefetch of a queue with a single active consumer."""
         self._push.slots = slots
 
     def report_running(self, keys: Sequence[int]) -> None:

@@ -5,6 +5,11 @@ It uses a temporary channel, whose closure requeues everything, whatever went wr
 
 A quorum queue counts each requeue, and deletes a message at a delivery limit that AMQP does not show. Its messages are
 therefore put back as copies, at the end.
+
+`QueueBrowser` reads in three ways. `waiting` lists the first tasks of a queue. A *visit* reads all dead letters of a
+queue, and may remove some. To *rotate* a queue is to fetch its first message and put a copy back. The only purpose of
+that is to make a quorum queue count as used, so that the policy ``expires`` does not delete it
+(`consumer/keep_alive.py`).
 """
 
 from __future__ import annotations
@@ -75,7 +80,8 @@ class _Reader:
         request = (methods.basic_get(self.channel.number, self.queue), spec.Basic.GetOk)
         deliveries: list[GetOk] = []
         while limit > len(deliveries):
-            # Even a request that finds nothing costs a quorum queue a write, so make only one of those.
+            # Even a request that finds nothing costs a quorum queue a write. Each reply says how many messages are
+            # left, so the next batch asks for only one more than that. The first batch is a single request.
             ready_count = deliveries[-1].messages if deliveries else 0
             size = min(_BATCH, limit - len(deliveries), ready_count + 1)
             batch = [reply for reply in self.channel.calls([request] * size) if isinstance(reply, GetOk)]
@@ -107,13 +113,15 @@ class QueueBrowser:
         self._publisher = publisher
         self._topology = topology
         self._browse_lock = threading.Lock()
+        """Lets one thread of this process read at a time. `_browse_exclusively` keeps other processes out."""
         self._is_exiting = False
         self._count_lock = threading.Lock()
+        """Guards the declarer and the two sets below."""
         self._declarer = Declarer(connection)
         self._existing: set[str] = set()
         """Queues that existed when they were last counted."""
         self._missing: set[str] = set()
-        """Queues that did not. A queue on a lost node is in neither set."""
+        """Queues that did not exist then. A queue on a lost node of the cluster is in neither set."""
 
     # ---------------------------------------------------------------- counting
 
@@ -125,7 +133,8 @@ class QueueBrowser:
         with self._count_lock:
             wanted = list(dict.fromkeys(names))
             found: dict[str, AmqpQueueCounts] = {}
-            # The queues that existed last time are counted in one round trip. A refusal does not count any of them.
+            # The queues that existed last time are counted in one round trip. If one of them has been deleted since,
+            # the server refuses the request, and the loop below counts them one by one.
             known = [name for name in wanted if name in self._existing]
             try:
                 found = self._count(known)
@@ -271,7 +280,7 @@ class QueueBrowser:
             for delivery in deliveries[start : start + _COPY_BATCH]:
                 with suppress(EncodeError, DecodeError):  # a malformed message can only be requeued
                     copies[delivery.delivery_tag] = make_copy(delivery, reader.queue)
-            with suppress(Nacked):  # and so can one whose queue is full
+            with suppress(Nacked):  # if the queue is full and refuses a copy, the original is requeued too
                 self._replace(copies, reader)
 
     def _finish_before_exit(self, pid: int) -> None:
@@ -344,7 +353,12 @@ class QueueBrowser:
 
 
 def _task_copy(delivery: GetOk, queue: str) -> Outgoing:
-    """Build a copy of a waiting task. It keeps the sender's routing, and the signs that it may have run."""
+    """Build a copy of a waiting task. It keeps the sender's routing, and the signs that it may have run.
+
+    The server's delivery count starts at 0 for the copy, so it is added to the *marks*, which are Celeriac's own record
+    in the message. A task that was delivered before is marked as a *suspect*: it may have been running in a worker that
+    died. The copy id is an alias of the original's, so that the detection of duplicates treats both as the same copy.
+    """
     _, marks, deaths, delivery_count = decode_message(delivery.header, delivery.body, queue)
     marks = structs.replace(
         marks,
@@ -368,7 +382,8 @@ def _delayed_copy(delivery: GetOk, queue_name: str) -> Outgoing:
     message, marks, _, _ = decode_message(delivery.header, delivery.body, queue_name)
     if message.eta_at is None:
         raise DecodeError(f"delayed message {message.id} has no eta")
-    # At least one level, because a worker checks only those messages for duplicates that have passed through a queue.
+    # The copy waits for at least a second, so that it passes through a delay queue. A crash may leave both the copy and
+    # the original, and a worker checks a new message for duplicates only if it has passed through another queue.
     left_s = max(1.0, message.eta_at - time.time())
     properties = copy_properties(delivery.header, marks)
     _, sent = decode_properties(delivery.header)

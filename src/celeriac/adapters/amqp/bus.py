@@ -136,7 +136,12 @@ def destination_of(topic: str, names: BusOptions) -> BusDestination:
 
 
 class SubscriptionPlan:
-    """The queue, bindings and filter that implement a subscription to a set of topics."""
+    """The queue, bindings and filter that implement a subscription to a set of topics.
+
+    A topic is an exchange's name (``celery.pidbox``), an exchange and a routing key (``celeryev/task.succeeded``), or
+    any other text. A topic that ends in ``*`` stands for all topics with that prefix. The first topic decides the name
+    and the arguments of the queue.
+    """
 
     def __init__(self, topics: Sequence[str], names: BusOptions) -> None:
         self._exact = {topic for topic in topics if not topic.endswith("*")}
@@ -179,6 +184,8 @@ def _queue_name(
     if is_for_events:
         return "", (f"{names.event_prefix}.", "")
     if exchange.kind == "direct":
+        # Only replies use a direct exchange. For ``reply.celery.pidbox/7f3a``, the owner is the requester ``7f3a``, and
+        # the fixed name is ``7f3a.reply.celery.pidbox``.
         _, _, owner = topic.partition("/")
         return f"{owner}.{exchange.name}", (f"{owner}.", f".{exchange.name}")
     return "", ("", f".{exchange.name}")
@@ -257,7 +264,7 @@ class AmqpBus(Bus):
         self._declared: set[str] = set()
         """Exchanges already declared on this channel's connection."""
         self._tried: set[str] = set()
-        """Exchanges to which this channel has published."""
+        """Exchanges to which this channel has published. Only the first message to each is checked for a refusal."""
         self._sent_at = 0.0
         self._is_synced = True
         """False while the server may not have processed every published message."""
@@ -541,6 +548,7 @@ class _BusSubscription:
                 # Events that arrived before the wakeup was installed did not trigger it.
                 if not self._should_wake():
                     with suppress(StoreUnavailable):  # the channel receives the error, too
+                        # This thread reads the socket itself (`leads`), unless the connection has a thread for that.
                         connection.wait(
                             wakeup, time.monotonic() + min(left_s, _POLL_S), leads=not connection.has_reader
                         )

@@ -38,14 +38,15 @@ _EXCHANGES = (DeclareExchange(_CATALOG, "direct"), DeclareExchange(_FOUND, "fano
 NO_CATALOG_S = 3600.0
 """How long a process does without the catalog after it was refused the permissions or the room for a lookup."""
 _UNAVAILABLE_S = 60.0
-"""How long counts do without it after a lookup has failed otherwise, as during an alarm."""
+"""How long `MissingQueueCheck` does without the catalog after a lookup has failed otherwise, as during an alarm."""
 _CONFIRM_S = 1.0
-"""How long a count waits for the confirm of a lookup, which an alarm withholds."""
+"""How long `MissingQueueCheck` waits for the confirm of a lookup. A server with a resource alarm sends none."""
 
 
 def add_entry(declarer: Declarer, queue: str) -> None:
     """Record that a queue exists. Call it before putting a message there. Idempotent. Raises StoreUnavailable."""
-    # Workers that lack these permissions too do without the catalog.
+    # A user who may not declare the binding adds no entry. Workers that lack the same permissions cannot look names up
+    # either, and then ask the server for every queue.
     with suppress(ChannelRefused, StoreMisconfigured):
         declarer.declare_all([*_EXCHANGES, BindExchange(_FOUND, _CATALOG, queue)])
 
@@ -96,9 +97,12 @@ class QueueCatalog:
 
 
 class MissingQueueCheck:
-    """Tells a process that counts repeatedly which missing queues it need not ask for again. Thread-safe.
+    """Tells a process that repeatedly counts the messages of queues which of them are still missing. Thread-safe.
 
-    It has a connection of its own, opened at the first lookup, because an alarm blocks a connection that publishes.
+    A queue that was missing and still has no entry in the catalog need not be requested from the server again.
+
+    This object has a connection of its own, opened at the first lookup. A lookup publishes a message, and a resource
+    alarm on the server blocks every connection that publishes.
     """
 
     def __init__(self, address: AmqpAddress) -> None:
@@ -109,7 +113,10 @@ class MissingQueueCheck:
         """The monotonic time before which the catalog is not tried again."""
 
     def still_missing(self, queues: set[str]) -> set[str]:
-        """Return those of `queues` that have no entry, or none if the catalog cannot be read. Raises no store error."""
+        """Return those of `queues` that have no entry. Raises no store error.
+
+        If the catalog cannot be read, the result is empty, so that the caller asks the server for all of them.
+        """
         with self._lock:
             if not queues or time.monotonic() < self._retry_at:
                 return set()

@@ -47,7 +47,11 @@ def _bits(delay_s: float) -> str:
 
 
 def key_before_delay(routing_key: str, queue: str) -> str | None:
-    """Return the key with which a Celery client has sent a delayed message, or None if it was addressed to `queue`."""
+    """Return the routing key of a delayed message without the digits of its delay.
+
+    That is the key with which a Celery client has sent the message. Returns None if the rest of the key only names
+    `queue`, as in a key from `delay_key`.
+    """
     key = routing_key[_PREFIX_BYTES:]
     return None if key == _key_suffix(queue) else key
 
@@ -55,8 +59,8 @@ def key_before_delay(routing_key: str, queue: str) -> str | None:
 def entry_exchange(delay_s: float) -> str:
     """Return the exchange to publish to: that of the first level at which the message waits.
 
-    Celery's clients start at the top level, but the levels that only forward a message cause most of a delay's server
-    load.
+    Celery's clients publish to the top level. But passing a message through the levels at which it does not wait causes
+    most of the server's load for a delay, so the leading ones are skipped here.
     """
     return _level(min(max(int(delay_s), 1), DELAY_S_MAX).bit_length() - 1)
 

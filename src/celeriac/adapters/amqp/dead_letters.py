@@ -4,6 +4,10 @@ The dead letters of a queue are in ``<queue>.dead``, with the reason and time in
 share one queue, `PARKED`, so that a worker can check for them with a single count. The server also puts a delayed
 message there whose task queue has been deleted. Messages that the server or another program dead-lettered into these
 queues are listed and can be revived, too.
+
+A copy carries *marks* (`DeliveryMarks`): Celeriac's record of the message's crashes and earlier starts, and a copy id
+by which workers recognize duplicates (`dedupe.py`). `DeadLetterInfo` describes why Celeriac has made a dead letter. If
+the server has dead-lettered the message instead, that description comes from the header ``x-death``.
 """
 
 from __future__ import annotations
@@ -117,7 +121,8 @@ def dead_copy(
     arrival = decode_message(header, body, queue)
     marks = structs.replace(arrival.marks, crashes=death_info.crashes, running=False, history=death_info.history)
     if not death_info.parked:
-        # The call has ended. If it is revived, it is a new one, whose follow-ups must run again.
+        # The call has ended. If it is revived, it is a new call, whose follow-ups must run again. With the old copy id
+        # they would be discarded as duplicates, so the dead letter gets the id of a newly sent message.
         marks = structs.replace(marks, copy=original_copy())
 
     reason = death_info.reason.encode("utf-8", "replace")
@@ -232,6 +237,7 @@ def _last_death(table: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 def _death_queue(table: Mapping[str, Any]) -> str:
+    """Return the queue from which the server last dead-lettered a message, or "" for a delay queue or one of ours."""
     queue = _text(_last_death(table).get("queue"))
     return "" if queue.startswith(TRANSIT_PREFIXES) else queue
 
@@ -265,9 +271,9 @@ class DeadLetterQueues:
         self._declarer = Declarer(connection)
         self._lock = DeclarationLock(connection)
         self._declared: dict[str, int] = {}
-        """Per queue, the epoch of the connection on which it was declared."""
+        """Per queue, the connection's epoch when it was declared. The epoch grows with each reconnect."""
         self._listed: set[str] = set()
-        """The queues that this object has added to the catalog."""
+        """The queues that this object has added to the catalog, from which workers learn that they exist."""
         self._refusals: dict[str, tuple[str, float]] = {}
         """Per queue that could not be declared, the reason and the monotonic time of the next attempt."""
 
@@ -343,8 +349,9 @@ class DeadLetterQueues:
         if queue_name == PARKED:
             self._declarer.declare_each(delays.unrouted_declarations(PARKED))
         elif queue_name not in self._listed or not self._declarer.counts([queue_name])[0].messages:
-            # An entry is a binding, and a cluster cannot add one while a node is silent. The entry is therefore added
-            # only if it may be missing: this object has not added it yet, or the queue is empty and so may be new.
+            # Workers keep the queues in the catalog from expiring (`catalog.py`). An entry there is a binding, and a
+            # cluster cannot add one while one of its servers is silent. The entry is therefore added only if it may be
+            # missing: this object has not added it yet, or the queue is empty and so may be new.
             catalog.add_entry(self._declarer, queue_name)
             self._listed.add(queue_name)
 

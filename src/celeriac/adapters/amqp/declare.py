@@ -1,6 +1,11 @@
 """Declaration of queues and exchanges, and discovery of the arguments of those that already exist.
 
 Each declaration is a plain value that tests can compare and that encodes itself as frames.
+
+To *declare* a queue is to create it unless it exists. If it exists with other arguments, the server refuses the
+declaration and names one difference. That is the only way in which AMQP shows the arguments of a queue, so `Declarer`
+learns them by correcting its declaration until the server accepts it. A *passive* declaration creates nothing and
+compares nothing; it only fails if the queue is missing.
 """
 
 from __future__ import annotations
@@ -133,7 +138,9 @@ def queue_declaration(queue: Queue) -> DeclareQueue:
 def transit_queue(
     name: str, ttl_s: float, onward: str, unused_s: float | None = None, *, exchange: str = ""
 ) -> DeclareQueue:
-    """Return the declaration of a queue that forwards unheld messages to the queue `onward` after `ttl_s` seconds.
+    """Return the declaration of a queue that forwards a message to the queue `onward` after `ttl_s` seconds.
+
+    A message that a consumer holds is not forwarded.
 
     With `unused_s`, the server deletes the queue after that many seconds without use. With `exchange`, `onward` is
     a routing key of that exchange.
@@ -173,7 +180,9 @@ _DIFFERENT = re.compile(
 )
 _TYPE = "x-queue-type"
 _BUSY_MS_MAX = 24 * 3600 * 1000
-"""How long all workers of a queue may be busy with long tasks."""
+"""How long all workers of a queue may be busy with long tasks. A busy worker cancels its consumers, so a queue with a
+shorter ``x-expires`` could be deleted meanwhile.
+"""
 _DEFAULT_TYPE_VERSION = (3, 11)
 """The first RabbitMQ version in which a virtual host can have a default queue type."""
 _QUORUM_PRIORITIES_VERSION = (4, 0)
@@ -229,7 +238,7 @@ class Declarer:
         self._connection = connection
         self._channel: AmqpChannel | None = None
         self._is_restricted = False
-        """Whether the user was denied a queue declaration, and so has created no queue."""
+        """Whether the user was denied a queue declaration. Such a user creates no queue, so none needs `flush`."""
         self._skipped: set[str] = set()
         """The refused exchanges and bindings that have been logged."""
         self._learned: dict[str, DeclareQueue] = {}
@@ -310,7 +319,11 @@ class Declarer:
                 channel.calls([(methods.queue_delete(channel.number, name), spec.Queue.DeleteOk) for name in names])
 
     def check_room_for_optional(self, name: str) -> None:
-        """Raise as `check_room` if creating this queue would leave too little room for the replies of clients."""
+        """Raise as `check_room` if creating this queue would leave too little room for the replies of clients.
+
+        An *optional* queue is one that a worker can do without, whereas a client of ``rpc://`` needs its reply queue.
+        Nothing is raised if the queue exists already.
+        """
         try:
             self.check_room(1 + _REPLY_QUEUES)
         except ChannelRefused:
@@ -532,6 +545,7 @@ def _as_known(entity: Queue, found: DeclareQueue) -> KnownQueue:
         )
 
     limit = found.arguments.get("x-max-priority")
+    # The positional arguments are the name, the kind, `max_priority`, `needs_consumer` and `consumer_arguments`.
     return KnownQueue(
         found.name,
         str(found.arguments.get(_TYPE, "classic")),

@@ -4,14 +4,15 @@ A message is moved by publishing a copy and then acknowledging the original. A c
 both are delivered. Each message therefore has a *copy id* (`CopyId`). Its *root* is shared by all copies of one call,
 and its *generation* is one more than that of the message it replaces. A consumer that receives a possible duplicate
 *claims* it, and the store records the copy that was taken last (`CopyClaim`). Making a copy does not use the store.
+In this module, "claim" always has that meaning, and the *name* of a copy is its copy id as text.
 
 **A message is discarded only if another copy of it, of the same or a later generation, was taken** (`is_superseded`).
 
-Some copy always runs, for this reason. The store names only a copy that a consumer has received, and its consumer
-acknowledges that copy only if the task has ended, if the server has confirmed a copy to replace it, or if the store has
-named another. Neither of those has an earlier generation. So the copy that the store names last, or one that replaces
-it, is in the broker until the task has ended, and nothing supersedes it. A claim that is late, repeated or forgotten
-does not change that.
+Some copy always runs, for this reason. The store names only a copy that a consumer has received. That consumer
+acknowledges the copy in only three cases: the task has ended, the server has confirmed a replacement, or the store has
+named another copy. Neither the replacement nor that other copy has an earlier generation. So the copy that the store
+names last, or one that replaces it, is in the broker until the task has ended, and nothing supersedes it. A claim that
+is late, repeated or forgotten does not change that.
 
 That assumes that the server keeps what it has delivered. A classic queue may deliver a message before it is on disk, and
 lose it in a crash. A consumer that loses its channel therefore withdraws such claims (`Deduplicator.withdraw`).
@@ -26,11 +27,12 @@ Whatever is not superseded runs. If the claim shows that the task may have start
 
 A sender with a state store gives each message a random root (`original_copy`). Any other message gets a *late root*
 from the consumer that receives it. Its redelivery gets another one, so neither is ever discarded for the other. Late
-roots share one claim for each task id, through which they can still mark each other.
+roots share one claim for each task id, so the later delivery can still be marked as a possible repeat of the earlier.
 
 Follow-ups (the next step of a chain, callbacks, a retry) are published before their parent is acknowledged, so a parent
-that runs again publishes them again. Their root derives from that of the parent (`lineage_of`), which makes them copies
-of one generation: the first that is claimed runs.
+that runs again publishes them again. Their root derives from the parent's *lineage*, a digest that is the same for all
+copies of the parent (`lineage_of`). That makes the repeated follow-ups copies of one generation: the first that is
+claimed runs.
 
 A parent that has published its retry may run again too, and then succeed. The parent and the retry would each send the
 next step. A retry therefore keeps the lineage of the call's first try in its root, and passes that on to other calls.
@@ -62,6 +64,7 @@ _NONCE_CHARS = 12
 _LINEAGE_CHARS = 16
 _LATE_PREFIX = "_"
 _AFTER_ORIGINAL_ROOT = ":0:"
+"""What follows the root in the name of a newly sent message: the generation 0 and an empty nonce."""
 _TEXT = re.compile(r"([A-Za-z0-9._-]{1,32}):([0-9]{1,9}):([A-Za-z0-9._-]{0,32})(?::[A-Za-z0-9._-]{1,32})?")
 """The root, the generation, the nonce, and the suffix of an alias."""
 _RETRY_SUFFIX = "t"
@@ -94,7 +97,10 @@ class CopyClaim(NamedTuple):
 
     copy: CopyId
     is_in_doubt: bool
-    """Whether its task may start without the knowledge of a later copy, which must then be marked as a repeat."""
+    """Whether the task may start, or may have started, without a later copy of the message showing that start.
+
+    A copy that is claimed after such a record is marked as a possible repeat.
+    """
 
     def value(self) -> bytes:
         """Return the stored format, such as ``60e4bec8e349:1:5512b64b7066?`` for a claim that is in doubt."""
@@ -200,7 +206,8 @@ def next_copy(copy: CopyId) -> str:
 def alias_of(copy: CopyId) -> str:
     """Return a unique name with the same identity, for moving a possible duplicate that has not been claimed.
 
-    With a later generation, it would supersede the copy that has already run.
+    The alias is the name with a random suffix, which `parse_copy_id` ignores. `next_copy` would be wrong here: if the
+    message is a duplicate, its copy would have a later generation than the copy that has already run, and run again.
     """
     return f"{copy.text()}:{_nonce()}"
 
@@ -300,6 +307,7 @@ class Deduplicator:
         """Replace claims by a record that supersedes nothing and marks the next copy. Needs `has_store`. Raises as `claim`."""
         store = self._store
         assert store is not None
+        # No copy has this bare prefix as its root, so the record supersedes none. The doubt marks the next as a repeat.
         withdrawn = CopyClaim(CopyId(_LATE_PREFIX), is_in_doubt=True).value()
         store.set_many([(store.key("copies", claim_name(request)), withdrawn) for request in requests], _KEEP_S)
 

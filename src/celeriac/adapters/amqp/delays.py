@@ -4,9 +4,10 @@ A delay is a number of seconds, with one header for each bit that is set. Level 
 of 2**n seconds and an exchange. The exchange puts a message with the header of bit n into that queue, and passes any
 other to its alternate exchange, the next level. All task queues share the levels.
 
-A queue keeps each message until the next queue has confirmed it, and forwards nothing more once it keeps 32. A task
-queue may be full, or on a lost node, so the levels do not lead to it directly. After level 0, a further header selects
-the task queue's own *due queue*, which forwards at once and keeps what is refused. Only that queue's tasks then wait.
+A level's queue keeps each expired message until the next queue has confirmed it, and forwards nothing more once 32 are
+unconfirmed. If the levels led directly to the task queues, one task queue that is full, or on a lost server, would
+therefore stop the delayed tasks of all queues. So after level 0, a further header selects the task queue's own *due
+queue*, which forwards at once and keeps what is refused. Only that queue's tasks then wait.
 
     ENTRY -> levels -> DUE -> due queue -> DELIVERY -> task queue
 
@@ -54,8 +55,8 @@ ENTRY = PREFIX + "entry"
 DUE = PREFIX + "due"
 """The exchange that routes messages from the levels to their due queues."""
 DELIVERY = PREFIX + "delivery"
-"""The final exchange, whose routing keys are the names of the task queues. A Celery worker sends a retry to the
-exchange and the key that it has received, perhaps without the headers.
+"""The final exchange, whose routing keys are the names of the task queues. It cannot route by headers as the others do,
+because a Celery worker sends a retry to the exchange and the key that it has received, perhaps without the headers.
 """
 UNROUTED = PREFIX + "unrouted"
 """The exchange for the due messages of a task queue that has been deleted."""
@@ -82,6 +83,8 @@ def delayed(queue: str, delay_s: float, properties: bytes, body: bytes) -> Outgo
     """Address an encoded message so that it reaches `queue` after the whole seconds of `delay_s`, and at least one."""
     seconds = _whole_seconds(delay_s)
     highest_level = first_level(delay_s)
+    # The message enters the queue of its highest level straight from `ENTRY`, so that bit needs no header of its own.
+    # For 10 seconds (8 + 2), the headers are ``x-celeriac-delay-first: 3`` and ``x-celeriac-delay-1: 1``.
     bits = {_bit_header(level): "1" for level in range(highest_level) if seconds & 2**level}
     headers = {**bits, _FIRST_LEVEL_HEADER: str(highest_level), QUEUE_HEADER: queue}
     return Outgoing(ENTRY, queue, _replace_delay_headers(properties, headers), body)
@@ -148,7 +151,10 @@ def _whole_seconds(delay_s: float) -> int:
 
 
 def _replace_delay_headers(properties: bytes, headers: Mapping[str, str]) -> bytes:
-    """Add `headers` to encoded properties, and remove those of an earlier delay. Only that needs the table decoded."""
+    """Add `headers` to encoded properties, and remove the headers of an earlier delay.
+
+    The table is decoded only if there are headers to remove. The new entries are appended to its encoded form.
+    """
     _, sent = decode_properties(CONTENT_HEAD + properties)
     table = sent.headers
     if _HEADER_PREFIX.encode() in table:

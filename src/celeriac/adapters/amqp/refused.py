@@ -1,11 +1,13 @@
 """The count of the due tasks that a bounded queue has refused.
 
-Such tasks wait in the queue's due queue (`delays.py`), and the server tries again only after minutes, even if the queue
-has long been empty. AMQP reports a due queue as empty meanwhile, so the count comes from the state store (ADR 81).
+When a delayed task is due, it passes the *due queue* of its task queue (`delays.py`). If the task queue is full and
+refuses it, the task waits in that due queue. The server tries again only after minutes, even if the task queue has long
+been empty. AMQP reports a due queue as empty meanwhile, so the count comes from the state store (ADR 81).
 
 A queue is *bounded* if the app declares it with ``x-overflow: reject-publish``. Whoever sends it a delayed task adds a
-sorted key with the time at which the task is due, and whoever receives the task removes that key. A task whose key is
-overdue is in the queue, or has been refused. Other queues cost nothing.
+key to the state store, which sorts the keys by the time at which their tasks are due. Whoever receives the task removes
+that key. A task is *overdue* if its key is still there some seconds after that time. It is then either ready in the
+queue, or has been refused. So if the queue is empty, its overdue tasks have been refused. Other queues cost nothing.
 """
 
 from __future__ import annotations
@@ -30,7 +32,9 @@ _TIME_BYTES = 8
 _OVERDUE_S = 3
 """A due task reaches its queue sooner than this, and a worker has recorded its arrival."""
 _KEEP_S = 86400
-"""How long an overdue task is counted. Its key stays if it has expired in the queue, or a worker of Celery has taken it."""
+"""How long an overdue task is counted. The limit is needed because no receiver removes the key of a task that has
+expired in the queue, or that a worker of Celery has taken.
+"""
 _COUNT_MAX = 10_000
 _PAUSE_S = 60.0
 """How long no send is recorded after a failure, so that an outage of the store does not slow each of them."""
@@ -119,7 +123,9 @@ class RefusedTasks:
 
 
 class RefusalWatch:
-    """Records the arrivals in one consumer, and warns of refused tasks beside an empty queue. For one thread.
+    """A consumer's part: it records which delayed tasks have arrived, and warns of an empty queue with overdue tasks.
+
+    It is for one thread, except for `note_arrival`.
 
     Args:
         refused: The record.
@@ -164,6 +170,7 @@ class RefusalWatch:
         self._suspected = set(counts)
 
     def _count_beside_empty(self, queue: str) -> int:
+        """Return the number of overdue tasks if the queue has no ready messages, and otherwise 0."""
         overdue_count = self._refused.count_overdue(queue)
         return 0 if not overdue_count or self._count_ready(queue) else overdue_count
 

@@ -1,4 +1,13 @@
-"""Routing of messages, and lazy declaration of the queues and exchanges needed to publish or consume them."""
+"""Routing of messages, and lazy declaration of the queues and exchanges needed to publish or consume them.
+
+The *entities* are the queues and exchanges that the app defines. A `KnownQueue` has the properties that a queue really
+has on the server, which may differ.
+
+A delayed message waits in the *delay queues*, which all task queues share (`delays.py`). There is one for each power of
+two seconds, called a *level*. The levels are declared in groups, called *tiers*, when a delay first needs them. A task
+queue is *bound to the delays* once it has the bindings, and the *due queue* of its own, through which due messages
+reach it. Celery's clients use a separate set of delay queues, which workers declare for them (`celery_delays.py`).
+"""
 
 from __future__ import annotations
 
@@ -45,7 +54,7 @@ _DELAY_S_MIN = 1.0
 """Shorter delays are left to the worker, because the server counts whole seconds."""
 _BOUND_S = 60.0
 """How often a queue's binding to the delay exchange is renewed. Recreating a queue removes the binding without making
-any publish fail. Until then, its due messages take the way of a deleted queue's.
+any publish fail. Until the renewal, the server parks the queue's due messages, as it does those of a deleted queue.
 """
 
 
@@ -75,6 +84,7 @@ class _DeclarationCache:
 
     def __init__(self, epoch: int) -> None:
         self.epoch = epoch
+        """The connection's epoch, which grows with each reconnect. No connection has -1, so such a cache is void."""
         self.routes: dict[str, Route] = {}
         """Direct routes by the queue name or alias that messages use."""
         self.delayed: dict[str, float] = {}
@@ -248,7 +258,10 @@ class AmqpTopology(Topology):
     # internals
 
     def _current_cache(self) -> _DeclarationCache:
-        """Return the current connection's cache. An earlier one is void, since the server may have changed."""
+        """Return the current connection's cache. An earlier one is void, since the server may have changed.
+
+        In place of a void cache, this returns an empty one that is not kept. Use `_writable_cache` to record something.
+        """
         cache = self._cache
         return cache if cache.epoch == self._connection.epoch else _DeclarationCache(-1)
 
@@ -329,7 +342,11 @@ class AmqpTopology(Topology):
 
     @contextmanager
     def _remembering_refusal(self, known: KnownQueue, group: str) -> Iterator[None]:
-        """Enclose a group of declarations. If permission or room is lacking, or just was, raise DelaysRefused."""
+        """Enclose a group of declarations, and raise DelaysRefused if the server lacks room or denies permission.
+
+        For a while after such a refusal, the error is raised at once, without running the block. The refusal is
+        remembered for the task queue `known` and for `group`, which is any name that identifies the declarations.
+        """
         key = (known.name, group)
         if time.monotonic() < self._undelayed_until.get(key, 0.0):
             raise DelaysRefused(_REFUSED)
@@ -380,7 +397,8 @@ class AmqpTopology(Topology):
 
             self._lock.run(declare)
 
-        # A call that names no queue has its routing key in `queue`.
+        # If the call names no queue, `message.queue` holds its routing key. It therefore counts as the name of a queue
+        # only if the app knows such a queue.
         named_queue = message.queue if self.entities.knows(message.queue) else ""
         target = (message.exchange, named_queue)
         receivers = self._current_cache().receivers

@@ -1,7 +1,12 @@
 """What the implementations of `FailureStore` share.
 
+A message that is settled with the verdict `Bury` is stored as a *letter*. That is either a failure (a task that has
+ended with an error and is kept for a retry), a dead letter or a parked task. Failures and dead letters are also put
+into an index, in which those with the same task, exception and line form a *group*. When there are `GROUPS_MAX` groups,
+a letter that would need a new one goes into a *mixed* group.
+
 Each store gives an indexed letter a *position*: the microsecond of its burial, or the last position plus one if that is
-larger. It is the letter's time, its place in the order, and the cursor.
+larger. The position serves as the letter's time, as its place in the order, and as the cursor for paging.
 """
 
 from __future__ import annotations
@@ -17,11 +22,11 @@ from celeriac._core.model.ports import FailureStore
 from celeriac._core.model.stores.failures import PAGE_MAX, FailureGroup, FailureLimits, FailurePage, FailureTotals
 
 TRIM_MAX = 256
-"""The most failures that one step deletes."""
+"""The most failures that one call of `FailureStore.trim` deletes."""
 OVERHEAD_BYTES = 1000
 """What a failure is taken to need in indexes, in addition to its message and texts. Measured on Redis."""
 MIXED_GROUPS = ("mixed-dead", "mixed-failed")
-"""The ids of the groups beyond `GROUPS_MAX`, indexed by `Bury.failed`."""
+"""The ids of the two mixed groups, for dead letters and for failures. The index is the boolean `Bury.failed`."""
 _POSITION_MAX = 2**53
 
 _decode_error = msgspec.json.Decoder(ErrorSummary).decode

@@ -1,8 +1,14 @@
 """The identity of a broker: the name under which a state store keeps all that belongs to it (ADR 80).
 
-An address that the store knows decides the identity, and the broker is not asked. A new address may be a further one of
-a known broker, so that broker is looked up in the store's *registry*: by a marker that was added to it, or else by the
-name that its server reports. Both keys change only by conditional writes, so processes agree.
+Several brokers may share one state store, so its keys have to name their broker. The *address* of a broker, which is
+its URL without credentials, cannot serve as that name, because one broker may be reached under many addresses.
+
+If the store has recorded an identity for the address, that identity applies, and the broker is not asked. An unknown
+address may still lead to a known broker, so the broker is then looked up in the store's *registry*. It is recognized by
+its *marker*, a short token that an earlier process has stored in the broker itself, as a key or a RabbitMQ exchange.
+A broker without a marker is recognized by the name that its server reports. The two keys below are written
+conditionally, so that concurrent processes agree on one identity. Only `BrokerIdentity.take_over` overwrites the
+identity of an address.
 
 | Key | Value |
 |---|---|
@@ -118,7 +124,7 @@ class BrokerIdentity:
 
     Args:
         session: Yields the store.
-        store_id: That of the store's facts.
+        store_id: The `BackendFacts.store_id` of the state store, which is compared with the broker's address.
         read_address: Returns the broker's `BrokerFacts.queues_id`.
         open_broker: Yields the open broker.
         namespace: The setting ``state_namespace``. If it is given, it is the identity, and no server is asked.
@@ -211,7 +217,10 @@ class BrokerIdentity:
         return [record.identity for record in _marked(markers, self._registry.read())]
 
     def take_over(self, identity: str, *, replaces: bool) -> bool:
-        """Give this broker the identity of another. Without `replaces`, return False if it has one of its own."""
+        """Give this broker the `identity` of another broker, and with it that broker's state, for ``celeriac migrate``.
+
+        If this broker already has a different identity and `replaces` is False, record nothing and return False.
+        """
         with self.open_broker() as broker:
             records = self._registry.read()
             found = self._recognize(broker, records)
@@ -246,7 +255,7 @@ class BrokerIdentity:
         return next((value.decode(errors="replace") for value in values if value), None)
 
     def _agree(self, address: str, proposal: str) -> str:
-        """Return the identity that the first process has proposed for an address."""
+        """Record `proposal` as the identity of an address unless it has one. Return the identity that it has now."""
         with self.session() as kv:
             is_first = kv.add_if_absent(_address_key(address), proposal.encode(), None)
         return proposal if is_first else self._read_addresses([address]) or proposal
@@ -313,7 +322,8 @@ class BrokerIdentity:
                     record = BrokerRecord(f"{short_digest(self.address)}~{name}", (name,))
                     log.warning(_NAME_TAKEN, self.address, record.identity, taken, extra={"action": "broker_identity"})
                 record = self._with_marker(markers, record)
-                marked = next(_marked(markers, records), record)  # a node may have learned of a marker only now
+                # Look again: a server of a cluster may show the markers of other processes only after `Markers.add`.
+                marked = next(_marked(markers, records), record)
         except BrokerUnavailable:
             raise
         except (BrokerRejected, BrokerMisconfigured) as exc:

@@ -40,7 +40,10 @@ class Stored(NamedTuple):
 
     value: bytes
     version: Any = None
-    """What `AtomicKeyValueBackend._set_if` needs to detect a change, such as an ETag or a revision. Not None there."""
+    """What `AtomicKeyValueBackend._set_if` needs to detect a change, such as an ETag or a revision.
+
+    The `_get` of such a backend must set it, because `_set_if` takes None to mean that the key is absent.
+    """
     expires_at: float | None = None
     """The expiry in POSIX seconds, from a store that does not hide expired values itself."""
 
@@ -292,6 +295,7 @@ class AtomicExpiringKvStore(ExpiringKvStore, AtomicKvStore):
             life_s = ttl_s
             total = add_to_counter(key, value, by)
             if stored is not None and value is not None:
+                # The counter exists, so it keeps the lifetime that it has left.
                 life_s = max(0.001, (_unwrap(stored).expires_at or math.inf) - time.time())
             return self._wrap(key, b"%d" % total, life_s)
 

@@ -1,6 +1,11 @@
 """Chords on a key-value store: counted if it has atomic operations, and otherwise polled.
 
-No key grows with the size of the header, and every step can be repeated after a crash.
+A chord is a group of tasks, the *header*, followed by a task, the *body*, which receives their results. Each header
+task adds its result to the store. One of them *completes* the chord: it gets all results, and its worker sends the
+body. `CountedChords` and `PolledChords` choose that task in different ways. In this module, a *slot* is a numbered key
+that one header task takes in order to be counted. It has nothing to do with the slots of a pool.
+
+No key grows with the size of the header, and every operation can be repeated after a crash.
 """
 
 from __future__ import annotations
@@ -86,7 +91,10 @@ def _ttl_s(until: float) -> float | None:
 def _take_results(
     kv: KvStore, values: Mapping[str, bytes | None], saved: bytes, expires_s: float | None
 ) -> CompletedHeader:
-    """Shorten the lifetime of a completed chord's header results, given by key, and return them in order."""
+    """Shorten the lifetime of a completed chord's header results, given by key, and return them in order.
+
+    If one of them is no longer stored, the returned header has no entries at all.
+    """
     results = []
     for key, value in values.items():
         if value is not None:
@@ -108,7 +116,7 @@ def _store_result(store: Callable[[bytes], object], result: _Result) -> None:
 
 
 def task_ids_of(tree: Any) -> list[str]:
-    """Return the task ids in a saved group."""
+    """Return the task ids in a saved group, ``[[id, parent], members]``. For a single task, the members are None."""
     node, members = tree
     if members is None:
         task_id, *_ = node
@@ -119,8 +127,9 @@ def task_ids_of(tree: Any) -> list[str]:
 class CountedChords(ChordStore):
     """Chords in which each header task takes the next free numbered slot. The task in the last slot completes it.
 
-    A result names the slot that it is trying to get, and moves on only after it has seen another task there. So a task
-    gets one slot, however often and however concurrently it runs.
+    Before a task tries to take a slot, it stores the number of that slot with its result. It changes that number only
+    after it has seen another task in the slot. All runs of one task therefore try the same slot, and the task gets only
+    one, however often and however concurrently it runs.
 
     Args:
         saved_group: Returns the saved group with an id. For chords that a Celery client began, it gives the size.
@@ -143,7 +152,7 @@ class CountedChords(ChordStore):
 
     def is_counting(self, group_id: str) -> bool:
         """Return whether the size of the chord is known here."""
-        chord = self._change(group_id, lambda old: old)
+        chord = self._change(group_id, lambda old: old)  # changes nothing, and so only reads the chord
         return chord.size is not None or self._adopt(group_id) is not None
 
     def add_header_task(self, group_id: str, task_id: str, expires_s: float | None) -> None:
@@ -195,7 +204,11 @@ class CountedChords(ChordStore):
         return _take_results(self._kv, values, chord.saved, part.expires_s)
 
     def _adopt(self, group_id: str) -> _Chord | None:
-        """Take the size from the group that a Celery client saves on stores where it counts, if that is JSON."""
+        """Register a chord that a Celery client has begun, and return it.
+
+        On stores where Celery counts chords, its client saves the header as a group, from which the size is taken.
+        Return None if there is no such group, or if it is not in JSON.
+        """
         saved = self._saved_group(group_id) or b""
         with suppress(ValueError, LookupError, TypeError):
             self._register(ChordHeader(group_id, len(task_ids_of(json.loads(saved)["result"])), saved, _EARLY_PART_S))
@@ -251,8 +264,10 @@ class CountedChords(ChordStore):
 class PolledChords(ChordStore):
     """Chords in which each header task stores its result, and then polls for the others.
 
-    Several tasks may see all results. Each of them writes its id to one key and waits, and the last writer completes
-    the chord. If such a write takes longer than the wait, the body is sent twice.
+    Several tasks may see all results, so they hold an *election*: each of them writes its id to one key and waits, and
+    the last writer completes the chord. If such a write takes longer than the wait, the body is sent twice.
+
+    The size is `SIZE_UNKNOWN` while the header is still being sent, and no task completes the chord in that time.
     """
 
     def __init__(self, kv: KvStore, formats: ResultFormats) -> None:
@@ -330,7 +345,9 @@ class PolledChords(ChordStore):
     def _keys_to_poll(self, group_id: str, chord: _Chord) -> Iterator[str]:
         """Yield a key for each header task, from the last to the first.
 
-        A flat header is known only by its size. In a nested one, positions repeat, but the ids are saved.
+        Of a header without nested groups, only the size is stored, so the keys are those of the tasks' positions. With
+        nested groups, several tasks have the same position. `chord.saved` then has all task ids, so the keys are those
+        of the results.
         """
         if chord.saved:
             ids = task_ids_of(decode_saved_group(chord.saved, self._formats))

@@ -1,15 +1,20 @@
 """The warnings about stored periodic tasks and pauses that an app no longer sees (ADR 80).
 
-Nobody writes such *lasting* state again, so it must not be left behind in silence when the broker or the state store
-changes. Before a lasting key is first written, it is therefore noted in two places:
+A state store keeps the state of each broker under a name, the broker's *identity* (`celeriac.adapters.base.identity`).
+An app that changes to another broker or another state store therefore no longer sees its earlier state. Stored periodic
+tasks and pauses are *lasting* state: nobody writes them again, so they must not be left behind without a warning.
+Before a lasting key is first written, it is therefore noted in two places:
 
-- The key ``scope:lasting`` lists it under its identity, where the apps on other brokers find it without a scan.
-- The broker gets two markers, unless it has the first already. One says that some store has lasting state for it, and
-  the other says which. An app that finds only the first has another store, or none. Both are for the app's default
-  queue, because apps with different ones may share a broker and each have a store of its own.
+- The key ``scope:lasting`` of the state store lists it under the broker's identity. An app that uses the same store
+  with another broker finds it there without a scan.
+- The broker gets two *markers*, which are short tokens that are stored in the broker itself. The first says that some
+  state store has lasting state for this broker, and the second says which store. Neither is added if the first exists.
+  An app that finds the first marker, but not the one of its own store, has a different state store or none. Both
+  markers also depend on the app's default queue, because apps with different default queues may share a broker and each
+  have a store of its own.
 
-A second site cannot be told from a replaced broker or store. So nothing is taken over, and each check reports the
-doubt until a setting declares what is meant.
+A second installation (a *site*) that shares the broker or the store looks the same as a replaced broker or store. State
+is therefore never taken over automatically, and each check repeats the warning until a setting declares what is meant.
 """
 
 from __future__ import annotations
@@ -52,7 +57,7 @@ _NO_STORE = (
 
 class _Lasting(msgspec.Struct, frozen=True):
     store_marker: str
-    """Derived from the store's address when it is first written, and then kept under any other address."""
+    """Names this store in a broker's markers. It is derived from the store's address, but stays if that changes."""
     keys: dict[str, list[str]] = {}
     """The lasting keys that were ever written, by identity. Those of a ``state_namespace`` are not listed."""
 
@@ -118,7 +123,7 @@ class LeftBehind:
     """The check of one app's identity. Thread-safe.
 
     Args:
-        identity: That of the app's broker.
+        identity: The identity of the app's broker.
         schedule_prefix: The beginning of the keys of the app's periodic tasks.
         is_store_named: Whether ``state_backend`` is set.
     """
@@ -133,7 +138,7 @@ class LeftBehind:
         """The monotonic time of the next search."""
 
     def check(self, broker: Broker | None) -> ScopeCheck:
-        """See `AtomicKvStore.check_scope`."""
+        """Return the warnings, and restore the broker's marker if it was lost. See `AtomicKvStore.check_scope`."""
         identity = self._identity
         identity.pin()
         lasting = _lasting_of(identity).read()
@@ -180,7 +185,7 @@ class LeftBehind:
                 yield _OTHER_IDENTITY.format(contents=" and ".join(contents), other=other, own=own)
 
     def _contents(self, keys: Sequence[str]) -> list[str]:
-        """Return the words for those of another identity's keys that still exist, and that would apply to this app."""
+        """Return what another identity's `keys` still hold for this app: "pauses", "stored periodic tasks" or both."""
         words = {key: word for key in keys if (word := self._word_for(key))}
         if not words:
             return []
@@ -189,6 +194,7 @@ class LeftBehind:
         return sorted({word for word, value in zip(words.values(), values, strict=True) if value is not None})
 
     def _word_for(self, key: str) -> str:
+        """Return what a warning calls the contents of a lasting key, or "" if this app would not miss them."""
         if key.startswith(SHARED_SCHEDULES_PREFIX):  # it does not depend on the broker
             return ""
         if key.startswith(BROKER_SCHEDULES_PREFIX):

@@ -3,6 +3,10 @@
 One of the waiting threads reads on behalf of all, through a backend-specific `BackendListener`. There is no background
 thread, so nothing is read while no thread waits. `ResultMailbox` serves single waits, and `MailboxWatch` builds on it
 for a long-lived wait for many records.
+
+A task may wait for a result, and its time limit can raise an exception at any instruction. The bookkeeping therefore
+runs inside the *shield* (`celeriac._core.model.runs.shield`), which defers that exception. `shield.mine` is the guard
+of the calling thread: `enter` and `leave` enclose a protected section, and `opened` lifts the protection for one call.
 """
 
 from __future__ import annotations
@@ -113,6 +117,7 @@ class ResultMailbox(Generic[E]):
         self._pipe: Wakeup | None = None
         """A pipe that wakes the reading thread."""
         self._reading = False
+        """Whether one of the waiting threads, the *reader*, is reading for all."""
         self._has_waiters = False
         """Whether a thread may be waiting for the reader."""
 
@@ -351,7 +356,8 @@ class ResultMailbox(Generic[E]):
     def want(self, wanted: WatchState, ids: Sequence[str]) -> None:
         """Add ids that are new to a watch. The caller holds the lock."""
         wanted.add(ids)
-        while wanted.has_unseen():  # discarded, because the listener looks them up
+        # `add` has scheduled a lookup for each id. `subscribe` looks them up itself, so empty that schedule.
+        while wanted.has_unseen():
             wanted.unseen()
         self._hold(ids)
         self._listener.subscribe(ids, False)
@@ -391,7 +397,9 @@ class MailboxWatch:
     def __init__(self, mailbox: ResultMailbox[Any]) -> None:
         self._mailbox = mailbox
         self._wanted = WatchState(_UPDATES_MAX)
+        """The records that have arrived for this watch. The mailbox adds them."""
         self._ids: set[str] = set()
+        """The watched ids. The finalizer `_dropped` shares this set, and is alive until the watch is closed."""
         with _shielded():
             mailbox.begin(self._wanted)
             self._dropped = weakref.finalize(self, mailbox.abandon, self._wanted, self._ids)

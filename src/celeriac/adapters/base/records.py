@@ -129,7 +129,9 @@ def _custom_state(payload: bytes, serializer: Serializer) -> str | None:
         return None
     if not isinstance(meta, dict):
         return None
-    # A saved group has a result and no state.
+    # A group that `GroupResult.save` has stored has a "result" but no "status". Returning None would tell `record_of`
+    # that this is the wrong serializer. The group therefore gets FAILURE, like any other value without a state. That
+    # does no harm, because `GroupResult.restore` decodes the payload and ignores the state of the record.
     state = meta.get("status", FAILURE if "result" in meta else None)
     return state if isinstance(state, str) else None
 

@@ -1,7 +1,9 @@
 """The scope that separates the keys of several brokers in one state store (ADR 84).
 
-`celeriac._core.model.stores.state_keys` says which families of keys belong to a broker. Those keys end with a digest of its
-identity, so scans and permissions by prefix still work.
+Some keys, such as those of limits, are common to all brokers. Others belong to one broker, and together are its
+*scope*. `celeriac._core.model.stores.state_keys` says by their prefixes which keys those are. `ScopedKv` appends to
+them a digest of the broker's *identity*, the name under which the store knows it (`celeriac.adapters.base.identity`).
+Because the digest is at the end, scans and permissions by prefix still work.
 """
 
 from __future__ import annotations
@@ -51,7 +53,7 @@ def identity_in(
         except (BrokerMisconfigured, BrokerRejected) as exc:
             raise StoreMisconfigured(f"{context}: {exc}") from exc
 
-    kv = store.kv  # the store's attribute is about to get the scope
+    kv = store.kv  # read now, because the caller is about to replace `store.kv` with a `ScopedKv`
     identity = BrokerIdentity(
         lambda: nullcontext(kv), store.facts.store_id, read_address, open_broker, namespace, default_queue
     )
@@ -69,7 +71,7 @@ class ScopedKv(AtomicKvStore):
 
     Args:
         kv: The keys as they are stored.
-        identity: That of the broker.
+        identity: The identity of the broker.
         schedule_prefix: The beginning of the keys of the app's periodic tasks.
         is_store_named: Whether ``state_backend`` is set.
     """
@@ -146,6 +148,8 @@ class ScopedKv(AtomicKvStore):
     def compare_and_set(self, key: str, old: bytes | None, new: bytes | None, ttl_s: float | None) -> bool:
         """See `AtomicKvStore.compare_and_set`."""
         stored_key = self._key(key)
+        # Nobody writes a lasting key, such as a stored periodic task, a second time. It is noted, so that an app that
+        # changes its broker or state store can be warned that the key was left behind.
         if new is not None and key.startswith(self._lasting_prefixes):
             note_lasting(self._identity, stored_key)
         return self._kv.compare_and_set(stored_key, old, new, ttl_s)

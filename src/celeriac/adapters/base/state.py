@@ -1,6 +1,14 @@
 """Cancellations and queue pauses in a key-value store (``state_backend``), for brokers that can store neither.
 
-The keys contain the identity of the broker; see `celeriac.adapters.base.identity`.
+Several brokers may share the store, so each key contains the *identity* of its broker, the name under which the store
+knows it (`celeriac.adapters.base.identity`). A key has the form ``PREFIX:IDENTITY:KIND:NAME``, where the kind is, for
+example, "cancelled" with a task id as the name, or "paused" with a queue.
+
+A cancellation (or revocation) has to last until the message of its task is delivered, so it is first stored for a year.
+When a worker receives the last message with that id, it shortens the lifetime.
+
+A worker may be told to *tolerate* outages of the store. During an outage, it then goes on with what it knows: the
+revocations that it has received as broadcasts, and the pauses as it last read them.
 """
 
 from __future__ import annotations
@@ -120,7 +128,7 @@ class StateStore:
             self.identity.forget()
 
     def key(self, kind: str, name: str) -> str:
-        """Return the key for one item. Raises as `session`, but not once the identity has been determined."""
+        """Return the key for one item. Raises as `session`, unless an earlier call has determined the identity."""
         try:
             identity = self.identity.name()
         except (BrokerUnavailable, BrokerRejected, BrokerMisconfigured):
@@ -251,7 +259,11 @@ class BrokerState(OptionalState):
         self._revoked_ids.update(ids, time.time())
 
     def known_cancelled(self, messages: Sequence[Message]) -> dict[str, float]:
-        """Return the times of the cancellations that delivered messages name, by id. During an outage, the broadcast ones.
+        """Return the time of each cancellation that applies to these delivered messages, by the cancelled id.
+
+        During an outage, only the cancellations that this worker has received as broadcasts are known. Otherwise this
+        method also writes: it stores the cancellations that an outage has kept from the store, and shortens the
+        lifetime of those whose last message is among `messages`.
 
         Raises StoreUnavailable if the outage is not tolerated.
         """
@@ -283,7 +295,9 @@ class BrokerState(OptionalState):
                     kv.compare_and_set(name, value, _Cancellation(revoked_at, 0.0).encode(), keep_s)
 
     def known_paused(self, queues: Sequence[str]) -> frozenset[str]:
-        """Return the queues not to take from. During an outage, those were last read as paused, or never read.
+        """Return the paused queues among `queues`.
+
+        During an outage, a queue counts as paused if it was paused when it was last read, or if it has never been read.
 
         Raises StoreUnavailable if the outage is not tolerated.
         """
@@ -398,7 +412,9 @@ class BrokerState(OptionalState):
 def _is_last_with_id(message: Message) -> bool:
     """Return whether no work is left under a message's id once it is discarded.
 
-    The message with the id of a workflow or a replaced task comes after all the others. But if a sender has chosen the
-    id, and has therefore added the time, the message may belong to another call than the one that still has work.
+    Cancelling a workflow or a replaced task applies to several messages. The one that has the cancelled id as its own
+    comes after all the others, so normally nothing is left. The exception is an id that the sender has chosen, which
+    shows in the `sent_at` of the message's scope. Several calls may have such an id, so this message may belong to one
+    call while another still has work.
     """
     return is_derived(message.id) or scope_of(message).sent_at is None

@@ -1,11 +1,13 @@
 """Failed tasks in the state store, for RabbitMQ and every `SimpleBroker`.
 
-SQLite, Redis and SQL databases index failures as brokers. The state store is therefore opened as a broker too, the
-*archive*, which is only given failures that were acknowledged elsewhere. Each is packed into the body of another message,
-so the archive's rules on priorities, lanes and exchanges do not apply to it. The id, task and queue of that message
-begin with a tag, which separates the brokers that share the store.
+These brokers cannot keep failed tasks for a retry, but the brokers for SQLite, Redis and SQL databases can. A state
+store on one of those systems is therefore opened as a broker too, the *archive*. No worker consumes from the
+archive: it only stores the failures, whose messages are then acknowledged in the real broker. Each failed message is
+packed into the body of another message, so the archive's rules on priorities, lanes and exchanges do not apply to it.
+The id, task and queue of the outer message begin with a *tag*, which separates the brokers that share the store.
 
-Both moves write before they remove. A crash in between leaves a task in both places.
+A task moves into the archive when it fails, and back to its queue when it is retried. Both moves write the new copy
+before they remove the old one. A crash in between leaves the task in both places.
 """
 
 from __future__ import annotations
@@ -58,10 +60,15 @@ class Removed(NamedTuple):
 
 
 class QueueAddresses(NamedTuple):
-    """What identifies the queues of a broker whose own address does not. Each has a tag of its own."""
+    """The addresses of single queues, for a broker whose own address does not identify them.
+
+    An example is SQS with predefined queues, where the address is a queue's ARN. Each address has a tag of its own.
+    """
 
     known: Collection[str]
+    """The addresses of all queues that this process knows."""
     of_queue: Callable[[str], str]
+    """Returns the address for the name of a queue."""
 
 
 class _Archive(NamedTuple):
@@ -119,7 +126,10 @@ class StateFailures(BaseFailureStore):
     # ---------------------------------------------------------------- keeping
 
     def keep(self, settlements: Sequence[Settlement]) -> Sequence[Settlement]:
-        """Store the failures among the settlements. See `FailureStore.keep`."""
+        """Store the failures among the settlements, and return the settlements that the broker has to commit.
+
+        In these, the verdict of each stored failure is `Ack`. See `FailureStore.keep`.
+        """
         failures: dict[int, tuple[Message, Bury]] = {}  # by position in `settlements`
         for index, one in enumerate(settlements):
             if type(one.verdict) is Bury and one.verdict.failed:
@@ -165,12 +175,14 @@ class StateFailures(BaseFailureStore):
             broker.settle(packed)
 
         with self._store.session() as kv:
-            # Every time, because the store may have been emptied. A full Redis would refuse `set`.
+            # The key is written every time, because the store may have been emptied. A Redis server that is out of
+            # memory would refuse `set`, but accepts `add_if_absent`.
             kv.add_if_absent(key, b"1", None)
 
-        # A repeated commit or delivery stores the failure of one call twice. The earlier copy could not serve instead,
-        # because a retry may be removing it, so it is removed now. If another call has failed under the same id, all
-        # failures of that id stay, because they can only be removed by id and time.
+        # A repeated commit or delivery stores the failure of one call twice, so the earlier copy is removed now.
+        # Keeping that copy and skipping the new one would be unsafe, because a retry may be just about to remove it.
+        # If a different call has failed under the same id, all failures of that id stay. Failures can only be removed
+        # by id and time, so the failure of the other call could be removed too.
         calls = {_call_of(message) for message, _ in failures}
         reused_ids = {each.message.id for each in earlier if _call_of(each.message) not in calls}
         self._remove([each for each in earlier if each.message.id not in reused_ids])
@@ -202,7 +214,7 @@ class StateFailures(BaseFailureStore):
         return letters, [task_id for task_id in ids if task_id not in kept_ids]
 
     def _remove(self, letters: Sequence[DeadLetter]) -> int:
-        """Delete failures, but not those that the same tasks have had since."""
+        """Delete these failures, but keep any later failures with the same task ids. Return the number deleted."""
         if not letters:
             return 0
         ids = {each.message.id for each in letters}

@@ -97,9 +97,9 @@ class TlsOptions(Struct, frozen=True, kw_only=True):
 NAMES = TlsOptions.__struct_fields__
 """The names of the options, without their prefix ``ssl_``."""
 CONTEXT_NAMES = tuple(name for name in NAMES if name != "server_hostname")
-"""Those that `TlsOptions.context` applies."""
+"""The names of the options that `TlsOptions.context` applies."""
 FILE_NAMES = ("cert_reqs", "check_hostname", "ca_certs", "certfile", "keyfile", "keyfile_password")
-"""Those that a driver usually has if it takes no context."""
+"""The names of the options that a driver usually supports if it does not accept an SSL context."""
 OPTION_NAMES = frozenset({*TLS_SWITCHES, "ssl_password", *(f"ssl_{name}" for name in NAMES)})
 """For an adapter's list of known options."""
 

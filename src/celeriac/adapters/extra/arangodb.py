@@ -22,7 +22,9 @@ _KEYS = "FOR d IN @@collection FILTER STARTS_WITH(d._key, @start) RETURN d._key"
 
 
 def _key(key: str) -> str:
-    # Keys cannot have a tilde, and the client does not escape a percent sign in its URLs.
+    # ArangoDB's keys cannot have a tilde, so it is percent-encoded, as the base class has done with other characters.
+    # The client does not escape a percent sign in its URLs, so each one becomes "(", which an encoded key never
+    # contains.
     return key.replace("~", "%7E").replace("%", "(")
 
 
@@ -48,8 +50,9 @@ class ArangoBackend(AtomicKeyValueBackend):
             **{name: value for name, value in in_url.items() if value},
         }
 
-        # A TLS option that would have no effect is refused. `verify` is exempt if it is applied, which needs HTTPS, or
-        # if it is only a flag, which Celery's users also set for plain HTTP. A path asks for a verified server.
+        # A TLS option that would have no effect is refused. `verify` is left out of that check in two cases: with
+        # HTTPS, where it is applied, and if it is only a flag, which Celery's users also set for plain HTTP. A path to
+        # a certificate asks for a verified server, so it is refused with plain HTTP.
         is_applied = self._given.get("http_protocol") == "https" or not isinstance(self._given.get("verify"), str)
         unused = {**self._given, "verify": None} if is_applied else self._given
         refuse_tls_options(
@@ -95,6 +98,7 @@ class ArangoBackend(AtomicKeyValueBackend):
         self._documents.insert(_document(key, value, ttl_s), sync=True, overwrite=True)
 
     def _set_if(self, key: str, value: bytes, ttl_s: float | None, version: Any) -> bool:
+        """Write only if the document has the revision `version`, or is absent for None. Return whether it was set."""
         try:
             if version is None:
                 self._documents.insert(_document(key, value, ttl_s), sync=True)

@@ -66,6 +66,7 @@ class AzureBlobBackend(AtomicKeyValueBackend):
     def _connect(self) -> None:
         self._client = self._new_client()
         try:
+            # This blob does not exist. The error tells whether only the blob is missing, or the container too.
             self._client.get_blob_client(f"{self.prefix}celeriac-probe").get_blob_properties(retry_total=0)
         except exceptions.ResourceNotFoundError as exc:
             if getattr(exc, "error_code", None) != "BlobNotFound":
@@ -90,6 +91,7 @@ class AzureBlobBackend(AtomicKeyValueBackend):
         self._client.upload_blob(key, value, metadata=expiry_fields(ttl_s), **{"overwrite": True, **condition})
 
     def _set_if(self, key: str, value: bytes, ttl_s: float | None, version: Any) -> bool:
+        """Write only if the blob still has the ETag `version`, or is absent for None. Return whether it was written."""
         unchanged = {"etag": version, "match_condition": MatchConditions.IfNotModified}
         try:
             self._set(key, value, ttl_s, **({"overwrite": False} if version is None else unchanged))

@@ -1,6 +1,10 @@
 """The Azure Storage Queues broker: ``azurestoragequeues://CREDENTIAL@https://ACCOUNT.queue.core.windows.net``.
 
 The text of a message is Celery's JSON envelope. A message stays in its queue, invisible, until it is acknowledged.
+
+To delete a claimed message or renew its lease, the service requires its *pop receipt*, which changes with each receive
+and each renewal. The handle of a claim is therefore an `HttpClaim`, whose fields ``id`` and ``receipt`` are kept up to
+date.
 """
 
 from __future__ import annotations
@@ -88,6 +92,7 @@ class AzureQueuesBroker(SimpleBroker):
             self._account_url, self._credential(), transport=self._transport, retry_total=0, logger=REQUEST_LOGGER
         )
         with suppress(exceptions.ResourceNotFoundError):
+            # This request only tests the address and the credential, so the queue need not exist.
             self._client(DEAD_QUEUE).get_queue_properties()
 
     def _credential(self) -> Any:
@@ -139,7 +144,9 @@ class AzureQueuesBroker(SimpleBroker):
         client = self._client(queue)
         try:
             ready = len(client.peek_messages(_BATCH))
-            if ready == _BATCH:  # the service's count also includes delayed and claimed messages
+            # A peek is exact, but shows at most one batch. For a longer queue, the service's count has to do. It is
+            # only an estimate of the ready messages, because it includes the delayed and claimed ones.
+            if ready == _BATCH:
                 return Depth(queue, client.get_queue_properties().approximate_message_count, is_estimate=True)
         except exceptions.ResourceNotFoundError:
             return Depth(queue)
@@ -204,6 +211,7 @@ def _not_held(handles: Sequence[HttpClaim], request: Callable[[dict[str, Any]], 
 
 
 def _create(client: Any) -> None:
+    """Create a queue unless it exists. Raise if one of that name is still being deleted, so that the sender retries."""
     try:
         client.create_queue()
     except exceptions.ResourceExistsError as exc:

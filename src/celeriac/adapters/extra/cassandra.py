@@ -1,9 +1,13 @@
 """The Cassandra result backend: ``cassandra://`` with the ``cassandra_*`` settings, on cassandra-driver.
 
-Results are read from and written to Celery's table. That has a row for each state of a task, so no conditional write can
-protect a SUCCESS, and it has no place for groups, chords or extended fields. A table of keys and values beside it,
-``TABLE_celeriac``, holds those and decides which state is current. Its version of a value starts with the time in
-milliseconds that the copy in Celery's table has as ``date_done``. A later row there was written by Celery.
+There are two tables. *Celery's table* has a row for each state of a task, so no conditional write can protect a SUCCESS
+there, and it has no place for groups, chords or extended fields. Celeriac therefore adds a *table of keys*,
+``TABLE_celeriac``, which holds all of these. A result is written there first, with a conditional write that decides
+which state is current. That state is then copied to Celery's table, so that Celery can read it.
+
+Celery's workers write only to Celery's table, so a read has to compare the two. Each value in the table of keys has a
+*version*, which starts with a time in milliseconds. The copy in Celery's table has the same time as its ``date_done``.
+A row with a later time was therefore written by Celery.
 """
 
 from __future__ import annotations
@@ -67,7 +71,11 @@ def _version_ms(version: str | None) -> int:
 
 
 class CassandraBackend(AtomicKeyValueBackend):
-    """Results in an existing keyspace. Keys are only written by lightweight transactions; a mix is unsafe."""
+    """Results in an existing keyspace.
+
+    The table of keys is written only with conditional writes (lightweight transactions), also where there is no
+    condition to check. In Cassandra, it is unsafe to mix them with plain writes to the same row.
+    """
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         super().__init__(url, options)
@@ -123,6 +131,7 @@ class CassandraBackend(AtomicKeyValueBackend):
         try:
             self._session = cluster.connect()
             try:
+                # These reads fail if one of the two tables is missing.
                 self._get("celeriac-probe")
                 self._last_row("celeriac-probe")
             except cassandra.InvalidRequest:
@@ -192,11 +201,12 @@ class CassandraBackend(AtomicKeyValueBackend):
                 "INSERT INTO {tasks} (task_id, status, result, traceback, children, date_done) "
                 "VALUES (%s, %s, %s, %s, %s, %s) USING TTL %s"
             )
-            ttl = 0 if current.ttl is None else max(1, current.ttl)
+            ttl = 0 if current.ttl is None else max(1, current.ttl)  # 0 means no expiry
             self._run(query, record.id, record.state, *self._blobs(record), at_ms, ttl)
 
             if last is not None:
-                # An older row would reappear if it outlived this one, and a worker's clock may be ahead of ours.
+                # Leave only the new row. An older one would become the current state again if it expired later. And the
+                # row that was the last may have a later time than the new one, if its writer's clock is ahead of ours.
                 self._run("DELETE FROM {tasks} WHERE task_id = %s AND date_done < %s", record.id, at_ms)
                 if _row_ms(last) > at_ms:
                     self._run("DELETE FROM {tasks} WHERE task_id = %s AND date_done = %s", record.id, _row_ms(last))
@@ -256,6 +266,9 @@ class CassandraBackend(AtomicKeyValueBackend):
         self._update(key, lambda _: (value, ttl_s), probably_absent=True)
 
     def _set_if(self, key: str, value: bytes, ttl_s: float | None, version: Any) -> bool:
+        """Write only if the key still has `version`, or is absent for None. Return whether it was written."""
+        # Celery's setting applies to results and groups, whose keys start with "celery-", and not to Celeriac's own
+        # keys.
         if key.startswith(f"{self.prefix}celery-"):
             ttl_s = self.options.get("cassandra_entry_ttl") or ttl_s
         ttl = 0 if ttl_s is None or ttl_s > _TTL_S_MAX else math.ceil(ttl_s) + 1

@@ -23,12 +23,13 @@ _TTL_S_MAX = 2**31 - 1
 
 
 def _id(key: str) -> str:
-    # An id is part of a signed URL, in which a percent sign is ambiguous. Escaped keys have no parentheses.
+    # An id is part of a signed URL, in which a percent sign is ambiguous. The base class has percent-encoded the key,
+    # so it has no parentheses, and the replacement can be reversed.
     return key.replace("%", "(")
 
 
 def _document(key: str, value: bytes, ttl_s: float | None) -> dict[str, Any]:
-    ttl = -1 if ttl_s is None else min(math.ceil(ttl_s) + 1, _TTL_S_MAX)
+    ttl = -1 if ttl_s is None else min(math.ceil(ttl_s) + 1, _TTL_S_MAX)  # -1 means no expiry
     return {"id": _id(key), "value": to_json(value), "ttl": ttl, **expiry_fields(ttl_s)}
 
 
@@ -71,7 +72,7 @@ class CosmosBackend(AtomicKeyValueBackend):
             enable_endpoint_discovery=self._endpoint.startswith("https"),
         )
 
-        # Another process may create either between the client's check and its request.
+        # Another process may create the database or the container between the client's check and its request.
         with suppress(exceptions.CosmosResourceExistsError):
             self._client.create_database_if_not_exists(self._database)
         database = self._client.get_database_client(self._database)
@@ -91,6 +92,7 @@ class CosmosBackend(AtomicKeyValueBackend):
         return error_of_status(getattr(exc, "status_code", None))
 
     def _get(self, key: str) -> Stored | None:
+        # The id is passed twice, because it is also the partition key.
         try:
             return stored_of(self._items.read_item(_id(key), _id(key)), "value", "_etag")
         except exceptions.CosmosResourceNotFoundError:
@@ -100,6 +102,7 @@ class CosmosBackend(AtomicKeyValueBackend):
         self._items.upsert_item(_document(key, value, ttl_s))
 
     def _set_if(self, key: str, value: bytes, ttl_s: float | None, version: Any) -> bool:
+        """Write only if the item still has the ETag `version`, or is absent for None. Return whether it was written."""
         new = _document(key, value, ttl_s)
         try:
             if version is None:
@@ -107,6 +110,7 @@ class CosmosBackend(AtomicKeyValueBackend):
             else:
                 self._items.replace_item(_id(key), new, etag=version, match_condition=MatchConditions.IfNotModified)
         except exceptions.CosmosHttpResponseError as exc:
+            # 409: the item exists already. 404: it has been deleted. 412: it has been changed.
             if exc.status_code in ({409} if version is None else {404, 412}):
                 return False
             raise

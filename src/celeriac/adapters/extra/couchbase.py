@@ -77,6 +77,7 @@ class CouchbaseBackend(AtomicKeyValueBackend):
         self._cluster: Any = None
         self._documents: Any = None
         self._requests = 0
+        """The number of requests in progress, for which `_disconnect` waits."""
         self._request_ended = threading.Condition()
         _backends.add(self)
 
@@ -123,7 +124,8 @@ class CouchbaseBackend(AtomicKeyValueBackend):
     def _request(self, method: str, *arguments: Any, **options: Any) -> Any:
         """Call a method of the collection, and call it again if it has timed out without an effect.
 
-        On its makers' mock, client 4.7.0 lets an early request of about one connection in seventy time out.
+        Against Couchbase's own mock server, client 4.7.0 lets an early request time out on about one connection in
+        seventy.
         """
         with suppress(exceptions.UnAmbiguousTimeoutException):
             return self._request_once(method, *arguments, **options)
@@ -141,7 +143,7 @@ class CouchbaseBackend(AtomicKeyValueBackend):
             with _releasing_frames():
                 return getattr(documents, method)(*arguments, **options)
         finally:
-            del documents
+            del documents  # a traceback may keep this frame, which must not keep the client alive
             with self._request_ended:
                 self._requests -= 1
                 self._request_ended.notify_all()
@@ -161,6 +163,7 @@ class CouchbaseBackend(AtomicKeyValueBackend):
         self._request("upsert", key, to_json(value), **_expiry(ttl_s))
 
     def _set_if(self, key: str, value: bytes, ttl_s: float | None, version: Any) -> bool:
+        """Write only if the document has the CAS value `version`, or is absent for None. Return whether it was set."""
         with suppress(
             exceptions.DocumentExistsException, exceptions.CasMismatchException, exceptions.DocumentNotFoundException
         ):

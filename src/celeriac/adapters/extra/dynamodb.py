@@ -21,7 +21,7 @@ _VALUE_BYTES_MAX = 390 * 1024
 
 
 def _id(key: str) -> dict[str, Any]:
-    # Celery stores the repr of its keys, which are bytes.
+    # Celery stores the repr of its keys, which are bytes. The key abc therefore has the id b'abc'.
     return {"id": {"S": f"b'{key}'"}}
 
 
@@ -41,6 +41,7 @@ class DynamoBackend(AtomicKeyValueBackend):
             self._endpoint = self._endpoint or f"http://{netloc(parsed.host or 'localhost', parsed.port or 8000)}"
 
         try:
+            # The read and write capacity of a table that has to be created.
             self._read, self._written = (int(parsed.query.get(name, 1)) for name in ("read", "write"))
             self._ttl_s = int(parsed.query["ttl_seconds"]) if "ttl_seconds" in parsed.query else None
         except ValueError:
@@ -108,6 +109,7 @@ class DynamoBackend(AtomicKeyValueBackend):
         return Stored(value, value, float(expiry["N"]) if expiry else None)
 
     def _set(self, key: str, value: bytes, ttl_s: float | None, **condition: Any) -> None:
+        # The URL's ttl_seconds applies to results and groups, whose keys start with "celery-", and not to our own keys.
         if self._ttl_s is not None and key.startswith(f"{self.prefix}celery-"):
             ttl_s = self._ttl_s if self._ttl_s > 0 else None
         now = time.time()
@@ -117,6 +119,7 @@ class DynamoBackend(AtomicKeyValueBackend):
         self._client.put_item(TableName=self._table, Item=item, **condition)
 
     def _set_if(self, key: str, value: bytes, ttl_s: float | None, version: Any) -> bool:
+        """Write only if the item still has the value `version`, or is absent for None. Return whether it was set."""
         condition: dict[str, Any] = {"ConditionExpression": "attribute_not_exists(#r)"}
         if version is not None:
             condition = {"ConditionExpression": "#r = :old", "ExpressionAttributeValues": {":old": {"B": version}}}

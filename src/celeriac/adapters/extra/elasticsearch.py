@@ -1,7 +1,10 @@
 """The Elasticsearch and OpenSearch result backend: ``elasticsearch://user:password@host:9200/INDEX``.
 
-It uses Elastic's transport library, because the full client refuses OpenSearch and other major versions. A result is
-the field ``result``, as in Celery. A field has one type in an index, so all other values are base64 in a second field.
+It uses Elastic's transport library, because the full client refuses OpenSearch and other major versions.
+
+Each key is a document. A task's result is stored in the field ``result``, as in Celery: as text, or as an object if
+``elasticsearch_save_meta_as_text`` is off. A field can have only one type in an index. Binary results and Celeriac's
+own keys, such as those of chords, are therefore stored as base64 in a second field, `_VALUE`.
 """
 
 from __future__ import annotations
@@ -88,6 +91,7 @@ class ElasticsearchBackend(AtomicKeyValueBackend):
             pool.ca_certs = None
             pool.assert_hostname = None if at.tls.check_hostname else False
 
+        # A missing document is answered without an error, and a missing index with one.
         if self._request("GET", f"{self._index}/_doc/celeriac-probe", None, {404}).get("error"):
             # A user who may not create the index can still read it, and may create it by a write.
             error = self._request("PUT", self._index, None, {400, 403}).get("error") or {}
@@ -98,6 +102,7 @@ class ElasticsearchBackend(AtomicKeyValueBackend):
         self._transport.close()
 
     def _request(self, method: str, path: str, body: Any = None, allow: Collection[int] = (), **options: Any) -> Any:
+        """Return the body of the answer. Raise unless its status is a success or in `allow`."""
         headers = self._headers if body is None else {**self._headers, "Content-Type": "application/json"}
         meta, answer = self._transport.perform_request(method, path, body=body, headers=headers, **options)
         if meta.status >= 300 and meta.status not in allow:
@@ -132,6 +137,7 @@ class ElasticsearchBackend(AtomicKeyValueBackend):
         self._request("PUT", self._path(key), self._document(key, value, ttl_s))
 
     def _set_if(self, key: str, value: bytes, ttl_s: float | None, version: Any) -> bool:
+        """Write only if the document still has `version`, or is absent for None. Return whether it was set."""
         path = f"{self._path(key)}?{version or 'op_type=create'}"
         return "error" not in self._request("PUT", path, self._document(key, value, ttl_s), {409})
 

@@ -65,7 +65,10 @@ class IronMqBroker(SimpleBroker):
         return answer.json() if answer.status_code != 204 else {}
 
     def _on_claim(self, method: str, queue: str, claim: dict[str, Any], action: str, **body: Any) -> bool:
-        """Act on a reserved message, and return False if the reservation has ended."""
+        """Act on a claimed message, and return False if the claim has ended.
+
+        IronMQ calls a claim a *reservation*. A renewal gives it a new id, which this method stores in `claim`.
+        """
         body["reservation_id"] = claim["reservation_id"]
         answer = self._request(method, queue, f"/messages/{claim['id']}{action}", body, absent=(403, 404))
         if answer and answer.get("reservation_id"):
@@ -100,7 +103,9 @@ class IronMqBroker(SimpleBroker):
 
     def _count(self, queue: str) -> Depth:
         ready = len((self._request("GET", queue, f"/messages?n={_BATCH}") or {}).get("messages") or ())
-        if ready == _BATCH:  # the size also includes delayed and reserved messages
+        # A listing is exact, but shows at most one batch. For a longer queue, its size has to do, although that also
+        # includes the delayed and claimed messages.
+        if ready == _BATCH:
             ready = self._request("GET", queue, "", absent=())["queue"]["size"]
         return Depth(queue, ready)
 

@@ -40,7 +40,7 @@ _PAUSE_FACTOR = 10
 
 
 class _ServerLost(StoreRejected):
-    """A server is lost, and `substitute` answers."""
+    """A server is lost (see `MemcachedBackend`). `substitute` names another server, which has just answered."""
 
     substitute = ""
 
@@ -51,12 +51,14 @@ class MemcachedBackend(AtomicKeyValueBackend):
     ``cache_backend_options`` are passed to the client. The transport option ``value_bytes_max`` raises the size limit
     for a server that was started with ``-I``.
 
-    A server is lost if it has not answered for the connection timeout while another one did. Its keys are then
-    rejected, and only failures are stored in its place, so that callers stop waiting.
+    A server is *lost* if it has not answered for the connection timeout while another one did. Writes of its keys are
+    then rejected. Only a task's FAILURE is stored on another server, the *substitute*, where readers look for it too.
+    Callers thus learn of the failure, and stop waiting.
     """
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         super().__init__(url, options)
+        # `tls_context` is the only TLS option that the client applies, so it is left out of the check.
         given = {**options.get("cache_backend_options", {}), "tls_context": None}
         refuse_tls_options("", given, "memcached", "put an ssl.SSLContext into cache_backend_options as tls_context")
 
@@ -80,7 +82,7 @@ class MemcachedBackend(AtomicKeyValueBackend):
         )
 
     def _connect(self) -> None:
-        # Options of other clients, such as pylibmc's behaviors, are left out. A hidden error would lose a result.
+        # Options of other clients, such as pylibmc's behaviors, are left out.
         known = inspect.signature(PooledClient).parameters
         given = {name: value for name, value in self.options.get("cache_backend_options", {}).items() if name in known}
         settings: dict[str, Any] = {
@@ -89,6 +91,7 @@ class MemcachedBackend(AtomicKeyValueBackend):
             "no_delay": True,
             **given,
         }
+        # These two cannot be overridden, because they would hide errors, and a hidden error would lose a result.
         settings |= {"default_noreply": False, "ignore_exc": False}
         self._clients = {name: PooledClient(server, **settings) for name, server in self._servers.items()}
         self._first_answering(list(self._servers))
@@ -104,7 +107,8 @@ class MemcachedBackend(AtomicKeyValueBackend):
         return StoreRejected if is_too_large or isinstance(exc, MemcacheIllegalInputError) else StoreUnavailable
 
     def _server_of(self, key: str) -> str:
-        # Hashing is slow. Celery's keys are bytes, whose repr is what gets hashed.
+        # Hashing is slow, so it is skipped for a single server. The hash is made from the key's repr. Celery's keys are
+        # bytes, so ours must be too, or the two would choose different servers.
         return next(iter(self._servers)) if len(self._servers) == 1 else str(self._ring.get_node(key.encode()))
 
     def _first_answering(self, servers: Sequence[str]) -> str:
@@ -180,7 +184,8 @@ class MemcachedBackend(AtomicKeyValueBackend):
                 try:
                     found |= self._request(server, read)
                 except (_ServerLost, *_NO_ANSWER):
-                    # A result that seems to be missing only makes its caller wait. Other keys decide what runs.
+                    # Results are looked for on the substitute: one that seems to be missing only makes its caller wait.
+                    # The other keys, such as those of chords, decide what runs, so they must not seem to be missing.
                     if len(self._servers) == 1 or names[0].startswith(self.prefix + KV_PREFIX):
                         raise
                     found |= read(self._clients[self._substitute(server)])

@@ -3,6 +3,9 @@
 As in Celery, an exchange is a topic, a queue is a subscription whose filter selects its routing key, and the data of a
 message is the JSON envelope. Pub/Sub drops a message that no subscription selects. A sender therefore reads the topic
 and the key from the queue's subscription, which it creates if necessary.
+
+The lease of a pulled message is its *ack deadline*, and an *ack id* identifies the claim. Setting the deadline to 0
+returns the message to its subscription.
 """
 
 from __future__ import annotations
@@ -49,6 +52,7 @@ _DEADLINE_S_MAX = 600
 _RETENTION = timedelta(days=7)
 _SUBSCRIPTION_CACHE_S = 60.0
 _SKIPPING_S_MAX = 1.0
+"""How long `_pull` goes on pulling while it gets messages that are for other queues."""
 _TRAITS = Traits(
     "gcpubsub", "replicas", message_bytes_max=_BYTES_MAX, poll_s=1.0, depth_counts_all=False, prefetch_scale=10.0
 )
@@ -70,7 +74,8 @@ _FILTER = re.compile(r'\s*attributes\.routing_key\s*=\s*("(?:[^"\\]|\\["\\])*")\
 _ADDRESS = "celeriac_to"
 """The attribute with the ids of the topic and the subscription that a message is for.
 
-Queues with the same exchange and routing key all get it, whatever their prefix. The others discard it.
+All subscriptions with the same topic and routing key get a copy of the message, even if their queues have different
+prefixes. A consumer discards a copy whose attribute names another subscription.
 """
 _UNCOUNTED = (
     "Pub/Sub counts deliveries only under a dead-letter policy. Without that or a state_backend, a task that kills its "
@@ -139,6 +144,7 @@ class PubSubBroker(LongPollBroker):
 
         self._subscriptions: dict[str, _Subscription] = {}
         self._inspected: set[str] = set()
+        """The queues whose `_risks` have been logged."""
         self._channel: Any = None
         self._publisher: Any = None
         self._subscriber: Any = None
@@ -152,7 +158,7 @@ class PubSubBroker(LongPollBroker):
         self._subscriber = SubscriberClient(transport=subscriber_transport(channel=self._channel))
         self._publisher = PublisherClient(transport=PublisherClient.get_transport_class("grpc")(channel=self._channel))
         self._subscriptions = {}
-        self._find(DEAD_QUEUE)
+        self._find(DEAD_QUEUE)  # only tests the connection and the credentials
 
     def _disconnect(self) -> None:
         self._channel.close()
@@ -287,6 +293,7 @@ class PubSubBroker(LongPollBroker):
 
     def _receive(self, queue: str, limit: int, lease_s: float, wait_s: float) -> Sequence[Received]:
         if queue in self._long_polls:
+            # A thread of the base class is already waiting for a message of this queue.
             return ()
         if queue not in self._inspected and queue not in _LETTERS:
             for risk in self._risks(queue):
@@ -305,7 +312,7 @@ class PubSubBroker(LongPollBroker):
         """
         subscription = self._subscription(queue)
         pulled = self._pull(subscription, limit, wait_s)
-        # A pull has the subscription's deadline, whatever the lease is.
+        # A pulled message has the subscription's default deadline, so the lease is set by a second request.
         lost = self._set_deadline(queue, [each.ack_id for each in pulled], lease_s)
         pulled = [each for each in pulled if each.ack_id not in lost]
         if not pulled or self._store is None or subscription.counts_deliveries or queue in _LETTERS:

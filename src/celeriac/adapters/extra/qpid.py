@@ -2,6 +2,11 @@
 
 Proton's blocking client serves one thread and sends no heartbeats between calls, so this module drives Proton's
 protocol engine itself. The engine is not thread-safe: its objects are used, and freed, only under one lock.
+
+In AMQP 1.0, messages travel over *links*, each of which sends to or receives from one queue. The server sends a message
+only while the receiving link has *credit*, the number of messages that it has asked for. *Draining* a link makes the
+server send what it has and use up the rest of the credit. A *delivery* is one transfer of a message, and *settling* it
+ends the claim.
 """
 
 from __future__ import annotations
@@ -65,10 +70,12 @@ class _Connection:
         self._prefix = options.get("queue_name_prefix", "")
         self._timeout_s = timeout_s
         self._changed = threading.Condition()
+        """The lock of the engine. It is notified whenever the engine may have changed."""
         self._ids = itertools.count()
         self._senders: dict[str, Any] = {}
         self._receivers: dict[str, Any] = {}
         self._receiving: dict[str, threading.Lock] = defaultdict(threading.Lock)
+        """By queue, the lock that lets one thread at a time use the receiving link and its credit."""
         self._claimed: dict[int, Any] = {}
         """By handle, Proton's unsettled deliveries."""
 
@@ -105,7 +112,8 @@ class _Connection:
         with self._changed:
             if self.error is None:
                 self._engine.close()
-                with suppress(*STORE_ERRORS):  # the server's reply ends the wait as any lost connection does
+                # Wait for the server's reply. It ends the connection, so `_wait` raises as it does for a lost one.
+                with suppress(*STORE_ERRORS):
                     self._wait(lambda: False)
 
     # ---------------------------------------------------------------- the socket
@@ -162,7 +170,10 @@ class _Connection:
         self._changed.notify_all()
 
     def _wait(self, is_done: Callable[[], object], link: Any = None) -> None:
-        """Send the engine's output and wait for the server. A timeout ends the connection, but a refused link does not."""
+        """Send the engine's output, and wait until `is_done` returns True. The caller must hold the lock.
+
+        A timeout ends the connection. If the server closes `link`, this raises too, but the connection stays open.
+        """
         self._flush()
 
         def is_detached() -> bool:
@@ -293,6 +304,7 @@ def _decode(handle: int, encoded: bytes) -> Received:
         return Received(handle, encoded)
     body = message.body
     data = bytes(body) if isinstance(body, (bytes, memoryview)) else str(body).encode(errors="replace")
+    # A server shows an earlier delivery by a count, or only by clearing `first_acquirer`, which then counts as one.
     return Received(handle, data, 1 + max(message.delivery_count, not message.first_acquirer))
 
 

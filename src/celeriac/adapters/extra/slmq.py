@@ -24,7 +24,7 @@ from celeriac.adapters.simple.queues import QueueItem, Received, Traits
 
 _BATCH = 10
 _POP_S = 10
-"""How long a popped message stays hidden, which must suffice to replace a batch by copies."""
+"""How long the service hides a message that it has handed out. That must suffice to replace a whole batch by copies."""
 _EXPIRATION_S = 7 * 86400
 _COUNT = "celeriac_deliveries"
 _TRAITS = Traits(
@@ -93,7 +93,10 @@ class SlmqBroker(SimpleBroker):
         return bool(self._request("DELETE", f"{self._path(queue)}/messages/{message_id}").status_code != 404)
 
     def _hide(self, queue: str, claim: dict[str, Any], lease_s: float) -> bool:
-        """Replace a message by a copy that appears after `lease_s`. Return False if another consumer has taken it."""
+        """Replace a message by a copy that appears after `lease_s`. Return False if another consumer has taken it.
+
+        `claim` has the ``id``, ``body`` and ``deliveries`` of the message, and gets the id of the copy.
+        """
         copy = self._push(queue, claim["body"], lease_s, claim["deliveries"])
         if not self._delete(queue, claim["id"]):
             self._delete(queue, copy)

@@ -6,6 +6,10 @@ A queue's *redrive policy* moves a message to a dead-letter queue after a number
 also if the worker gives the message back although its task has not failed, for example because it has not started it.
 In that case the worker sends a copy, whose count starts anew, and deletes the original. On a FIFO queue a copy would
 lose its place in the order, so the worker keeps the message where it can. `SqsBroker._return` lists the cases.
+
+Each message of a FIFO queue belongs to a *group*. SQS delivers a group in order, and delivers none of its further
+messages while one is claimed. On a standard queue, the group holds the *lane* of the message, the key by which tenants
+are served fairly.
 """
 
 from __future__ import annotations
@@ -55,7 +59,10 @@ _TRAITS = Traits(
     "sqs", "replicas", delay_max_s=900.0, message_bytes_max=_BYTES_MAX, poll_s=1.0, prefetch_scale=10.0, fair_lanes=True
 )
 _TASK_QUEUES_ONLY = re.compile(r"Redrive|Fifo|Deduplication")
-"""The attributes that are not for dead letters: listing them is a receive, and their queues are standard ones."""
+"""The creation attributes that are not given to the queues of dead letters.
+
+Listing dead letters receives them, which a redrive policy would count. And those queues are never FIFO queues.
+"""
 _NO_QUEUE = re.compile(r"NonExistentQueue|QueueDoesNotExist")
 _NOT_ALLOWED = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]")
 _COUNTS = ("ApproximateNumberOfMessages", "ApproximateNumberOfMessagesDelayed", "ApproximateNumberOfMessagesNotVisible")
@@ -67,7 +74,10 @@ _MESSAGE_ACTIONS = (
     "sqs:GetQueueAttributes",
 )
 _DENIABLE = frozenset({"GetQueueUrl", "CreateQueue", "GetQueueAttributes", "SendMessageBatch", "ReceiveMessage"})
-"""A worker goes on if one of these is denied. If it cannot delete or renew messages, further tasks would run twice."""
+"""The requests whose denial concerns only one queue, so that a worker goes on with its other queues.
+
+Deleting and renewing are not among them. If a worker went on without those rights, further tasks would run twice.
+"""
 _PARTITIONS = {"cn-": "aws-cn", "us-gov-": "aws-us-gov"}
 
 
@@ -127,7 +137,8 @@ class SqsBroker(LongPollBroker):
     def _connect(self) -> None:
         self._clients = {}
         self._creating = threading.Lock()
-        if not self._predefined:  # their policies often allow nothing but sending and receiving
+        # Test the connection, except with predefined queues, whose IAM policies often allow only sending and receiving.
+        if not self._predefined:
             with suppress(QueueDenied), self._translating():  # the server answers, and may allow other queues
                 self._find(DEAD_QUEUE)
 
@@ -171,6 +182,7 @@ class SqsBroker(LongPollBroker):
         else:
             by_arn = {self._arn(queue): purpose for queue, purpose in purposes.items()}
             if usage.has_direct_queues:
+                # With worker_direct, each worker also has a queue of its own, whose name ends with ".dq2".
                 by_arn[f"{self._arn('')}*-dq2*"] = "tasks"
             actions += ("sqs:GetQueueUrl", "sqs:CreateQueue")
             if self.options.get("queue_tags"):
@@ -202,6 +214,7 @@ class SqsBroker(LongPollBroker):
         return re.sub(r"[^A-Za-z0-9_-]", "_", stem.replace(".", "-")) + name[len(stem) :]
 
     def _entry(self, queue: str) -> Mapping[str, Any]:
+        """Return a queue's entry in the option ``predefined_queues``, or an empty mapping."""
         return self._predefined.get(self._name(queue)) or self._predefined.get(queue) or {}
 
     def _client(self, queue: str, wait_s: int = 0) -> Any:
@@ -355,6 +368,7 @@ class SqsBroker(LongPollBroker):
         return True
 
     def _hand_back(self, claims: Sequence[HeldMessage]) -> None:
+        """Return undelivered messages to their queues: those in a FIFO group unchanged, and the others as copies."""
         for claim in filter(_is_in_order, claims):
             self._leave(claim, 0.0)
         super()._hand_back([claim for claim in claims if not _is_in_order(claim)])
@@ -404,6 +418,7 @@ class SqsBroker(LongPollBroker):
 
     def _receive(self, queue: str, limit: int, lease_s: float, wait_s: float) -> Sequence[Received]:
         if queue in self._long_polls and queue not in self._unblocked:
+            # A thread of the base class is already waiting for a message of this queue.
             return ()
         self._unblocked.discard(queue)
         # A batch from a FIFO queue may have several messages of a group. They must not run together, and SQS would
@@ -473,6 +488,7 @@ def _is_in_order(claim: HeldMessage) -> bool:
 
 
 def _entry_of(outgoing: QueueItem, is_fifo: bool) -> dict[str, Any]:
+    """Return the entry of a ``SendMessageBatch`` request for a message, without its id."""
     text = outgoing.data.decode(errors="replace")
     if text.encode() != outgoing.data or _NOT_ALLOWED.search(text):
         text = base64.b64encode(outgoing.data).decode()

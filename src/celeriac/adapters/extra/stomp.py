@@ -1,8 +1,13 @@
 """The ActiveMQ Classic broker: ``stomp://user:password@host:61613``, on stomp.py.
 
 STOMP cannot fetch a message or change a prefetch limit, and ActiveMQ moves a message that is refused to its own dead
-letter queue. Each claimed message therefore has a subscription of its own, a *slot*, with a prefetch limit of one.
-Ending the subscription returns exactly that message.
+letter queue. Each claimed message therefore has a subscription of its own, with a prefetch limit of one. Ending the
+subscription returns exactly that message. Such a subscription is called a *slot* here, which is unrelated to the slots
+of a worker. `receive` opens free slots, the server *pushes* a message into each, and `receive` then claims those
+messages.
+
+A *receipt* is STOMP's confirmation that the server has processed a frame. A *listing* is a subscription that shows the
+messages of a queue without claiming them.
 """
 
 from __future__ import annotations
@@ -76,6 +81,7 @@ class _Connection:
     def __init__(self, options: Mapping[str, Any], timeout_s: float, idle_s: float) -> None:
         self.error: Exception | None = None
         self.has_scheduler = True
+        """False once a delayed message has arrived that the server has not delayed."""
         self._options = options
         self._timeout_s = timeout_s
         self._idle_s = idle_s
@@ -87,6 +93,7 @@ class _Connection:
         self._ids = map(str, itertools.count())
         self._queues: dict[str, _Queue] = defaultdict(_Queue)
         self._slot_queues: dict[str, str] = {}
+        """The queue of each slot."""
         self._browsed: dict[str, list[Any]] = {}
         """By the id of its subscription, the frames of each listing in progress."""
         self._answered: set[str] = set()
@@ -125,8 +132,8 @@ class _Connection:
                 tls.check_certificates(hosts, self._timeout_s)
             raise
 
-        # The server ends a connection at the first late heartbeat, so they are sent more often than promised.
         self._wait(lambda: self._server is not None)
+        # The server ends a connection at the first late heartbeat, so they are sent more often than promised.
         client.send_sleep = min(client.send_sleep, beat_ms / 3000)
         if not str(self._server).startswith("ActiveMQ/"):
             raise StoreMisconfigured(f"broker_url: stomp:// needs ActiveMQ Classic, but the server is {self._server!r}")
@@ -230,6 +237,7 @@ class _Connection:
         raise type(self.error)(*self.error.args)
 
     def _wait_for(self, answer: str) -> None:
+        """Wait for the receipt with the id `answer`."""
         self._wait(lambda: answer in self._answered)
         self._answered.discard(answer)
 
@@ -262,6 +270,7 @@ class _Connection:
         with self._writing:
             with self._changed:
                 state = self._queues[queue]
+                # This keeps `_close_idle_slots` from closing the free slots during the poll.
                 state.polled_until = max(state.polled_until, deadline + self._timeout_s)
                 slots = [next(self._ids) for _ in range(min(limit, _FREE_SLOTS_MAX) - len(state.free_slots()))]
                 state.slots |= {slot: set() for slot in slots}

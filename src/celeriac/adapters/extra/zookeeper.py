@@ -3,6 +3,9 @@
 A ready message is the node ``ROOT/QUEUE/entry-RANK-SEQUENCE``, as in Celery. Celery takes any child of a queue, so
 delayed and claimed messages are kept below ``ROOT/celeriac-hidden/QUEUE``. Every move between the two is one
 transaction. A claimed message has the child ``lease``, so that a renewal does not write the message again.
+
+The *rank* is 9 minus the priority level, so names sort in the order of delivery. A *folder* is a node whose children
+are messages. The *handle* of a claimed message is the path of its hidden node.
 """
 
 from __future__ import annotations
@@ -39,7 +42,10 @@ _TRAITS = Traits(
 )
 _HIDDEN = "celeriac-hidden"
 _ENTRY = re.compile(r"entry-(\d{3})-(?:#(\d+)-)?")
-"""The rank, and the number of lost deliveries. With that number, a name sorts first within its rank."""
+"""Matches the rank of a ready message and, if earlier claims of it have expired, their number, as in ``entry-004-#2-``.
+
+``#`` sorts before the digits of a sequence number, so such a message comes first within its rank.
+"""
 _NOT_IN_NAMES = re.compile(r"[%/\x00-\x1f\x7f-\x9f\ud800-\uf8ff\ufff0-\U0010ffff]|^\.(?=\.?$)")
 _LONG_QUEUE = 1000
 _LISTING_S = 1.0
@@ -55,6 +61,7 @@ class _Hidden(NamedTuple):
     deliveries: int
     """0 for a delayed message."""
     token: int
+    """A random number that makes the name unique."""
 
     def __str__(self) -> str:
         return "-".join(map(str, self))
@@ -160,6 +167,7 @@ class ZooKeeperBroker(SimpleBroker):
         now = time.time()
         hidden = sorted(self._hidden(queue))
         # A hidden message with deliveries is claimed, and one without is delayed. A read gives (data, node status).
+        # If the server has recently not answered, nobody could renew a lease, and no lease is looked at.
         claimed = [name for name in hidden if name.deliveries and self._outages.leases_may_end()]
         leases = dict(zip(claimed, self._read(f"{hidden_folder}/{name}/lease" for name in claimed), strict=True))
         due = [name for name in hidden if not name.deliveries and name.due_ms <= now * 1000]
@@ -204,6 +212,8 @@ class ZooKeeperBroker(SimpleBroker):
     # ---------------------------------------------------------------- hooks
 
     def _send(self, queue: str, messages: Sequence[QueueItem]) -> None:
+        # A write fails if a folder of the queue is missing. The folders are then created, and the write is tried once
+        # more.
         for _ in range(2):
             stored = self._results(self._storing(queue, message) for message in messages)
             messages = [message for message, result in zip(messages, stored, strict=True) if not result]
@@ -255,6 +265,7 @@ class ZooKeeperBroker(SimpleBroker):
         return [handle for handle, result in zip(handles, results, strict=True) if not result]
 
     def _move(self, queue: str, handle: Any, target: str, message: QueueItem) -> bool:
+        # The transaction fails if the claim is lost or a folder of `target` is missing. A second attempt tells which.
         if self._results([self._storing(target, message, handle)])[0]:
             return True
         self._create_folders(target)

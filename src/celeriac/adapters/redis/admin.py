@@ -1,4 +1,14 @@
-"""Queue administration on Redis. Large reads are split into chunks, so that they do not block the server."""
+"""Queue administration on Redis. Large reads are split into chunks, so that they do not block the server.
+
+The messages of a queue are in several keys (`celeriac.adapters.redis.keys`), which counts and listings have to combine:
+
+- The queue has one list for each *priority step*, which is a range of priorities. New delayed messages are pushed to
+  these lists too, and only reading a message shows that it is not due yet.
+- A worker that finds a delayed message in a list moves it to the queue's *due set*, a sorted set by due time.
+- Messages with a lane or the priority "high" wait in the queue's lanes.
+- The claimed messages of all queues are in one hash, Celery's *registry*. The *kind* of a claim says where it came
+  from. It is the name of a queue, or else an exchange and a routing key with a NUL byte between them.
+"""
 
 from __future__ import annotations
 
@@ -49,8 +59,9 @@ class _Claims(NamedTuple):
     """A summary of the claims in Celery's registry."""
 
     counts: dict[bytes, int]
-    """Claim counts by kind, as defined in ``count_claims.lua``."""
+    """The number of claims of each kind."""
     values: list[bytes]
+    """The stored claims of the kinds that were asked for. `decode_claimed` reads them."""
 
 
 class RedisAdmin(BrokerAdmin):
@@ -86,8 +97,11 @@ class RedisAdmin(BrokerAdmin):
 
     def depth_up_to(self, queues: Sequence[str], limits: CountLimits) -> list[Depth]:
         """Return all counts, but search a long list for delayed messages only until enough ready ones are found."""
+        # A limit of 0, the default, means that the caller does not need that count. If it needs none of them, the scan
+        # for the queues that only Celery has used is skipped.
         list_queues = self.own_queues if limits == CountLimits() else self._known_queues
         names = sorted(set(queues)) or list_queues()
+        # If the caller needs only the counts of ready messages, the queues that have none are left out.
         if queues and limits == CountLimits(ready=limits.ready, in_lanes=limits.in_lanes):
             names = self._maybe_ready(names)
         return self._depth(names, limits)
@@ -123,6 +137,8 @@ class RedisAdmin(BrokerAdmin):
 
         found: list[Depth] = []
         for name, response in zip(names, counted, strict=True):
+            # `due` and `later` count the due set. `elsewhere` counts the ready messages in lanes, and those that a
+            # blocked connection has received but not yet claimed. `placeholders` are list elements that are no tasks.
             due, later, dead, parked, paused, elsewhere, failed, placeholders, *lengths = response
             # A list can hold messages that are not due, which only reading it reveals. Under limits, that search stops
             # after enough ready ones, unless delayed ones are to be counted and the lists are short enough.
@@ -200,7 +216,7 @@ class RedisAdmin(BrokerAdmin):
             self._dead_letters.remove("cancelled", some)
 
     def list_cancelled(self, limit: int) -> list[str]:
-        """Return the ids whose marks expire last."""
+        """Return up to `limit` cancelled ids, those whose cancellations expire last."""
         return [_text(task_id) for task_id in self._shared.call("ZRANGE", self._keys.cancelled, -limit, -1)]
 
     # ---------------------------------------------------------------- internals
@@ -290,6 +306,7 @@ class RedisAdmin(BrokerAdmin):
             firsts.add(entry)
             views.append(_view(raw, queue, "ready"))
 
+        # These messages wait for a limit, and have been moved from their lane to the front of the first list.
         listed = dict.fromkeys(self._lanes.listed(queue, limit))
         views += [_view(raw, queue, "ready") for raw in listed]
 

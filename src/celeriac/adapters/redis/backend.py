@@ -102,12 +102,16 @@ class RedisBackend(StateBackend):
                 args += (value, expires_ms)
 
             if all(record.state == REVOKED for record in some):  # deleting tasks must work on a full server
-                # Given a key prefix as a further argument, the script runs even at ``maxmemory``.
+                # A server at ``maxmemory`` lets a script write if its first write is a deletion. Given a prefix as a
+                # further argument, the script therefore begins by deleting the key PREFIX + "nothing". Because of the
+                # NUL byte, that is not the key of any record.
                 args.append(keys[0] + b"\0")
 
             # A report of progress may be lost in a failover, so it does not wait for the replicas.
             is_progress = shared.address.replicas and all(map(_is_progress, some))
             evaluate = shared.eval if is_progress else shared.eval_write
+            # The script cannot read the state of a compressed value, so it does not know whether that is a SUCCESS. It
+            # leaves such keys unchanged and returns their indexes. Their old values are then decoded in this process.
             unsure = evaluate(self._layout.script("write_records"), keys, args)
             if unsure:
                 self._layout.store_over_compressed(shared, [some[index] for index in unsure])
@@ -134,7 +138,7 @@ def _is_progress(record: Record) -> bool:
 
 
 class RedisResultWaits(ResultWaits):
-    """Waits for records through the mailbox, which subscribes to their channels."""
+    """Waits for records through the `ResultMailbox`, which subscribes to their channels for all waiting threads."""
 
     def __init__(self, connection: BackendConnection, layout: RecordLayout) -> None:
         self._connection = connection

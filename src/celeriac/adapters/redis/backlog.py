@@ -1,10 +1,17 @@
 """`Backlog` for Redis: the due set of a queue, then its lists, which also hold delayed messages, and its lanes.
 
+A scan reads the *parts* of a queue in that order. The *due set* is a sorted set of delayed messages by due time. There
+is one list for each *priority step*, a range of priorities, and a variable named ``step`` holds that number. The
+*front* of a list is its right end, where workers take messages. A message in a lane is stored under an *entry*, a
+string with its lane and its position there (`celeriac.adapters.redis.lanes`). The class `_Entry` is more general, and
+stands for a message that was read from any part.
+
 An index into a list changes whenever a worker takes a message. A cursor therefore has the checksum of the last message
 that was read, which is looked for around its old index.
 
 Removing a message takes time in proportion to its distance from the nearer end of the list. If many are far from both
-ends, the list is rotated instead: each step handles the front and moves the messages that stay to the back.
+ends, the list is *rotated* instead: each call of `change` handles the messages at the front, and moves those that stay
+to the back. The rotation ends when the first message that was moved is at the front again.
 """
 
 from __future__ import annotations
@@ -81,15 +88,19 @@ class _Cursor(NamedTuple):
     In a rotation, it is the checksum of the first message that was rotated, whose return to the front ends it.
     """
     deep: Index = 0
-    """The number of slow removals so far."""
+    """The number of slow removals so far, which are those more than `DEEP_FROM` from both ends of the list."""
     to_rotate: Index = 0
-    """In a rotation, the most messages that are still read, in case a worker takes the one that marks its end."""
+    """0 outside a rotation. In a rotation, the most messages that may still be read.
+
+    This ends the rotation if a worker takes the message whose return would have ended it.
+    """
 
 
 class _Entry(NamedTuple):
     stored: bytes
     """The element of the list, the member of the due set, or the entry in the lanes."""
     raw: bytes
+    """The envelope, which is the message in its stored JSON form."""
     step: int
     view: ScannedMessage
 
@@ -145,14 +156,20 @@ class RedisBacklog(Backlog):
         if start.to_rotate and entries:
             after = self._rotate(queue, start, kept, len(changed), has_all)
         elif chosen:
-            # If a message was missed, it was either claimed or has moved too far. Reading again tells which.
+            # The cursor advances past the kept messages only if all chosen ones were changed. A message that the script
+            # did not find was either claimed or has moved too far, and reading the same range again tells which.
+            # Messages that were made ready are now at the front of the list, so the place grows by their number.
             if kept and has_all:
                 start = start._replace(place=start.place + len(kept), last=_checksum(kept[-1].raw))
             after = encode_cursor(*start._replace(place=start.place + len(changed) * change.makes_ready))
         return ScanStep(changed, after)
 
     def seek(self, queue: str, state: WaitingState, task_id: str) -> str | None:
-        """Bisect the longest lanes, and then the longest list, by the times in the ids."""
+        """Return a cursor shortly before the likely position of a task, or None.
+
+        A task id contains its time of creation, and messages are stored roughly in that order. The longest lanes, and
+        then the longest list, are therefore bisected by those times.
+        """
         if state == "ready" and (entry := self._lanes.find_entry(queue, task_id)):
             return f"lanes,{entry[:-1].hex()}"  # a prefix sorts shortly before the entry
 
@@ -171,7 +188,11 @@ class RedisBacklog(Backlog):
         return encode_cursor(*_Cursor(part + 1, max(0, index - 2 * _SLACK)))
 
     def seek_delayed(self, ids: Sequence[str]) -> Sequence[tuple[str, str]]:
-        """Search the newest messages of each list, and those that are due next. A worker moves them in that order."""
+        """Return pairs of a queue and a cursor near which delayed messages with these ids may be.
+
+        The newest messages of each list are searched first, and then those of the due set that are due next. Workers
+        move delayed messages from the lists to the due set, so this order does not miss one that moves meanwhile.
+        """
         keys = self._keys
         text = text_in_all(ids)
         queues = sorted(name.decode("utf-8", "replace") for name in self._shared.call("SMEMBERS", keys.queues))
@@ -281,7 +302,11 @@ class RedisBacklog(Backlog):
         return set(map(_task_name, texts))
 
     def measure(self, queue: str, mark: object = None) -> QueueMeasure:
-        """Count the waiting messages. The mark is the last message of each list, whose index counts the later ones."""
+        """Count the waiting messages, and those that have arrived since the call that returned `mark`.
+
+        The mark holds the newest message of each list, or b"" for an empty list. Senders push at the index 0, so the
+        index that such a message has now is the number of messages that have arrived after it.
+        """
         keys = self._keys
         marks = cast("list[bytes]", mark) or [b""] * len(keys.steps)
         waiting, in_lanes, *lists = self._shared.eval(
@@ -383,9 +408,9 @@ class RedisBacklog(Backlog):
     def _apply(
         self, queue: str, start: _Cursor | None, count: int, chosen: Sequence[tuple[_Entry, Any]], change: Change
     ) -> list[ScannedMessage]:
-        """Replace or delete the chosen ones among the `count` entries after `start`, and return those that were.
+        """Replace or delete the `chosen` entries, and return the messages that were still there to be changed.
 
-        Without `start`, they are in the lanes.
+        The entries are among the `count` that follow `start`. If `start` is None, they are in the lanes.
         """
         if not chosen:
             return []
@@ -481,6 +506,7 @@ def _lane_entries(queue: str, stored: Sequence[Stored], now: float) -> list[_Ent
 
 def _list_step(entry: bytes) -> int:
     """Return the step of the list to which the message of an entry goes if it leaves its lane."""
+    # In b"acme f3 0000000000000000", the step is the 3, which is followed by a space and 16 digits.
     step = entry[-18:-17].decode()
     return 0 if step == HIGH_STEP else int(step)
 

@@ -192,7 +192,8 @@ class RedisBroker(Broker):
             priorities=len(keys.steps),
             delays=True,
             batch_is_atomic=True,
-            # The default of 0 tells a missing option from None, with which no results are committed.
+            # A commit is atomic if the results are on this server, or if the option ``result_backend`` is None, so that
+            # there are no results to commit. The default of 0 only keeps a missing option from counting as None.
             atomic_commit=layout is not None or options.get("result_backend", 0) is None,
             atomic_follow_ups=True,
             claims_in_settle=True,
@@ -240,7 +241,7 @@ class RedisBroker(Broker):
         with suppress(*STORE_ERRORS):
             self._claims.leave()
             # An autoscaler that reads only the list would otherwise start too few workers for what is left.
-            if self.lanes.has_skipped:
+            if self.lanes.has_skipped:  # this worker has left messages in their lanes, which may wait for a limit
                 self.lanes.list_backlog(list(self._consumed), self._claims.step_timeout_s)
             if self._work_test is not None and self._consumed:
                 self.advertise_work(list(self._consumed), self._work_test)
@@ -254,7 +255,10 @@ class RedisBroker(Broker):
         self._maintenance.close()
 
     def advertise_work(self, queues: Sequence[str], has_work: WorkTest) -> None:
-        """Put a placeholder into the empty list of each queue that has work elsewhere."""
+        """Put a placeholder into the empty list of each queue that has work in other keys, such as delayed messages.
+
+        Some autoscalers read only the length of that list, and would otherwise start no worker.
+        """
         search = WorkSearch(self._shared, self._keys, has_work, self._claims.step_timeout_s)
         for queue in queues or self.admin.own_queues():
             search.advertise(queue)
@@ -304,6 +308,7 @@ class RedisBroker(Broker):
 
         wakeups = self.wakeups
         listener = wakeups.listener
+        # `active` is the node's listener while it listens. The node does its own waiting, so `take` then never blocks.
         active = listener if listener is not None and listener.is_listening else None
         if active is not None:
             wakeups.fetch_unless_buffered(active)

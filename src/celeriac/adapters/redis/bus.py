@@ -3,6 +3,10 @@
 Broadcasts are published on a channel whose name is Celery's prefix, ``/<database>.``, followed by the topic. Replies
 are pushed to a list that is found through the bindings of the reply exchange. Reply lists and their bindings expire
 even if the requester dies.
+
+A *topic* has the form ``EXCHANGE/ROUTING_KEY``, and a subscription may end it with ``*`` to match any ending. A topic
+whose exchange is named like ``reply.celery.pidbox`` carries the replies to one requester, and any other is a broadcast.
+A *binding* is a member of a Redis set in which Celery records the queue for each routing key of an exchange.
 """
 
 from __future__ import annotations
@@ -67,6 +71,7 @@ class RedisBus(Bus):
         self._keys = keys
         self._prefix = keys.prefix + _channel_prefix(address, options)
         self._by_topic = options.get("fanout_patterns", True) is not False
+        """Whether each topic has a channel of its own. Otherwise all topics of an exchange share one."""
         self._open: weakref.WeakSet[_Subscription] = weakref.WeakSet()
 
     def publish_topic(self, topic: str, data: bytes) -> int | None:
@@ -211,6 +216,7 @@ class _Channels(_Subscription):
         super().__init__(address)
         self._prefix = prefix.encode()
         self._only: Sequence[str] | None = None
+        """The topics by which received messages are filtered, or None if the channels carry no others."""
         names = topics
         if not by_topic:
             # All topics of an exchange share a channel, so messages are filtered by their routing key.
@@ -317,6 +323,7 @@ class _Replies(_Subscription):
         # A binding in Celery's format: the routing key, a pattern (empty here) and the queue.
         self._member = f"{key}{keys.sep}{keys.sep}{queue}"
         self._entry = json.dumps([self._list, self._binding, self._member])
+        """The member of the ``replies`` set. It tells a worker's sweep what to delete if the requester dies."""
 
         self._all_lists = keys.lists_of(queue)
         self._replies = keys.replies

@@ -1,8 +1,12 @@
-"""Expiry of cancellations on Redis. A cancellation is kept as long as a message has its id or runs in its name.
+"""Expiry of cancellations on Redis.
+
+A cancellation has to be kept as long as it applies to a stored message: one that has the cancelled id, or that belongs
+to the call with that id, as the tasks of a workflow do.
 
 Messages do not record their age, and other programs move them too. So when a cancellation expires, every key that holds
-messages is scanned in chunks, and the cancellations of the messages found are renewed. Those that expired before the
-scan began and were not renewed by it are removed.
+messages is scanned in chunks, and the cancellations of the messages found are renewed. The cancellations that expired
+before the scan began and were not renewed by it are removed. The *janitor*, the one process that does the maintenance
+of the store, makes this scan. It does so in *rounds*, one in each of its sweeps.
 """
 
 from __future__ import annotations
@@ -43,8 +47,10 @@ class _Scan:
         self.rest: Iterator[_Location] = iter(locations)
         self.location: _Location | None = next(self.rest, None)
         self.cursor = "0"
+        """The position within `location`. As with SCAN, "0" is both the beginning and the end."""
         self.rounds = 0
         self.since = time.monotonic()
+        """The start of the scan on the local clock. `began_at` is the same moment on the server's clock."""
 
 
 class CancellationExpirer:
@@ -89,8 +95,9 @@ class CancellationExpirer:
         queues = self._shared.call("SMEMBERS", keys.queues)
         names = sorted(name.decode("utf-8", "replace") for name in queues)
 
-        # Follow the direction in which messages move: due sets, lists, lanes, registry. The registry is also scanned
-        # first, to catch the messages that are requeued during the scan.
+        # Follow the direction in which messages move, so that one that moves during the scan is still found: the sets
+        # of delayed messages, the lists, the lanes, and the hash of claimed messages (`unacked`). That hash is also
+        # scanned first, to catch the messages that are requeued during the scan.
         locations = [_Location("hash", keys.unacked)]
         locations += [_Location("due", keys.due(name)) for name in names]
         locations += [_Location("list", key) for name in names for key in keys.lists_of(name)]

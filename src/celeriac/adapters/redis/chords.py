@@ -3,6 +3,11 @@
 The last header task moves the results to a Celeriac key, so that a repeated run of that task gets them again. For
 Celery the chord is then marked as dispatched, just as if it had done that itself. A chord that has failed stays in
 Celery's keys, so that any worker can count a retried task.
+
+The keys of a chord consist of the key of its group and one of `_SUFFIXES`. A counted task is a *member* of a set, in
+the form ``TASK_ID:SCORE``. Its *score* is its index in the header, or "+inf" if it has none, and its *entry* is its
+encoded result. A failed chord is *held* for a retry: its size is increased by one, so that no worker completes it again
+until its failures have been withdrawn (`celeriac.adapters.base.chords`).
 """
 
 from __future__ import annotations
@@ -43,7 +48,12 @@ _TTL_S_MAX = 10**9
 _PARTS_PER_SCRIPT = 500
 """A script blocks the server, and Lua's stack is small."""
 _SUFFIXES = (".j", ".t", ".s", ".d", ".c", "", ".celeriac:1:failures")
-"""The keys of a chord: its results, added size, size, counted members, claim, saved group and failures."""
+"""The endings of the keys of a chord.
+
+In order, the keys hold the entries, the number that is added to the size, the size, the counted members, the claim, the
+saved group, and the entries of failures by member. The *claim* is not that of a message: the worker that completes the
+chord sets it, and it is "done" once that worker has taken the results.
+"""
 _FAILED_CHORDS = ("celeriac:1:failed-chords", "celeriac:1:failed-chord-bytes")
 _RESULTS = ".celeriac:1:results:"
 _COMPLETED_BY = ".celeriac:1:completed-by:"
@@ -164,7 +174,11 @@ class RedisChordStore(ChordStore):
         return ChordFailures(total, bool(has_failed), failed, final)
 
     def read_stored(self, name: str) -> StoredChord | None:
-        """Return a whole chord, if `name` is its id followed by the suffix of its size or of its final results."""
+        """Return a whole chord for a migration, given the name of one of its keys without the prefix of groups.
+
+        The caller passes all such keys, and only one of each chord gives a result. That is ``ID.s`` for an open or
+        failed chord, and ``ID.celeriac:1:results:TASK_ID`` for a chord that this task has completed.
+        """
         group_id, is_complete, completed_by = name.partition(_RESULTS)
         if is_complete:
             key = self._layout.group_key(name)
@@ -189,8 +203,10 @@ class RedisChordStore(ChordStore):
             return None
 
         failures = dict(zip(fields[::2], fields[1::2], strict=True))
+        # In a held chord, this further field of the hash names the member that has completed the chord.
         holder = failures.pop(b"completed_by", None)
-        unnamed = int(extra or 0) - len(added) - (holder is not None)  # Celery adds tasks without their ids
+        # `extra` counts the tasks in `added`, one for a hold, and the tasks that Celery has added without their ids.
+        unnamed = int(extra or 0) - len(added) - (holder is not None)
         return StoredChord(
             header=self._read_header(group_id, size_key, int(size) + unnamed),
             added_ids=sorted(task_id.decode() for task_id in added),
@@ -206,7 +222,11 @@ class RedisChordStore(ChordStore):
     def _read_results(
         self, group_id: str, key: str, members: Sequence[bytes], failures: Mapping[bytes, bytes], keep_s: float
     ) -> list[HeaderResult]:
-        """Pair entries with counted members. Successes of equal score may be swapped, as they are never withdrawn."""
+        """Return the results that are stored in `key`, each with the id of its task.
+
+        Only failures are stored by member. Any other entry is matched with a member that has the same score, so two
+        successes of equal score may get each other's id. That does no harm, because a success is never withdrawn.
+        """
         shared = self._connection.shared
         is_ordered = shared.call("TYPE", key) == b"zset"
         if is_ordered:

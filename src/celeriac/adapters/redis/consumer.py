@@ -1,14 +1,26 @@
 """Waiting for messages without polling, using one blocked connection per list.
 
-Each connection sends two commands in one write: a BLMOVE from the list into an inbox, and a step that claims the inbox
-along with other ready messages. The reply that wakes a node therefore already contains the claimed message.
+A queue consists of several Redis lists, one for each range of priorities. The number that selects a list is its
+*priority step*, and every variable named ``step`` holds such a number. The *step script* (``step.lua``) is unrelated to
+it: that script claims messages, and `RedisClaims.step` runs it. It claims them in the name of the lease *owner*, an
+identity that the process replaces with a new one if it loses its lease.
 
-Lists beyond the limit on blocking connections use pub/sub wakeups instead. Celeriac producers publish a list's name
-when they push to it. Celery producers do not, so these lists are also polled. On a server that refuses CLIENT UNBLOCK,
-a wait cannot be ended when the node has enough work, so all lists are treated this way.
+To begin a *wait*, a connection sends two commands in one write. The first is a BLMOVE, which blocks until the list has
+a message, and moves that message into the connection's *inbox*, another list. The second is the step script, which
+claims the inbox along with other ready messages. The reply that wakes a node therefore already contains the claimed
+message. A connection is *armed* while these two replies are outstanding.
 
-Lanes always use wakeups, on one channel per queue, because no connection can block on them. So does a list while it
-shows the backlog of a limit (``list_limited.lua``), which is also polled.
+To *poll* is to make an ordinary claim, which does not block. The caller does that when this module asks it to, because
+some messages cannot be received by a blocked connection:
+
+- Lists beyond the limit on blocking connections use *wakeups*, which are pub/sub messages that ask for a poll. Celeriac
+  producers publish a list's name when they push to it. Celery producers do not, so these lists are also polled at
+  regular intervals. On a server that refuses CLIENT UNBLOCK, a wait cannot be ended when the node has enough work, so
+  all lists are treated this way.
+- Lanes always use wakeups, on one channel per queue, because no connection can block on them.
+- Messages that wait for a rate or concurrency limit are kept in a lane, where tools that read only the length of a list
+  do not see them. If the limit has no key, ``list_limited.lua`` therefore moves the oldest of them to the queue's empty
+  list. A BLMOVE would return that message at once, every time, so this list also uses wakeups and regular polls.
 """
 
 from __future__ import annotations
@@ -58,11 +70,12 @@ _POLL_S = 1.0
 _POLL_ALL_S = 0.25
 """Polling interval if no list has a blocked connection."""
 _LANE_BACKOFF_S = 0.1
-"""After a wakeup for a lane that another consumer has served, further ones wait this long for the caller's regular
-`needs_poll`. Otherwise every idle consumer would make a request for each message."""
+"""A poll after a wakeup for a lane finds nothing if another consumer was faster. For this long afterwards, further such
+wakeups request no poll, and are answered only when the caller next asks `needs_poll`. Otherwise every idle consumer
+would make a request for each message."""
 _MAY_UNBLOCK = Unblocking.ALLOWED  # a global is found faster than a member of an enum
 _REPLIES = 2
-"""A wait has the reply of its BLMOVE and that of its step."""
+"""A wait has the reply of its BLMOVE and that of the step script."""
 
 
 class _ListWaiter:
@@ -71,17 +84,21 @@ class _ListWaiter:
     def __init__(self, address: RedisAddress, slot: int, step: int, queue: str) -> None:
         self.conn = RedisConnection(address, "celeriac-blocking")
         self.slot = slot
+        """The number under which the server records this connection's last claim. It is not a slot of a pool."""
         self.inbox = Inbox(step, queue)
 
         self.is_armed = False
-        """Whether a BLMOVE and its step have been sent, and their replies are outstanding."""
+        """Whether a BLMOVE and the step script have been sent, and their replies are outstanding."""
         self.owner: RedisLeaseOwner | None = None
+        """The lease owner in whose name the latest wait claims. It is outdated if the lease has been lost since."""
         self.queues: Sequence[str] = ()
+        """The queues from which the latest wait claims. The reply refers to them by their positions here."""
         self.number = 0
+        """The request number of the latest wait. If the reply is lost, this and `slot` identify what it has claimed."""
         self.is_unconfirmed = False
         """Whether the reply to its last claim is still unread."""
         self.is_paused = False
-        """Whether it must not block again before the next poll, because the step said so or BLMOVE was refused."""
+        """Whether it must not block before the next regular poll, because the script said so or BLMOVE was refused."""
         self.armed_at = 0.0
         self.replies: list[Any] = []
         self.waits = 0
@@ -90,6 +107,19 @@ class _ListWaiter:
 
 class RedisQueueListener:
     """Waits for messages on a set of queues. Not thread-safe, except where noted.
+
+    `celeriac.adapters.redis.listening` and `RedisBroker` use it in this order:
+
+    1. `arm` begins the waits.
+    2. The caller sleeps until `fileno` is readable, in its own loop or with `wait`.
+    3. `drain` returns the messages that the waits have claimed.
+    4. If `consume_poll_request` or `needs_poll` returns True, the caller polls, and then calls `note_poll`. For a
+       node's listener, the broker also calls `begin_claim` and `idle_notice` before each claim of its own, `end_claim`
+       after that claim, and `repeat_wakeups` before `take` returns.
+    5. The caller begins again with `arm`, or ends the waits with `stop` and finally calls `close`.
+
+    A blocked connection may die unnoticed. All users of `claims` therefore increment `RedisClaims.error_epoch` after a
+    server error or a reconnect. When that counter has changed, the listener asks for a poll, and `arm` reconnects.
 
     Args:
         shared: The connection that sends CLIENT UNBLOCK to end waits early.
@@ -112,12 +142,17 @@ class RedisQueueListener:
         self._keys = keys
 
         self.queues = tuple(queues)
+        """The queues exactly as the caller has given them, by which it finds a listener that it can use again."""
         self._queues = tuple(dict.fromkeys(queues))
+        """The same queues without duplicates, and in the order of claims if that order is fixed."""
         if order.is_fixed and len(self._queues) > 1:
-            # A blocked connection claims by itself, so its messages and the others would arrive in any order.
+            # A blocked connection claims by itself, so its messages and the others would arrive in any order. To keep
+            # the fixed order, no connection blocks. For such an order, `arrange` ignores its `limit`.
             self._queues = order.arrange(self._queues, limit=1)
             blocking_max = 0
 
+        # The first list of every queue comes first, then the second list of every queue, and so on. The first
+        # `blocking_max` lists get a blocked connection, and the others are polled.
         lists = [(step, queue) for step in keys.steps for queue in self._queues]
         if claims.unblocking is Unblocking.REFUSED:
             blocking_max = 0
@@ -127,6 +162,7 @@ class RedisQueueListener:
         }
 
         self._blocked_queues = self._queues[:blocking_max]
+        """The queues that have a blocked connection. In the order of `lists`, these are the first `blocking_max`."""
         polled = {keys.list_of(queue, step): queue for step, queue in lists[blocking_max:]}
         self._wakeup = RedisWakeupSubscriber(shared, keys, polled, self._queues)
 
@@ -138,13 +174,16 @@ class RedisQueueListener:
 
         self._seen_error_epoch = claims.error_epoch
         self._limit = 1
+        """The most messages that one wait may claim, as last given to `arm`."""
         self._order = order
         self._lane_backoff_until = 0.0
         self._polled_at = time.monotonic()
         self._checked_at = self._polled_at
         """When `needs_poll` last looked for connections that have failed."""
         self._is_polling = False
+        """Whether the caller's next claim is the regular poll that `needs_poll` has asked for."""
         self.is_listening = False
+        """True from `arm` until `stop`."""
         self._is_poll_requested = False
         """Set by `request_poll` and by wakeups, and reset by `consume_poll_request`."""
 
@@ -182,7 +221,9 @@ class RedisQueueListener:
     def end_claim(self, count: int, limit: int) -> None:
         """Record how many messages the claim has returned, which decides who receives the next wakeups."""
         if self.is_listening and self._wakeup.note_claim(count, limit, is_poll=self._is_polling):
-            self.wake()  # `drain` rotates, after the messages have been dispatched
+            # Idle consumers take turns to receive wakeups, and this one has to join, advance or leave that rotation.
+            # That takes a request, so it is left to `drain`, which runs after the messages have been dispatched.
+            self.wake()
         self._is_polling = False
 
     def repeat_wakeups(self) -> None:
@@ -192,7 +233,7 @@ class RedisQueueListener:
             self.wake()
 
     def note_poll(self, *, was_futile: bool) -> None:
-        """Record that the caller has polled, which answers the wakeups for lanes."""
+        """Record that the caller has polled, which answers the wakeups for lanes. A futile poll found no message."""
         if self._wakeup.is_lane_ready:
             self._wakeup.is_lane_ready = False
             self._lane_backoff_until = time.monotonic() + _LANE_BACKOFF_S if was_futile else 0.0
@@ -328,7 +369,7 @@ class RedisQueueListener:
     def drain(self) -> list[Delivery]:
         """Return the claimed messages that have arrived, without blocking."""
         got: list[Delivery] = []
-        self._wakeup.rotate()
+        self._wakeup.rotate()  # makes the request that `end_claim` has put off, if any
 
         for fd, _ in self._poll.poll(0, len(self._by_fd) + 2):
             if fd == self._wake_fd:
@@ -402,9 +443,13 @@ class RedisQueueListener:
                 return []
 
         waiter.is_unconfirmed = False
-        # If the key is not a list or ACL rules forbid BLMOVE, poll the list like a paused one.
+        # `answer.due` is normally a flat list of pairs: a queue's position, and the time at which to claim from that
+        # queue again. If it begins with `POLL_LATER` instead, the script tells this connection not to block again yet,
+        # for example because the queue is paused. The list is then polled. The same applies if the BLMOVE has failed,
+        # because the key is not a list or ACL rules forbid the command.
         waiter.is_paused = cannot_wait or (bool(answer.due) and answer.due[0] == POLL_LATER)
-        # This reply means that the list shows the backlog of a limit, so its producers' wakeups replace the blocking.
+        # With `AWAIT_WAKEUPS` in place of the time, the BLMOVE has fetched a message that waits for a limit. The script
+        # has put it back and asked the producers to send wakeups for this list, so listen for those.
         if list(answer.due) == [POLL_LATER, AWAIT_WAKEUPS]:
             step, queue = waiter.inbox
             self._wakeup.watch(self._keys.list_of(queue, step), queue)
@@ -416,7 +461,11 @@ class RedisQueueListener:
         return got
 
     def needs_poll(self) -> bool:
-        """Return whether to poll without a wakeup: after connection failures, for paused queues or for excess lists."""
+        """Return whether to poll without a wakeup: after connection failures, for paused queues or for excess lists.
+
+        The caller must poll if the result is True. When the regular poll is due, this method already records it as
+        made, and allows the paused connections to block again.
+        """
         if not self.is_listening:
             return False
 
@@ -512,7 +561,7 @@ class RedisQueueListener:
             self._drop(waiter)
 
     def _drop(self, waiter: _ListWaiter) -> None:
-        """Close a waiter's connection. If a reply is unread, the next step requeues what its request has claimed."""
+        """Close a waiter's connection. If a reply is unread, the next `RedisClaims.step` requeues what it claimed."""
         waiter.is_armed = False
         if waiter.is_unconfirmed and waiter.owner is not None:
             self._claims.abandon_claim(UnconfirmedClaim(waiter.owner, waiter.slot, waiter.number, waiter.inbox))

@@ -1,4 +1,10 @@
-"""Dead and parked letters on Redis. ``dead_letters.lua`` describes their storage."""
+"""Dead and parked letters on Redis. ``dead_letters.lua`` describes their storage.
+
+A *letter* is a message that a worker has taken out of its queue and stored under a *number*. It is a dead letter, on
+which the worker has given up, a failure that is kept for a retry, or a *parked* task, for which the worker lacks the
+code. Dead letters and failures are also in an *index*, which groups them by task and error, and orders them by their
+*position*, the time of their burial in microseconds (`celeriac.adapters.base.failures`).
+"""
 
 from __future__ import annotations
 
@@ -64,7 +70,7 @@ class IndexArguments(Struct, frozen=True, gc=False):
 
 
 class FailureKeys(Struct, frozen=True):
-    """The location of the failure records that are deleted when a dead letter is revived."""
+    """The location of the task results. Reviving a letter deletes the result of its task, unless that is a SUCCESS."""
 
     prefix: bytes | str
     """The key prefix of result records."""
@@ -167,7 +173,10 @@ def parse_metadata(text: bytes | None) -> LetterMetadata | None:
 def read_letters(
     shared: SharedRedisConnection, own_prefix: str, numbered: Sequence[tuple[float, bytes]]
 ) -> list[DeadLetter | None]:
-    """Read letters by number, with None for each that is gone. The time beside a number applies if it has no metadata."""
+    """Read letters, and return None for each that is gone.
+
+    `numbered` has pairs of a time of burial and a letter's number. The time is used if the letter is not in the index.
+    """
     found: list[DeadLetter | None] = []
     for some in batched(numbered, IDS_MAX):
         numbers = [number for _, number in some]
@@ -187,6 +196,7 @@ def read_letters(
 
 def parse_dead_letter(text: bytes, buried_at: float) -> DeadLetter:
     """Decode a stored dead letter."""
+    # The envelope follows a line of JSON: [queue, priority step, task id, task, reason, parked, deliveries, crashes].
     head, _, raw = text.partition(b"\n")
     try:
         queue, _, _, _, reason, parked, _, crashes = _decode_header(head.decode("utf-8", "replace"))

@@ -58,9 +58,10 @@ def decode_delivery(raw: bytes, queue: str, key: int) -> Delivery:
 
 
 def decode_by_shape(raw: bytes, queue: str, key: int) -> Delivery | None:
-    """Return what `decode_delivery` would, with the head, or None unless this is a new task in the usual layout.
+    """Return the same delivery as `decode_delivery`, but with the parsed headers in `Delivery.head`.
 
-    A cut in a wrong place does no harm, because each part is then validated.
+    Return None unless this is a new task whose JSON is arranged as usual. A cut in a wrong place does no harm, because
+    each part is then validated.
     """
     if len(raw) > _CUT_BYTES_MAX:
         return None
@@ -69,6 +70,10 @@ def decode_by_shape(raw: bytes, queue: str, key: int) -> Delivery | None:
     if not is_new:
         return None
 
+    # The envelope is cut as follows, where the words in capitals are the variables:
+    #   START"body": "BODY_TEXT"CONTENT"headers": HEADERS, "properties": {"correlation_id": CORRELATION_ID,
+    #   PROPERTIES"delivery_tag": "TAG
+    # `tag` runs to the end of the envelope. What follows the delivery tag itself is part of the shape.
     body_text, _, rest = rest.partition(b'"')
     content, _, rest = rest.partition(_HEADERS)
     rest, _, tag = rest.rpartition(_TAG)

@@ -1,9 +1,15 @@
 """Emulation of exchanges on Redis. As in Celery, the producer pushes a copy to every bound queue.
 
-Each exchange has a set of bindings in Redis, which both Celery and Celeriac use. Celery sends broadcasts over a pub/sub
-channel, where its workers and clients can miss each other. Celeriac gives every worker its own broadcast queue, as on
-RabbitMQ. That queue is bound with the empty key, which distinguishes it from the queues of Celery workers, and with the
-default key, which Celery clients use. The janitor deletes it when its worker has stopped renewing it.
+A *binding* says that a queue receives an exchange's messages with a certain routing key. Each exchange has a set of
+bindings in Redis, which both Celery and Celeriac use.
+
+Celery sends broadcasts over a pub/sub channel, where its workers and clients can miss each other. Celeriac gives every
+worker its own broadcast queue, as on RabbitMQ. That queue is bound with the empty routing key, which distinguishes it
+from the queues of Celery workers, and with the default routing key, which Celery clients use.
+
+A broadcast queue has to disappear with its worker. It is therefore listed with an expiry time in the sorted set
+``replies``, which serves the same purpose for the reply lists of remote control. The worker *renews* that time. When it
+has passed, the janitor (the process that does the store's maintenance) deletes the queue.
 """
 
 from __future__ import annotations
@@ -112,9 +118,11 @@ class RedisExchanges(Topology):
         self._bus = bus
         self._declared: set[str] = set()
         self._generation = -1
+        """The connection's `generation` for which `_declared` holds. After a reconnect, bindings are stored again."""
         self._own: dict[str, Queue] = {}
         """The broadcast queues of this process, and the named queues on fanout exchanges that it consumes."""
         self._transient: set[str] = set()
+        """The broadcast queues of any worker that this process has met. See `is_transient`."""
         self._renew_at = 0.0
 
     # ---------------------------------------------------------------- publishing
@@ -248,7 +256,9 @@ class RedisExchanges(Topology):
         else:
             self._write(c for exchange, key, _ in queue.all_bindings for c in self._bind(exchange, key, queue.name))
             if any(exchange.type == _FANOUT for exchange, _, _ in queue.all_bindings):
-                # Only a worker asks for copies. Celery's workers read the channel, and would never empty the list.
+                # A fanout exchange copies its messages only to the queues that `_renew` has registered. That is done
+                # here, by a Celeriac worker that consumes the queue, and not by senders. If only Celery's workers
+                # consumed it, they would read the channel and never empty the list.
                 self._write(command[1:] for command in self._keys.declaration(queue.name))
                 self._own[queue.name] = queue
                 self._renew(queue)

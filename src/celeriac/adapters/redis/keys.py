@@ -2,16 +2,18 @@
 
 Celery's keys hold the data that either kind of worker may handle. Celeriac's own keys hold everything else. They begin
 with ``celeriac:1:``, where 1 is the layout version, and Celery ignores them. An owner is a lease owner: one open
-broker.
+broker. A ``step`` in a name is a *priority step*, the number that selects one of a queue's lists. An *envelope* is a
+message in its stored JSON form. A *claim key* is not a Redis key, but the number that an owner gives to a claim.
 
 - ``queues`` (set): every queue that Celeriac has published to or consumed from.
 - ``leases`` (zset): owner -> server time in seconds at which its lease expires.
 - ``owner:<owner>`` (hash), with these fields:
 
   - ``last_key``: the last claim key issued.
-  - ``last_request``, ``stale``: the number of the last step, and the positions of its stale receipts.
-  - ``claim:<slot>``: the last claim of a connection.
-  - ``fence:<slot>``: the request number up to which that connection is fenced.
+  - ``last_request``, ``stale``: the request number of the last run of ``step.lua``, which settles and claims messages,
+    and the positions of the receipts in it whose claims were no longer held.
+  - ``claim:<slot>``: the last claim of a connection. The *slot* numbers the owner's connections.
+  - ``fence:<slot>``: the number up to which the requests of that connection are ignored if they arrive late.
   - ``inbox:<step>:<queue>``: exists for each inbox.
   - ``running``: the keys of the running claims.
   - ``claimed_at``: the time of the last claim.
@@ -184,7 +186,7 @@ class RedisKeys:
         )
 
     def turns(self, queue: str) -> tuple[str, ...]:
-        """Return the keys of the turns of a queue's lanes, for all priority steps."""
+        """Return the keys of the sorted sets that say which lane of a queue is served next, one per priority step."""
         return tuple(f"{self.own_prefix}turns:{step}:{queue}" for step in self.lane_steps)
 
     def paused_lanes(self, queue: str) -> str:

@@ -1,9 +1,10 @@
 """A key-value store with expiry on Redis, under a versioned key prefix.
 
 The conditional writes succeed even at ``maxmemory``. Workers take permits and locks with them, and could not drain a
-full server otherwise.
+full server otherwise. Such a server lets a script write if its first write is a deletion. These scripts therefore get
+the key of a NUL byte as a further argument, and begin by deleting an absent key with that prefix (``maxmemory.lua``).
 
-With ``publish_replicas``, each write waits for the replicas, also one that finds nothing to change. The exceptions are
+With ``publish_replicas``, each write waits for the replicas, even if it finds nothing to change. The exceptions are
 `renew_lease` and the keys that only report on workers and tasks. Within `best_effort_writes`, a failed wait is no error.
 """
 

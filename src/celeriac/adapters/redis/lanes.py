@@ -1,4 +1,14 @@
-"""Lanes on Redis: their names in envelopes, and reading them. ``lanes.lua`` describes their storage."""
+"""Lanes on Redis: their names in envelopes, and reading them. ``lanes.lua`` describes their storage.
+
+A lane holds the messages of one key or limit within a queue. *Fair* lanes are served in turn, and an *ordered* lane
+delivers a message only when the previous one has ended.
+
+Each message in a lane has an *entry*, such as ``acme f3 00061a2b3c4d5e6f``. It consists of the lane, "f" for fair or
+"o" for ordered, the priority step (a range of priorities), and the message's position in the lane. The entry is written
+into the *envelope*, the stored JSON form of the message. All entries of a queue are in one sorted set, in lexical
+order, so each lane is a range of that set. A hash maps the entries of ready messages to their envelopes. For each
+priority step, a further sorted set has the *turns*: the lanes whose first message is ready, in the order of service.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +55,11 @@ Stored = tuple[bytes, bytes]
 
 
 def has_entry(message: Message) -> bool:
-    """Return whether the envelope of a message has an entry. No list comes before the first, so "high" needs one too."""
+    """Return whether the envelope of a message has an entry.
+
+    A message with the priority "high" has one even without a lane. Ordinary messages already use the queue's first
+    list, so there is no earlier list for it. The next claim moves it to a special lane, which is served first.
+    """
     return bool(message.lane) or message.priority == "high"
 
 
@@ -84,11 +98,12 @@ class RedisLanes(Lanes):
         self._shared = shared
         self._keys = keys
         self.skipped = frozenset[str]()
-        """The lanes that this broker's steps leave out."""
+        """The lanes that this broker's claims leave out."""
         self.has_skipped = False
+        """Whether `skip_lanes` has ever been called. If so, the broker calls `list_backlog` when it closes."""
 
     def skip_lanes(self, names: frozenset[str]) -> None:
-        """Leave these lanes out of later claims. The next step tells the server."""
+        """Leave these lanes out of later claims. The next claim tells the server."""
         self.skipped = names
         self.has_skipped = True
 
@@ -134,7 +149,10 @@ class RedisLanes(Lanes):
         return [_lane(queue, *row) for row in self._shared.eval(script("describe_lanes"), keys, [queue, limit, only])]
 
     def list_backlog(self, queues: Sequence[str], timeout_s: float) -> None:
-        """Move the oldest messages that wait for a limit without a key to the queues' lists (``list_limited.lua``)."""
+        """Move the oldest messages that wait for a limit without a key to the queues' lists (``list_limited.lua``).
+
+        Autoscalers that read only the length of a list can see them there. The next claim returns them to their lanes.
+        """
         keys = self._keys
         commands = [
             script("list_at_close").command([keys.own_prefix, keys.lists_of(each)[0]], [each]) for each in queues
@@ -143,14 +161,17 @@ class RedisLanes(Lanes):
             self._shared.run(commands, timeout_s)
 
     def listed(self, queue: str, limit: int) -> list[bytes]:
-        """Return the envelopes of the first of the messages that ``list_limited.lua`` has moved, the oldest first."""
+        """Return up to `limit` envelopes that ``list_limited.lua`` has moved to the queue's list, the oldest first."""
         raws = self._shared.call("LRANGE", self._keys.lists_of(queue)[0], -min(limit, _LISTED_MAX), -1)
         return list(
             takewhile(lambda raw: decode_envelope(raw, queue).message.lane.startswith(UNKEYED_LIMIT), reversed(raws))
         )
 
     def read(self, queue: str, after: bytes, limit: int) -> tuple[list[Stored], bytes | None]:
-        """Return the ready messages among the next `limit` entries, and the last of those or None at the end."""
+        """Return the ready messages among the `limit` entries that follow the entry `after`.
+
+        Also return the value of `after` for the next call, or None if all entries have been read.
+        """
         entries = self._shared.call(
             "ZRANGEBYLEX", self._keys.lanes(queue).entries, b"(" + after, "+", "LIMIT", 0, limit
         )
@@ -183,6 +204,7 @@ class RedisLanes(Lanes):
         """Return the first message of each of the next `limit` lanes of a priority step."""
         turns = self._shared.call("ZRANGE", self._keys.turns(queue)[self._keys.lane_steps.index(step)], 0, limit)
         index = self._keys.lanes(queue).entries
+        # A turn such as "acme f" and the step give the beginning of the lane's entries, "acme f3".
         starts = [turn + step.encode() for turn in turns[:limit]]
         return self._found(queue, [("ZRANGEBYLEX", index, b"[" + at, b"(%b!" % at, "LIMIT", 0, 1) for at in starts])
 
@@ -216,7 +238,8 @@ def _first(raw: bytes, queue: str) -> ScannedMessage | None:
 
 
 def _lane(queue: str, name: bytes, count: int, *first: Any) -> Lane:
-    if not first:  # the janitor has yet to free the lane
+    """Build a lane from its number of entries, and from the state, envelope and due time of its first message."""
+    if not first:  # the first entry has no message any more, and the next maintenance has yet to remove it
         return Lane(lane_name(name), count - 1, None)
 
     state, raw, due_at = first

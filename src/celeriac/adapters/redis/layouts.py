@@ -1,5 +1,7 @@
 """The fastest way to decode claimed envelopes: by cutting out their values at known positions, without a parser.
 
+An *envelope* is the JSON form in which Redis stores a message, and a *head* holds the headers that the node reads.
+
 `RedisClaims` passes all envelopes that it has claimed to a `DeliveryDecoder`. Calls of the same task often have
 envelopes of the same length, in which only a few values differ, such as the ids and the arguments. A *layout* records
 where those values are in one such envelope, and what all its other bytes are. If a later envelope has the same length
@@ -131,8 +133,9 @@ def learn_layout(raw: bytes, delivery: Delivery, key: int) -> Layout | None:
 
     headers_at = raw.index(delivery.message.headers)
     headers = slice(headers_at, headers_at + len(delivery.message.headers))
+    # The groups of a match are: 1 the name, 2 the colon, 3 a value that is text, and 4 a value that is digits.
     members = [found for found in _find_strings(raw.decode()) if found[2]]
-    if len({found[1] for found in members}) < len(members):  # only a parser can tell which one counts
+    if len({found[1] for found in members}) < len(members):  # a name occurs twice, so only a parser can choose one
         return None
 
     spans: dict[str, slice] = {}

@@ -1,5 +1,11 @@
 """Requests and replies of the Lua scripts that settle, claim, renew and recover. Each call is one round trip.
 
+A *step* is one run of ``step.lua``, which settles finished messages and claims new ones. A field named ``step`` means
+something else: the *priority step*, which selects one of a queue's lists. Each claim has a *key*, a number that its
+lease owner counts up, and is stored on the server under a *tag* that contains the owner and the key. An *envelope* is a
+message in its stored JSON form, and the *due set* of a queue holds its delayed messages. Positions count from 1, as in
+Lua. `celeriac.adapters.redis.claims` describes how lost replies are recovered.
+
 Values that are the same for every call in a process are prepended to the script text as constants.
 """
 
@@ -34,7 +40,10 @@ SHORT = b"short"
 NO_CLAIM = 0
 """The position of a settlement without a receipt."""
 AWAIT_WAKEUPS = b"1"
-"""After `POLL_LATER`: the list shows the backlog of a limit, and producers announce its new messages."""
+"""In `StepReply.due`, in place of the time after `POLL_LATER`: producers will send wakeups for the connection's list.
+
+The list holds a message that waits for a limit (``list_limited.lua``), so a blocking read would return at once.
+"""
 POLL_LATER = -1
 """In `StepReply.due`, in place of a queue: the waiting connection must not block again at once."""
 
@@ -48,18 +57,18 @@ class HeldClaim(msgspec.Struct, frozen=True, gc=False):
     place: int
     """The server's time of the claim in microseconds, plus the message's position in it. Orders released messages."""
     scored_at: float
-    """The monotonic time at which the claim's score in Celery's index was last set."""
+    """The monotonic time at which the claim's score in ``unacked_index`` was last set. An old score looks abandoned."""
 
 
 class Inbox(NamedTuple):
-    """The priority step and queue that identify a blocked connection's inbox."""
+    """Identifies the list into which a blocked connection moves a message before the step claims it."""
 
     step: int
     queue: str
 
 
 class StepVerdict(msgspec.Struct, tag_field="kind", gc=False):
-    """What ``step_verdicts.lua`` does with a message besides removing its claim. The tag names the action."""
+    """What ``step_verdicts.lua`` does with a message besides removing its claim. The field "kind" names the action."""
 
     position: int
     """The position of the claim in `StepBatch.tags`."""
@@ -136,7 +145,11 @@ class StepBatch:
 
     def __init__(self, inspected: dict[bytes, list[str]] | None = None) -> None:
         self.inspected: dict[bytes, list[str]] = {} if inspected is None else inspected
-        """By key, the SHA-1 of each value there that may be replaced; empty if the key holds a SUCCESS."""
+        """What `inspect_compressed` has found out about stored results whose state the script could not read.
+
+        By the key of the result, it has the SHA-1 of each value that may be replaced there. The list is empty if the
+        key holds a SUCCESS, which is never replaced.
+        """
         self.tags: list[str] = []
         self.verdicts: list[StepVerdict] = []
 
@@ -146,6 +159,7 @@ class StepBatch:
         """For each record, its position and its lifetime in milliseconds."""
 
         self.follow_ups: list[Any] = []
+        """Flat triples of position, list key and envelope. Follow-ups with a lane or "high" are among `verdicts`."""
         self.queues: set[str] = set()
         """The queues of the follow-ups."""
         self.broadcasts: list[tuple[str, bytes]] = []
@@ -154,7 +168,7 @@ class StepBatch:
         """The digests in `inspected`, as a set for the script."""
 
         self.unprocessed: Sequence[int | str] = ()
-        """The keys of the unprocessed claims that this step returns."""
+        """The keys of the claims that were never handed to the caller, and that this step returns to their queues."""
         self.delayed: Sequence[str] = ()
         """The tags of the claims that this step moves to the due set."""
 
@@ -200,7 +214,10 @@ class SkippedChange(NamedTuple):
 
 
 class IdleNotice(NamedTuple):
-    """Asks for the next wakeup for the lanes of some queues. It counts only if its claim is not full."""
+    """Tells the server that a consumer is idle, so that the next wakeup for a lane of `queues` can go to its `channel`.
+
+    The server ignores the notice if the same step claims as many messages as were requested.
+    """
 
     channel: str
     queues: Sequence[str]
@@ -227,6 +244,7 @@ class StepReply(NamedTuple):
     key_before: int
     """The claim key that precedes the key of the first envelope."""
     stale: Sequence[int]
+    """The positions in `StepBatch.tags` of the claims that were no longer held."""
     runs: Sequence[int]
     """Flat triples of priority step, queue position and count, giving the origin of the envelopes."""
     envelopes: Sequence[bytes]
@@ -235,7 +253,10 @@ class StepReply(NamedTuple):
     unsure: Sequence[Any]
     """Flat pairs of record index and the compressed value at its key. If there are any, nothing was settled."""
     due: Sequence[Any]
-    """Flat pairs of queue position and the server's time at which to claim from that queue again."""
+    """Flat pairs of queue position and the server's time at which to claim from that queue again.
+
+    For a blocked connection, it may instead be the status ``[POLL_LATER, b"0"]`` or ``[POLL_LATER, AWAIT_WAKEUPS]``.
+    """
     now: float
     bad_keys: Sequence[bytes]
     """Keys that hold an unexpected type or could not be used."""
@@ -279,7 +300,11 @@ class LeaseScripts:
     def step_command(
         self, owner: RedisLeaseOwner, batch: StepBatch, demand: ClaimDemand, slot: int = 0, number: int = 0
     ) -> Command:
-        """Build the command for one step on the connection `slot`. `number` must be unique to the request."""
+        """Build the command for one step.
+
+        `slot` numbers the connection: 0 for the one that settles, and higher for those that block. `number` must be
+        unique to the request. If the reply is lost, `recover_command` finds the request by these two.
+        """
         request = _encode(
             (
                 owner.name,

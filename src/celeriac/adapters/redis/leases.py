@@ -1,4 +1,9 @@
-"""Lease renewal on Redis, including the claims' scores in Celery's index."""
+"""Lease renewal on Redis, including the claims' scores in Celery's index.
+
+An open broker holds all its claims under one lease, in the name of an *owner*. Each claim is also in Celery's sorted
+set ``unacked_index``, with a time as its *score*. A claim whose score is older than the visibility timeout counts as
+abandoned and is requeued, so a renewal also refreshes the scores of old claims.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +22,7 @@ _SCORE_S = 100.0
 _IDLE_LEASE_S = 45.0
 """An idle owner gets this longer lease and renews it rarely, as many may be idle. Its first claim shortens it."""
 _IDLE_EACH_S = 15.0
+"""The interval at which the idle lease is renewed."""
 _ALIVE_S = 10.0
 """Interval at which an idle owner pings the server, unless other traffic has been answered."""
 _FAILOVER_ALIVE_S = 1.5
@@ -26,7 +32,7 @@ _CHECK_S = 20.0
 
 
 class RedisLeases:
-    """Renews leases on a separate connection, so that a renewal never waits for a step. Not thread-safe."""
+    """Renews leases on a separate connection, so that a renewal never waits for a claim or commit. Not thread-safe."""
 
     def __init__(self, claims: RedisClaims, maintenance: SharedRedisConnection) -> None:
         self._claims = claims
@@ -36,7 +42,7 @@ class RedisLeases:
         self._idle_until = 0.0
         """The monotonic time until which the idle lease needs no renewal, or 0 without such a lease."""
         self._idle_key = 0
-        """The owner's last claim key when it got the idle lease. Any later claim has shortened that lease."""
+        """The owner's `last_key` when it got the idle lease. A claim increases that number and shortens the lease."""
         self._alive_s = _FAILOVER_ALIVE_S if maintenance.address.can_fail_over else _ALIVE_S
         maintenance.on_connected(claims.note_connected)
 
@@ -82,23 +88,28 @@ class RedisLeases:
         owner.is_registered = True
 
         if reply == SHORT:
+            # The server has refused the idle lease, because the owner has claimed a message recently.
             self._idle_until = 0.0
             return lost
 
         _note_scored(owner, old, now)
-        for position in reply:
+        for position in reply:  # the positions in `tags`, from 1, of the claims that are no longer held
             receipt, _ = asked[position - 1]
             lost.append(receipt)
             owner.held.pop(receipt.key, None)
         return lost
 
     def _ping_if_silent(self, now: float) -> None:
-        """Check the connection of an idle owner. If it is dead, the blocked connections are too."""
+        """Check the connection of an idle owner. If it is dead, so are the connections that wait for messages."""
         if now - self._maintenance.answered_at >= self._alive_s:
             self._claims.run(self._maintenance, ("PING",))
 
     def _must_check(self, now: float) -> bool:
-        """Return True once when `_CHECK_S` have passed since the last server error or reconnect was noticed."""
+        """Return whether this renewal has to requeue the claims that the server has but this process does not know.
+
+        Each server error or reconnect increments `error_epoch`. A call that notices this schedules the check for
+        `_CHECK_S` later, and the first call after that time returns True.
+        """
         error_epoch = self._claims.error_epoch
         if error_epoch != self._seen_error_epoch:
             self._seen_error_epoch = error_epoch

@@ -5,7 +5,12 @@ case the record already exists. RESP3 allows both in one write on one connection
 subscribed to and looked up again. Records from writers that do not publish are found by rechecking with backoff.
 
 On a cluster, a waiter subscribes to the shard channel, on which Celeriac publishes, and to the plain channel, on which
-Celery does. ``records.lua`` compares the numbers of subscribers, so the shard channel is entered last and left first.
+Celery does. ``records.lua`` publishes on the plain channel too only if that has more subscribers than the shard
+channel, which shows that one of Celery's waiters is there. A waiter that was only on the shard channel would hide such
+a waiter, so the shard channel is entered last and left first.
+
+Each call of `subscribe` is a *request* with a number. Its ids are read in one or more *lookups*, each of which is one
+MGET. The *reader* is the waiting thread that calls this listener on behalf of all (`celeriac.adapters.base.listener`).
 """
 
 from __future__ import annotations
@@ -79,6 +84,7 @@ class RedisResultListener:
         self.answered = 0
         """The number of the last request whose initial lookup is complete."""
         self._asked = 0
+        """The number of the latest request."""
         self._subscribed: set[str] = set()
 
         self._succeeded = ""
@@ -86,7 +92,10 @@ class RedisResultListener:
         self._spent: list[bytes] = []
         """The channel of a task that has succeeded, if any. It is unsubscribed from together with the next request."""
         self._shard_exits = 0
-        """The number of shard channels that have been given up without a confirmation so far."""
+        """The number of "sunsubscribe" confirmations that are still expected.
+
+        An unexpected one means that the server has ended a subscription by itself.
+        """
 
         self._seen: list[Record] = []
         """The records found while the current connection was being opened."""
@@ -264,7 +273,8 @@ class RedisResultListener:
     def _report(self, record: Record) -> None:
         """Pass on a record, except a failure that was sent for an earlier wait.
 
-        Nothing is read between two waits, and the task may have been retried since. The current wait has its own lookup.
+        Nothing is read between two waits, so such a failure may have been in the socket for a long time, and its task
+        may have been retried since. Dropping it loses nothing, because the current wait looks the record up itself.
         """
         if record.state in PROPAGATE_STATES:
             # A failure counts only once the lookup that was sent with the current subscription has been answered.

@@ -1,6 +1,12 @@
 """The two ways in which a broker waits for messages: through a node's descriptor, or in a blocking `take`.
 
-Both use a `RedisQueueListener`, whose connections claim messages as they arrive.
+Both use a `RedisQueueListener`, whose connections block on the queues' lists and claim messages as they arrive. A
+connection stops blocking once it has delivered, and to *arm* the listener is to make its connections block again. To
+*poll* is to make an ordinary claim, which finds the messages that no blocked connection receives.
+
+A node gets its messages only from the broker's `take` and `settle`. `RedisWakeups` therefore *buffers* the messages
+that its listener has claimed, until one of those calls returns them. Arming takes time, so after a delivery it is put
+off until the node has dispatched the messages and calls `rearm`.
 """
 
 from __future__ import annotations
@@ -139,7 +145,11 @@ class RedisWakeups(Wakeups):
         return min(found) if found else None
 
     def offer_due(self, queues: Sequence[str]) -> None:
-        """Move the due messages to their lists. The owner that claims them there takes the next timer."""
+        """Move the due messages to their lists for other workers, because this node has no room for them.
+
+        Only one worker is told when a queue's next delayed message is due (``timers.lua``). That duty passes to the
+        worker that claims these messages. A claim with the limit 0 only moves them.
+        """
         now = time.time()
         due_times = self._publisher.due_times.copy()
         due_queues = [queue for queue, due_at in due_times.items() if due_at <= now and queue in queues]
@@ -160,7 +170,11 @@ class RedisWakeups(Wakeups):
         return {*woken, *(one.message.queue for one in self._buffered)}
 
     def is_claiming(self) -> bool:
-        """Return whether connections block on all lists, and only one message is held, which frees no lane."""
+        """Return whether the listener receives all that becomes ready, so that the next commit need not claim.
+
+        That is assumed only if connections block on all lists, and this process holds a single message, which has no
+        lane. Settling a message with a lane could make the next one of that lane ready.
+        """
         held = self._claims.owner.held
         if len(held) != 1 or self.listener is None or not self.listener.blocks_on_all:
             return False

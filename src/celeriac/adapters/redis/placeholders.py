@@ -63,7 +63,11 @@ class WorkSearch:
             self._shared.eval(script("add_placeholder"), [keys.own_prefix, first_list], [queue])
 
     def _unlist_paused(self, queue: str) -> None:
-        """Take back what ``list_limited.lua`` has listed, if its tasks are paused."""
+        """Move messages that wait for a limit from the list back to their lanes, if their tasks are paused.
+
+        ``list_limited.lua`` has put them into the list to show them to autoscalers, but paused tasks need no worker.
+        Despite its name, ``collect_high.lua`` returns such messages to their lanes too.
+        """
         views = [_ready_view(raw, queue) for raw in self._lanes.listed(queue, _LANES_MAX)]
         if views and not self._has_work(views):
             self._shared.eval(script("collect_high"), [self._keys.own_prefix], [queue])
@@ -73,6 +77,8 @@ class WorkSearch:
         for views in self._delayed_pages(queue):
             if time.monotonic() > self._deadline or (views and self._has_work(views)):
                 return True
+        # Only the first message of each lane, its head, is read. If a head does not decide for its whole lane, the
+        # messages behind it may need a worker, so the search assumes that they do.
         turns = chain.from_iterable(self._lanes.in_turn(queue, step, _LANES_MAX) for step in self._keys.lane_steps)
         heads = [_ready_view(raw, queue) for _, raw in turns]
         if len(heads) >= _LANES_MAX or not all(_stands_for_lane(head.message) for head in heads):
@@ -80,7 +86,7 @@ class WorkSearch:
         return bool(heads) and self._has_work(heads)
 
     def _delayed_pages(self, queue: str) -> Iterator[Sequence[PeekedMessage]]:
-        """Yield the messages of the due set that are neither cancelled nor held up in their lanes."""
+        """Yield the delayed messages that are neither cancelled nor held up in their lanes."""
         paused_lanes = self._lanes.paused_lanes(queue)
         for first in count(0, _PAGE):
             members = self._shared.call("ZRANGE", self._keys.due(queue), first, first + _PAGE - 1)

@@ -1,4 +1,8 @@
-"""Publishing to Redis: the envelopes of new messages, and the choice of the connection that stores them."""
+"""Publishing to Redis: the envelopes of new messages, and the choice of the connection that stores them.
+
+An *envelope* is the JSON form in which Redis stores a message. Each connection has a `SendQueue`, in which publishing
+threads wait while one of them makes a request for all (`celeriac.adapters.redis.sends`).
+"""
 
 from __future__ import annotations
 
@@ -41,7 +45,10 @@ class RedisPublisher:
         self._bulk_writer = MessageWriter(bulk, keys, exchanges)
         self._number = 0
         self.due_times: dict[str, float] = {}
-        """By queue, the earliest known due time (wall clock)."""
+        """By queue, the earliest known time at which a delayed message is due (wall clock).
+
+        `RedisClaims` also adds the times that it learns from the server. An idle node sleeps until the earliest one.
+        """
         self._begin()
         _publishers.add(self)
 
@@ -71,10 +78,12 @@ class RedisPublisher:
                 list_key = ""  # tells the script to add it to its lane
             rows.append((message.queue, list_key, envelope))
             size_bytes += len(envelope)
-            has_lanes = has_lanes or has_entry(message)
+            has_lanes = has_lanes or has_entry(message)  # true for a lane, and also for the priority "high"
 
         queue = self._writer.queue
         thread = threading.get_ident()
+        # A signal handler or a finalizer may publish while its own thread is in the middle of a request on the shared
+        # connection. It cannot wait for that request to end, so it uses the bulk connection too.
         if size_bytes >= REQUEST_BYTES_MAX or queue.is_led_by(thread):
             queue = self._bulk_writer.queue
         queue.complete(PendingSend(rows, number, size_bytes, has_lanes, time.monotonic(), thread))
@@ -84,7 +93,7 @@ class RedisPublisher:
         return self._encode(message, f"{self._client}-{self._next_number():x}")
 
     def declare(self, queues: Collection[str]) -> list[Command]:
-        """Return the result of `MessageWriter.declare` for the shared connection."""
+        """Return the commands that make these queues known to Celery and Celeriac, except those already declared."""
         return self._writer.declare(queues)
 
     # ---------------------------------------------------------------- due times
@@ -96,7 +105,7 @@ class RedisPublisher:
             self.due_times[queue] = due_at
 
     def forget_due(self, now: float, queues: Collection[str]) -> None:
-        """Discard the due times of `queues` up to `now`, after a step has covered them."""
+        """Discard the due times of `queues` up to `now`, after a claim from these queues has dealt with them."""
         for queue, due_at in self.due_times.copy().items():
             if due_at <= now and queue in queues:
                 self.due_times.pop(queue, None)

@@ -133,6 +133,8 @@ def set_command(key: str | bytes, value: bytes, *options: Argument) -> Command:
     """Return a SET. Inside a task it succeeds even at ``maxmemory``, so that the workflows in a backlog can go on."""
     if len(value) > _WHEN_FULL_BYTES_MAX or get_current_run() is None:
         return ("SET", key, value, *options)
+    # A server at ``maxmemory`` lets a script write if its first write is a deletion. The script therefore begins by
+    # deleting the key PREFIX + "nothing". Because of the NUL byte, that is not a key that is in use.
     prefix = key + b"\0" if isinstance(key, bytes) else f"{key}\0"
     return script("run_at_maxmemory").command([key], [prefix, "SET", value, *options])
 

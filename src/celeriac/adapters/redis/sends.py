@@ -103,7 +103,7 @@ class SendQueue:
         """Empty, or the send of the leader under the key "leader". `setdefault` elects it atomically."""
 
     def is_led_by(self, thread: int) -> bool:
-        """Return whether a thread is in the middle of a request, as that of a signal handler or a finalizer can be."""
+        """Return whether this thread is the leader. A signal handler or a finalizer may publish while its thread is."""
         leader = self._roles.get("leader")
         return leader is not None and leader.thread == thread
 
@@ -157,7 +157,11 @@ class SendQueue:
 
 
 def _next_request(waiting: list[PendingSend]) -> list[PendingSend]:
-    """Return the oldest sends that can share a request, or those whose request has lost its leader."""
+    """Return the sends for the next request, which are normally the oldest that fit into `REQUEST_BYTES_MAX`.
+
+    If the oldest send already has a request, then either the server has refused that request, and the send is repeated
+    alone, or its leader was interrupted, and all its sends are returned so that it can be resumed.
+    """
     if len(waiting) <= 1:
         return waiting
     if (request := waiting[0].request) is not None:

@@ -1,4 +1,10 @@
-"""Claims from many queues. A step examines each queue that it names, so a survey finds those that are worth naming."""
+"""Claims from many queues, of which most are usually empty.
+
+A *step* is one run of the script that settles and claims messages (`RedisClaims.step`). It examines each queue that the
+request names, so its cost grows with their number. A consumer with many queues therefore first makes a *survey*: it
+asks with EXISTS which queues have messages, and for a short time names only those. (A variable named ``step`` means
+something else: the priority step, which selects one of a queue's lists. A higher one is delivered later.)
+"""
 
 from __future__ import annotations
 
@@ -21,7 +27,7 @@ from celeriac.adapters.redis.lease_scripts import NO_DEMAND, ClaimDemand, IdleNo
 FEW_QUEUES = 100
 """Up to this number, examining all queues in each step costs less than the requests of surveys."""
 _VALID_S = 0.8
-"""A consumer whose claims are full notices a further queue or priority at most this late."""
+"""How long a survey is used while claims get all that they request. Messages in other queues are noticed this late."""
 _QUEUES_PER_GROUP = 50
 _SPARE_QUEUES = 8
 """A claim names this many more queues than it wants messages, because other consumers may have emptied some."""
@@ -39,9 +45,15 @@ class _Survey(NamedTuple):
     """The queues that had messages."""
 
     plain: frozenset[str] = frozenset()
-    """Those with only a list of the lowest priority in use. Nothing but their turn decides between them."""
+    """The queues whose messages are all in one list, that of the lowest priority that the survey has found anywhere.
+
+    They simply take turns, so a claim needs to name only the next few of them.
+    """
     others: frozenset[str] = frozenset()
-    """Every claim names these, because only a step can tell whether their messages come first."""
+    """The queues with a higher priority, lanes or delayed messages.
+
+    Every claim names all of these, because only a step can tell whether their messages come first.
+    """
     valid_until: float = 0.0
 
 
@@ -111,7 +123,11 @@ class SurveyedQueues:
         return list(filter(survey.others.union(plain).__contains__, queues))
 
     def _widen_if_passed_over(self, named_queues: Sequence[str], last_served: str) -> None:
-        """Name all plain queues until the next survey if a claim went past the named ones, which may be empty now."""
+        """Name all plain queues until the next survey, if a claim has got past all the plain ones that it named.
+
+        That is so if neither `last_served` nor any queue after it is plain. The named plain queues may be empty then,
+        and naming only them again would leave out the plain queues that still have messages.
+        """
         survey = self._survey
         unreached = dropwhile(last_served.__ne__, named_queues)
         if survey.plain and survey.plain.isdisjoint(unreached):
@@ -120,7 +136,7 @@ class SurveyedQueues:
     def _new_survey(self) -> _Survey:
         """Ask about each group, and then about the queues of those that are not empty.
 
-        An error reply counts as a message, which leaves the key to the step.
+        An error reply counts as if the keys existed, so that the step examines their queue.
         """
         valid_until = time.monotonic() + _VALID_S
         paused_names, *counts = self._run(self._commands, self._packed_commands)

@@ -2,7 +2,12 @@
 
 The janitor requeues the claims of dead lease owners, and removes expired data. It sweeps every two seconds, and at the
 moment when a lease ends. The other processes try to take over as often, or less often if there are many of them. Every
-sweep also promotes the delayed messages that are due, in case the owner of their timer is gone (``timers.lua``).
+sweep also *promotes* the delayed messages that are due, which means that it moves them to their lists. Normally one
+worker wakes up to do that (``timers.lua``), but that worker may be gone.
+
+A *lease owner* is an open broker that claims messages. Its *inboxes* are the lists into which its blocked connections
+move messages before they claim them, so the janitor empties those too. A janitor has its role for a *term*, which each
+of its sweeps renews. If it is the only worker and is idle, it may *rest*: it skips its sweeps for a few seconds.
 
 It also restores messages that Celery workers have held for longer than the visibility timeout. This follows Celery's
 procedure: under its mutex, each message goes to the front of its list, marked as redelivered. A message that no queue
@@ -258,7 +263,9 @@ class RedisJanitor:
         self._lease_s = lease_s
         self._outage_s = max(lease_s / 2, _OUTAGE_MIN_S)
         self._new_until = time.monotonic() + self._outage_s
-        """Until then, the lack of recent sweeps only means that no worker was running."""
+        """Until this monotonic time, the process is too new to conclude from a lack of recent sweeps that the server
+        was down. Perhaps no worker was running.
+        """
 
         self._dead_expires_s = dead_expires_s
         self._visibility_s = visibility_s
@@ -293,8 +300,9 @@ class RedisJanitor:
     def sweep(self, *, is_idle: bool = False) -> int:
         """Run maintenance unless another process is the janitor. Return the number of messages requeued.
 
-        `is_idle` means that the caller has a lease, holds nothing and waits for messages. If it is the only consumer,
-        it has no other lease to watch, and calls do nothing for less than a lease, unless a message is due in that time.
+        `is_idle` means that the caller has a lease, holds nothing and waits for messages. If it is also the only
+        consumer, there is no other lease to watch. It then begins a rest, which is shorter than a lease, and during
+        which calls with `is_idle` do nothing. No rest begins if a delayed message is due in that time.
         """
         is_resting = is_idle and time.monotonic() < self._rest_until
         if is_resting or time.monotonic() < self._takeover_at or not self._busy.acquire(blocking=False):
@@ -327,6 +335,8 @@ class RedisJanitor:
     def _fetch_work(self, rest_s: float) -> _Work | None:
         """Run the janitor script. Return the pending work, or None if another process is the janitor."""
         keys = self._keys
+        # If nobody has swept for `_outage_s`, the server was probably down, and no worker could renew its lease. The
+        # script then lets no lease end for `grace_s`. With 0, it does not look for an outage.
         grace_s = self._lease_s if time.monotonic() > self._new_until else 0
         arguments: list[str | float] = [
             self._owner,
@@ -359,7 +369,8 @@ class RedisJanitor:
         if work.is_urgent:
             self._needed_at = 0.0
         elif role == _MAY_REST and not work.lane_queues:
-            self._rest_until = self._swept_at + rest_s - self._pause_s + _BUSY_PAUSE_S  # it ends with a pause
+            # The caller sweeps only after its next pause, so the rest has to end that much earlier.
+            self._rest_until = self._swept_at + rest_s - self._pause_s + _BUSY_PAUSE_S
         log_bad_keys(work.bad_keys)
         return work
 
@@ -452,7 +463,7 @@ def requeue_batches(
 ) -> list[tuple[int, int]]:
     """Requeue one batch per expired owner. Return, for each, the number requeued and whether more remain.
 
-    With `avoids_lists`, the messages go to the due sets.
+    With `avoids_lists`, the messages go to the sorted sets of delayed messages, which Celery's workers do not read.
     """
     requeue = script("requeue_claims")
     names = [keys.own_prefix, keys.prefix, keys.unacked, keys.unacked_index]

@@ -1,4 +1,11 @@
-"""Listing, filling and emptying all of Celeriac's and Celery's keys on Redis."""
+"""Listing, filling and emptying all of Celeriac's and Celery's keys on Redis.
+
+``celeriac migrate`` and ``celeriac purge --everything`` use these classes. `celeriac.adapters.redis.keys` describes the
+keys. Celery's *registry* is the hash of all claimed messages, and the *due set* of a queue holds its delayed messages.
+
+Brokers number their priorities differently, so a migration converts each priority to a *level* from 0 to 9, of which 9
+is delivered first and 5 is the default. On Redis, lower priority numbers are delivered first.
+"""
 
 from __future__ import annotations
 
@@ -49,10 +56,10 @@ _PAGE = 200
 _LISTED_MAX = 1000
 _TAG = re.compile(rb'"delivery_tag": ?"([^"]*)"')
 _LEVELS = (5, 5, 5, 4, 4, 4, 3, 3, 3, 2)
-"""By priority number. No number goes before None, which is 0."""
+"""The level of each priority number. On Redis the default, None, equals 0, so no number has a level above 5."""
 _HIGH_LEVEL = 8
 _PRIORITIES: tuple[Priority, ...] = ("low", "low", "low", 6, 3, None, "high", "high", "high", "high")
-"""By level."""
+"""The priority on Redis for each level."""
 
 
 class _RedisTransfer(Transfer):
@@ -107,7 +114,7 @@ class _RedisTransfer(Transfer):
         return Inventory(own, sorted(uncertain))
 
     def clear(self, role: Role) -> None:
-        # These are first, because only the other keys tell which lists are queues.
+        # The lists are deleted first, because it takes the other keys to tell which lists are queues.
         self._run([("UNLINK", key) for key in self._message_keys()])
         for prefix in self._own_prefixes(role):
             for keys in filter(None, self._shared.scan(f"{escape_glob(prefix)}*", _PAGE)):
@@ -146,7 +153,10 @@ class RedisBrokerTransfer(_RedisTransfer, SharedBrokerTransfer):
         return sorted(name for name in names if not self._keys.is_reserved(name))
 
     def sort_messages(self) -> None:
-        """Move the messages with the priority "high" to their lane. In the list, the newest is first."""
+        """Move the messages with the priority "high" from the lists to their lane, as a claim would.
+
+        While they are in a list, the newest is at its front, so `messages` would yield them in the wrong order.
+        """
         for queue in self.queues():
             while not self._shared.eval(script("collect_high"), [self._keys.own_prefix], [queue]):
                 pass
@@ -158,6 +168,7 @@ class RedisBrokerTransfer(_RedisTransfer, SharedBrokerTransfer):
             numbers = self._scored(f"{self._keys.own_prefix}parked:{queue}")
             parked = (self._parked(queue, number, at) for number, at in numbers)
             delayed = (_delayed(queue, member, at) for member, at in self._scored(self._keys.due(queue)))
+            # `_in_lanes` has already yielded the parked and delayed messages of ordered lanes.
             yield from (each for each in chain(parked, delayed) if each is not None and not each.message.ordered)
             for key in self._keys.lists_of(queue):
                 last = -1  # senders add at the other end
@@ -194,6 +205,7 @@ class RedisBrokerTransfer(_RedisTransfer, SharedBrokerTransfer):
                 parked_at = self._shared.call("ZSCORE", f"{self._keys.own_prefix}parked:{queue}", number)
                 return self._parked(queue, number, float(parked_at or 0))
             case [b"delayed", due_at, digits]:
+                # `digits` is the message's sequence number in the due set. The script reads what follows a number.
                 member = self._shared.eval(
                     script("read_due"), [self._keys.due(queue)], [due_at, b"%x" % (int(digits, 16) - 1), 1]
                 )
@@ -209,7 +221,11 @@ class RedisBrokerTransfer(_RedisTransfer, SharedBrokerTransfer):
         return stored._replace(crashes=letter.crashes, burial=Bury(letter.reason, parked=True), buried_at=at)
 
     def load_messages(self, messages: Mapping[str, StoredMessage], keep_s: float) -> None:
-        """Store the messages whose keys are absent, and those keys, in one script."""
+        """Store messages from another broker, in one script. A repeated call stores none of them twice.
+
+        Each message comes with a key, which is written along with it and kept for `keep_s`. A message whose key exists
+        is skipped.
+        """
         for queue in {each.message.queue for each in messages.values()}:
             self._keys.check(queue)
             self._run(self._keys.declaration(queue))
@@ -218,6 +234,7 @@ class RedisBrokerTransfer(_RedisTransfer, SharedBrokerTransfer):
         for key, each in messages.items():
             message = each.message
             list_key, raw = self._publisher.encode(message)
+            # The script takes the fields of every message in this form, even if the message is not buried.
             fields = BuryVerdict(
                 position=0,
                 queue=message.queue,

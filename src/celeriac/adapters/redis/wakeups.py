@@ -1,11 +1,17 @@
 """Wakeups by pub/sub, for lanes and for the lists on which no connection blocks.
 
-Consumers of the same lists take turns to receive the wakeups for them, while the others stand by and only poll. A
-consumer joins that rotation after a wakeup for which another was faster. Each delivery ends its turn, and the next one
-begins with a claim. The rotation only spares requests: no message depends on it.
+A *wakeup* is a pub/sub message that tells a consumer to claim. A consumer *registers* its lists in the set
+``polled-lists``, and a producer that pushes to one of them publishes the list's name on a common channel. There is also
+a channel for each queue, for its lanes, and each consumer has a channel of its own.
+
+If every idle consumer answered every wakeup, each message would cost many claims. Consumers of the same lists therefore
+form a *rotation*, in which they take turns. The member whose turn it is receives the wakeups for the lists. The other
+members *stand by*: they unsubscribe from the common channel, and only poll at regular intervals. A consumer joins the
+rotation after a wakeup for which another consumer was faster. A member's turn ends when it receives a message, and the
+next member begins its turn with a claim. The rotation only spares requests: no message depends on it.
 
 For a lane, the sender's script chooses one idle consumer (``idle_consumers.lua``), and wakes all if it knows of none.
-After either kind of wakeup, a consumer reports with its next claim that it is idle.
+In both cases, the consumer sends an `IdleNotice` with its next claim, so that the server counts it as idle again.
 """
 
 from __future__ import annotations
@@ -32,7 +38,7 @@ from celeriac.adapters.redis.lease_scripts import IdleNotice
 _Action = Literal["join", "pass", "skip", "leave"]
 
 _JOIN_EACH_S = 1.0
-"""How often a consumer tries to stand by while the rotation does not let it."""
+"""How often a consumer tries again to stand by, after the rotation had too few members or it was its own turn."""
 _MEMBERS_MIN = 3
 _QUEUES_PER_MEMBER = 10
 """A turn begins with a claim from all queues, so consumers with more queues need a larger rotation to gain from it."""
@@ -60,7 +66,7 @@ class RedisWakeupSubscriber:
         self._keys = keys
         self._lists = {name.encode(): queue for name, queue in lists.items()}
         self._watched: dict[bytes, str] = {}
-        """The queue of each list that has a blocked connection only at times."""
+        """The queue of each list that was passed to `watch`, because its connection cannot block for a while."""
         self._queues = queues
 
         self._own_channel = f"{keys.wakeup_channel}:{keys.own_prefix}{secrets.token_hex(8)}".encode()
@@ -85,9 +91,10 @@ class RedisWakeupSubscriber:
         self._lane_queues: set[str] = set()
         """The queues that have ever had a wakeup for a lane."""
         self._unreported_queues: set[str] = set()
-        """Those of them for which the server may not have this consumer among the idle ones."""
+        """The queues among `_lane_queues` for which the server may not know that this consumer is idle."""
 
         self.has_seen_lanes = False
+        """Whether the queues have had lanes or a watched list at any time, so that wakeups for those may arrive."""
         self.is_lane_ready = False
         """Set by a wakeup for a lane, and reset by the caller."""
 
@@ -125,7 +132,7 @@ class RedisWakeupSubscriber:
         return is_new
 
     def watch(self, name: str, queue: str) -> None:
-        """Treat the wakeups for a further list like those for a lane of its queue. The caller has registered it."""
+        """Treat the wakeups for a further list like those for a lane of its queue. The list must be registered."""
         self._watched[name.encode()] = queue
         self.has_seen_lanes = True
         if self._keys.wakeup_channel not in self._channels:
@@ -137,7 +144,10 @@ class RedisWakeupSubscriber:
     def confirm(self, timeout_s: float) -> bool:
         """Wait for a new connection's subscription, and return whether a wakeup for a lane may have been missed.
 
-        That spares a consumer without lanes the poll that a confirmation causes otherwise. Raises a store error.
+        Wakeups that were sent before the subscription began are lost, so `was_notified` treats the server's
+        confirmation as a wakeup, which causes a poll. A consumer without `lists` can only have missed wakeups for
+        lanes. It reads the confirmation here instead, and needs no poll unless its queues have lanes. For a consumer
+        with `lists`, this method does nothing. Raises a store error.
         """
         if self._lists:
             return False
@@ -180,7 +190,7 @@ class RedisWakeupSubscriber:
         `is_poll` marks the regular claim, which no wakeup has caused.
 
         - A consumer that stands by, and finds messages in a regular poll, removes the member whose turn it is ("skip").
-        - A member that has received messages goes last ("pass"). If its claim was full, it leaves instead ("leave").
+        - A member that has received messages goes last ("pass"). If it got all `limit`, it leaves instead ("leave").
         - A consumer that was woken for a list and got nothing, because another was faster, joins ("join").
         """
         if count < limit and self._is_subscribed:
@@ -229,7 +239,10 @@ class RedisWakeupSubscriber:
             return False  # those that stand by also poll
 
     def unsubscribe(self) -> None:
-        """Stop the wakeups, but keep the connection for the next `subscribe`. A silent subscription stays."""
+        """Stop the wakeups, but keep the connection for the next `subscribe`.
+
+        A consumer that has no `lists` and has seen no lanes receives no wakeups anyway, so it stays subscribed.
+        """
         if self._is_subscribed and (self._lists or self.has_seen_lanes):
             self._is_subscribed = False
             with suppress(StoreUnavailable):  # `subscribe` reconnects
@@ -240,6 +253,7 @@ class RedisWakeupSubscriber:
         self._leave()
 
     def _leave_idle(self) -> None:
+        """Tell the server that this consumer is no longer idle, and pass on any wakeup for a lane that went to it."""
         if not self._lane_queues:
             return
         self._unreported_queues.update(self._lane_queues)

@@ -76,7 +76,10 @@ class MessageWriter:
         self._polled_lists: frozenset[bytes] = frozenset()
         self._polled_lists_at = 0.0
         self._unanswered_at = 0.0
-        """The deadline of the last request whose first attempt found the server unavailable (monotonic)."""
+        """The deadline of the last request whose first attempt found the server unavailable (monotonic).
+
+        A send that was called before this time may have waited behind that request, which counts against its timeout.
+        """
         self._can_kill = True
         self._declared: set[str] = set()
         """The queues that this connection has declared, and the keys of those of their lists that it has pushed to."""
@@ -158,6 +161,7 @@ class MessageWriter:
         return timeout_s
 
     def _make_request(self, request: StoreRequest, timeout_s: float) -> None:
+        # A large request has a longer timeout, and the marker has to outlive it.
         if timeout_s > self._marker_s - _MARKER_EXTRA_S + 1:
             self._marker_s = int(timeout_s) + _MARKER_EXTRA_S
         for send in request.sends:
@@ -204,6 +208,7 @@ class MessageWriter:
         if data and len(commands) > storing_count:
             data += pack(commands[storing_count:])
 
+        # The connection counts error replies, so the replies need to be searched only if that count changes.
         errors = shared.conn.errors_seen
         replies = shared.write(commands, timeout_s, data)
         try:
@@ -245,7 +250,8 @@ class MessageWriter:
     def _storing_commands(self, pushes: Sequence[Command], number: int) -> tuple[list[Command], int, bytes]:
         """Return the commands that declare the queues and store the batch with its marker.
 
-        Also return the index of the push or of the EXEC, and the commands in RESP if there is a fast way to encode them.
+        Also return the index of the push or of the EXEC, and the same commands in Redis's wire format (RESP). The
+        latter is empty unless there is a fast way to encode them, and the connection then encodes them itself.
         """
         first = cast("Sequence[Any]", pushes[0])
         list_key = first[1]

@@ -1,4 +1,13 @@
-"""The administration of a `SimpleBroker`, through the same hooks that deliver its messages."""
+"""The administration of a `SimpleBroker`, through the same hooks that deliver its messages.
+
+The *system* is the queueing service, such as SQS, and the *hooks* are the methods that its adapter implements. A queue
+of the app consists of one or more queues of the system, its *sources*: with ``priority_queues``, these are
+``NAME.high``, ``NAME`` and ``NAME.low``.
+
+Messages that did not succeed are kept in two places. *Failures* are in the state store, if there is a suitable one.
+*Letters* are messages in two queues of the system: dead letters in `DEAD_QUEUE`, and those that wait for a worker that
+knows their task in `PARKED_QUEUE`.
+"""
 # ruff: noqa: SLF001 - this class is part of SimpleBroker and calls its hooks
 
 from __future__ import annotations
@@ -48,9 +57,10 @@ class SimpleAdmin(BrokerAdmin):
         self._broker = broker
         self._dead_letters = dead_letters
         self._expected_queues: Callable[[], Iterable[str]] = tuple
+        """Returns the names of the app's queues. It returns none until `expect_queues` is called."""
 
     def expect_queues(self, names: Callable[[], Iterable[str]]) -> None:
-        """List these queues under their own names, where the system has changed them."""
+        """Tell `depth` the names of the app's queues, so that it can show those where the system has changed a name."""
         self._expected_queues = names
 
     def depth(self, queues: Sequence[str] = ()) -> Sequence[Depth]:
@@ -68,7 +78,8 @@ class SimpleAdmin(BrokerAdmin):
                     with self._broker._translating():
                         depths.append(self._depth_of(queue, letters, failed.get(queue, 0), is_paused=queue in paused))
                 except QueueDenied:
-                    # The system may also list the queues of other apps.
+                    # The system may also list the queues of other apps. A denied queue is left out unless it is known
+                    # to be ours.
                     if queue in required or queue in self._expected_queues():
                         raise
             return depths
@@ -141,6 +152,7 @@ class SimpleAdmin(BrokerAdmin):
         """Return failures and dead letters to their queues, and return their number."""
         count = 0
         if self._broker.failures is not None:
+            # The ids that are left have no failure in the state store, and are looked for among the letters.
             count, ids = self._broker.failures.revive(ids, until_at)
         wanted = set(ids)
         tasks = set(parked_tasks)

@@ -1,8 +1,20 @@
 """A complete broker from the few operations in `celeriac.adapters.simple.queues`.
 
-Messages are Celery's JSON envelopes. The marker in an envelope holds the due time and the counters, so a message is
-released by replacing it with an updated copy. A message that is received before its time, because its delay is longer
-than the system allows, is replaced in the same way. Dead letters are messages in two more queues.
+The *system* is the queueing service, such as SQS, and the *hooks* are the operations that its adapter implements. A
+*source* is a queue of the system. It has the name of the app's queue, except that ``priority_queues`` adds two more.
+
+Messages are Celery's JSON envelopes, with one more field that holds the due time and the counters of attempts and
+crashes. A message is therefore released by replacing it with an updated copy. A message that is received before its
+time, because its delay is longer than the system allows, is replaced in the same way. Dead letters are messages in two
+more queues.
+
+A message reaches the worker in two stages. It is *received* when this process claims it from the system, and
+*delivered* when `take` returns it. In between it is *undelivered*, usually because it is not due and the system cannot
+delay it. An undelivered message that is held for too long is *handed back* to its queue.
+
+If a consumer dies, the system hands out the same stored message again, with unchanged counters. Each earlier time that
+the message was received is then a *lost delivery*. That counts as a crash only if the task was running, which is a
+*lost run*. The system cannot know which tasks run, so `report_running` records them in the state store.
 """
 
 from __future__ import annotations
@@ -65,6 +77,7 @@ _CLOSE_S = 5.0
 _FREE_DELIVERIES = 5
 """Without a state store, it is unknown whether a lost delivery was running. Those beyond this number count a crash."""
 _RUNS_S = 7 * 86400.0
+"""How long the state store keeps the count of a message's lost runs."""
 _LONG_POLL_S = 1.0
 _PARKED_CHECK_S = 30.0
 _EXPIRY_CHECK_S = 3600.0
@@ -128,7 +141,7 @@ class SimpleBroker(QueueHooks):
             counts_crashes=True,
             cancels=self.state.has_store,
             store_id=store_id,
-            body_bytes_max=None if limit is None else (limit - _HEADERS_BYTES) // 4 * 3,
+            body_bytes_max=None if limit is None else (limit - _HEADERS_BYTES) // 4 * 3,  # the body is stored as base64
             requeue_position="last",
             admin_sees_all=False,
             pauses=self.state.has_store,
@@ -198,7 +211,7 @@ class SimpleBroker(QueueHooks):
         """
         if isinstance(error, QueueDenied):
             return True
-        if isinstance(error, BackendUnavailable):  # a password or a certificate
+        if isinstance(error, BackendUnavailable):  # only a refused password or certificate has both error classes
             return False
         with self._lock:
             claims = list(itertools.islice(self._claims.values(), 1))
@@ -276,6 +289,7 @@ class SimpleBroker(QueueHooks):
         return (f"{queue}.high", queue, f"{queue}.low") if self._priority_queues else (queue,)
 
     def _requeue(self, claim: HeldMessage, envelope: Envelope) -> bool:
+        """Replace a claimed message with a copy that has `envelope`. Return False if it was no longer held."""
         return self._replace_claim(claim, *self._outgoing(envelope))
 
     def _replace_claim(self, claim: HeldMessage, target: str, copy: QueueItem) -> bool:
@@ -299,6 +313,7 @@ class SimpleBroker(QueueHooks):
         """Replace messages that were not delivered by copies. Those whose copies are denied stay here."""
         routes: dict[tuple[str, str], dict[Any, QueueItem]] = defaultdict(dict)
         for claim in claims:
+            # `_admit` has counted an attempt, which is taken back because the message was never delivered.
             target, copy = self._outgoing(claim.envelope._replace(attempts=claim.envelope.attempts - 1))
             routes[claim.source, target][claim.received.handle] = copy
 
@@ -466,13 +481,17 @@ class SimpleBroker(QueueHooks):
         return envelope._replace(crashes=envelope.crashes + crashes, history=history)
 
     def _runs_key(self, claim: HeldMessage) -> str:
-        """Return the key that counts the runs of a stored message that have not ended."""
+        """Return the key in the state store that counts the runs of a stored message that have not ended.
+
+        The key is a digest of the message's bytes, so a copy with new counters starts without a count.
+        """
         assert self._store is not None
         return self._store.key("runs", sha256(claim.received.data).hexdigest()[:32])
 
     def report_running(self, keys: Sequence[int]) -> None:
         """Record in the state store which messages are running, so that only they count a crash if this process dies."""
         # Only the messages that have started or stopped are written. Each stores its lost runs, plus one while it runs.
+        # If this process dies, that one is never subtracted, and the next consumer reads it as a further lost run.
         for key in self._running.symmetric_difference(keys):
             claim = self._claims.get(key)
             if claim is not None:
@@ -515,7 +534,8 @@ class SimpleBroker(QueueHooks):
     def _renew_claims(self, claims: Sequence[HeldMessage], lease_s: float) -> list[HeldMessage]:
         """Renew leases, forget the lost claims, and return the others."""
         now = time.monotonic()
-        # Where a late renewal could succeed although another consumer has the message, the clock decides.
+        # On some systems, a late renewal succeeds although another consumer has the message. There, a claim counts as
+        # lost as soon as its lease has ended by our own clock.
         lost = [claim for claim in claims if claim.lease_until <= now and not self.traits.detects_lost_leases]
         rest = [claim for claim in claims if claim.lease_until > now or self.traits.detects_lost_leases]
         lost += self._apply(rest, lambda source, handles: self._renew(source, handles, lease_s))
@@ -549,7 +569,8 @@ class SimpleBroker(QueueHooks):
             overdue = [claim for claim in self._undelivered if self._is_overdue(claim, unwanted_s)]
         now = time.time()
         due = [claim for claim in overdue if claim.due_at <= now]
-        # Few of the others, or a worker would copy all its countdowns again and again.
+        # Of the messages that are not due yet, only a few go back each time. Otherwise a worker would copy all its
+        # delayed messages again and again.
         oldest = [claim for claim in overdue if claim.due_at > now][:_HAND_BACK_MIN]
         self._hand_back_within([*due, *oldest], self._lease_s / 10)
 
@@ -617,6 +638,7 @@ class SimpleBroker(QueueHooks):
         return replaced | ({claim.receipt for claim in acked} - {claim.receipt for claim in lost})
 
     def _return(self, claim: HeldMessage, verdict: Release) -> bool:
+        """Release a message by replacing it with an updated copy. Return False if it was no longer held."""
         old = claim.envelope
         message = replace(old.message, eta_at=time.time() + verdict.after_s) if verdict.after_s > 0 else old.message
         history = after(old.history, verdict.interruption)
@@ -667,7 +689,10 @@ class SimpleBroker(QueueHooks):
     # ---------------------------------------------------------------- maintenance
 
     def may_have_parked(self) -> bool:
-        """Return True twice a minute. Looking for parked messages costs requests."""
+        """Return True at most twice a minute, because looking for parked messages costs requests.
+
+        A call that returns True starts the next half minute, so the caller has to look then.
+        """
         is_time = time.monotonic() >= self._parked_check_at
         if is_time:
             self._parked_check_at = time.monotonic() + _PARKED_CHECK_S

@@ -1,4 +1,10 @@
-"""The base class of brokers that hold messages for as long as one connection lasts."""
+"""The base class of brokers that hold messages for as long as one connection lasts.
+
+Such a server has no timed leases: it requeues the claimed messages of a connection when that ends. The *handle* by
+which the methods below identify a claimed message is therefore a pair of the connection and the connection's own
+handle. The claim is lost once that connection, ``handle[0]``, has an `error`. `_renew` and `_ack` return the handles
+that are lost.
+"""
 
 from __future__ import annotations
 
@@ -50,6 +56,7 @@ class ConnectionBroker(SimpleBroker):
     _order: ServerOrder[int]
     """Servers are identified by their position in `_urls`."""
     _position = 0
+    """The position in `_urls` of the server that `_connection` leads to."""
     _connection: QueueConnection
     _reconnecting: threading.Lock
     _used_queues: frozenset[str] = frozenset()
@@ -79,6 +86,7 @@ class ConnectionBroker(SimpleBroker):
             self._connection.close()
 
     def _current(self) -> QueueConnection:
+        """Return the connection, after replacing it if it has ended."""
         with self._reconnecting:
             if self._connection.error is not None:
                 self._connection.close()
@@ -130,6 +138,7 @@ class ConnectionBroker(SimpleBroker):
         return Depth(queue, sum((decode_envelope(data, queue).message.eta_at or 0.0) <= now for data in waiting))
 
     def _queues(self) -> Iterable[str]:
-        # The protocols cannot list queues.
+        # The protocols cannot list queues, so these are the queues that this object has sent to and those of the
+        # settings.
         entities = self.options.get("entities")
         return self._used_queues.union(entities().names() if entities else ())

@@ -34,6 +34,8 @@ _BATCH = 50
 
 
 class _Note(msgspec.Struct, frozen=True):
+    """The line of JSON with which a dead letter starts. `queue` is the queue that the message came from."""
+
     queue: str
     reason: str
     buried_at: float
@@ -110,7 +112,9 @@ class DeadLetterStore:
         revive: Callable[[Envelope], tuple[str, QueueItem]] | None,
         limit_s: float = math.inf,
     ) -> int:
-        """Delete the matching dead letters, or move them to where `revive` says. Return their number.
+        """Delete the matching dead letters, or requeue them if `revive` is given. Return their number.
+
+        `revive` takes the envelope of a letter, and returns the queue to move it to and what to store there.
 
         The search of each queue ends after about `limit_s` seconds.
         """
@@ -141,7 +145,11 @@ class DeadLetterStore:
         return count
 
     def _search(self, queue: str, removed: set[Any], limit_s: float) -> Generator[tuple[Any, bytes], None, None]:
-        """Claim and yield the messages of a queue, then release those whose handles are not in `removed`."""
+        """Claim and yield the messages of a queue, then release those whose handles are not in `removed`.
+
+        The messages stay claimed until the end, so that none is received twice. While it iterates, the caller adds to
+        `removed` the handles of the letters that it has deleted or moved.
+        """
         broker = self._broker
         claimed: list[Received] = []
         deadline = time.monotonic() + min(limit_s, _SEARCH_LEASE_S / 2)

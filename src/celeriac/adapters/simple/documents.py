@@ -1,6 +1,8 @@
 """Brokers on stores that have no queues, but can list their entries and change one atomically.
 
-Each message is a file, key or document. It records when its delay or its lease ends, by the clocks of the clients.
+Each message is a file, key or document. It records when its delay or its lease ends, by the clocks of the clients. A
+consumer lists a queue as `Entry` values, sorts those that are due, and tries to claim the first ones. The claim is an
+atomic change, so it fails if another consumer was faster.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from celeriac.adapters.simple.queues import QueueItem, Received, Traits
 _NAME = re.compile(r"(?P<stem>.*?)(?:-p(?P<level>\d)-d(?P<due>\d+)-n(?P<deliveries>\d+))?", re.DOTALL)
 _BACKLOG = 1000
 _BACKLOG_S = 1.0
-"""A listing with more than `_BACKLOG` ready messages is used for this long, because listing is then the main cost."""
+"""A listing with more than `_BACKLOG` ready messages is reused for this long, because listing is then the main cost."""
 
 
 class Entry(NamedTuple):
@@ -141,6 +143,7 @@ class DocumentBroker(SimpleBroker):
             listed_at = time.monotonic()
             entries = self._ready(queue, limit)[::-1]
         if not self._outages.leases_may_end():
+            # The store has recently not answered, so nobody could renew a lease. Expired claims stay with their owners.
             entries = [entry for entry in entries if not entry.is_claimed]
         got: list[Received] = []
         while entries and len(got) < limit:

@@ -2,6 +2,9 @@
 
 Messages are appended to a numbered log, whose counter subscribers poll. Remote control has a log of its own, so that
 workers need not read events. A subscriber that falls far behind misses messages.
+
+The counter of a log is its *head*, the highest number that a publisher has taken. The message with the number n is
+stored under the key n modulo `_SLOTS`, which is called its *slot*.
 """
 
 from __future__ import annotations
@@ -27,7 +30,10 @@ _decode = msgspec.msgpack.Decoder(tuple[int, str, bytes]).decode
 
 
 def _logs_of(topic: str) -> tuple[str, ...]:
-    """Return the logs that can hold a topic or pattern."""
+    """Return the logs that can hold a topic, or a pattern that ends with ``*``.
+
+    A topic starts with the name of its exchange, up to a slash. The exchanges of remote control end with ``.pidbox``.
+    """
     exchange, slash, _ = topic.partition("/")
     if not slash and topic.endswith("*"):
         return "control", "events"

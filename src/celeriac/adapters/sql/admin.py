@@ -1,4 +1,12 @@
-"""Queue administration in SQL tables."""
+"""Queue administration in SQL tables.
+
+Every message is a row of ``celeriac_message``, whose columns are `m`. A row's ``precedence`` is its priority, with the
+smallest number first.
+
+A *buried* message keeps its row but is not delivered. Its state is FAILED if its task has ended with an error, DEAD if
+a worker has given up on it, or PARKED if it waits for a worker that has the code for its task. FAILED and DEAD messages
+also have an entry in the index of failures (`failures.py`).
+"""
 
 from __future__ import annotations
 
@@ -49,7 +57,11 @@ from celeriac.adapters.sql.wakeups import SqlWakeups
 _DAY_S = 86400.0
 _IS_PARKED = in_state(PARKED) & m.due_at.is_not(None)
 _IS_BURIED = m.state.in_((DEAD, PARKED)) & m.due_at.is_not(None)
-"""Such messages always have a ``due_at``. Saying so lets PostgreSQL use the index on it."""
+"""The messages that `SqlAdmin.dead` lists, which leaves out those in the state FAILED.
+
+Buried messages always have a ``due_at``. This condition and `_IS_PARKED` say so, because PostgreSQL can then use the
+index on that column.
+"""
 _REQUEUE = message.update().values(state=READY_AGAIN, due_at=NOW, crashes=0, reason=None)
 _IDS = array_parameter(m.task_id, "ids")
 _UNPARK = _REQUEUE.where(unindexed(m.state) == PARKED, m.task_id == sa.any_(_IDS)).returning(m.queue)
@@ -73,6 +85,7 @@ _VIEWS: dict[MessageState, list[Any]] = {
     "delayed": [_LISTED.where(in_state(DELAYED), m.due_at > NOW).order_by(m.due_at)],
     "claimed": [_LISTED.where(in_state(CLAIMED)).order_by(m.id)],
 }
+"""By the state that `SqlAdmin.peek` reports, the queries that list such messages."""
 
 
 class SqlAdmin(BrokerAdmin):
@@ -134,7 +147,9 @@ class SqlAdmin(BrokerAdmin):
             return len(revived)
 
         count = self._db.write(revive, timeout=BULK)
-        if tasks:  # the consumer whose turn it is may not know them
+        # A worker revives the parked messages of the tasks that it knows. The notification about them may be answered
+        # by another worker, which lacks that code. So the consumer of this process is woken as well.
+        if tasks:
             self._wakeups.wake_all()
         return count
 
@@ -161,6 +176,7 @@ def _peek(conn: sa.Connection, queue: str, limit: int, state: MessageState | Non
     found: list[PeekedMessage] = []
     for name, views in _VIEWS.items():
         if state in {None, name} and len(found) < limit:
+            # Counting up to 1 tests cheaply whether this queue has any delayed message.
             if name == "delayed" and not count_up_to(conn, [queue], CountLimits(delayed=1))[0].delayed:
                 continue  # the view would read past the delayed messages of all other queues
             left = limit - len(found)
@@ -206,6 +222,7 @@ def _drop(conn: sa.Connection, ids: Sequence[str], until_at: float | None) -> in
     count = 0
     for some in batched(ids, BATCH_ROWS):
         is_named = failures.is_named(some, until_at)
+        # A parked message may keep the later messages of its ordered lane waiting. Deleting it frees them.
         notify_queues(conn, conn.scalars(sa.select(m.queue).where(is_named, HOLDS_LANE)))
         count += failures.delete_where(conn, is_named)
     return count
@@ -243,7 +260,8 @@ def _requeue(conn: sa.Connection, condition: sa.ColumnElement[bool]) -> Sequence
     for keys in batched([row.id for row in rows if row.id not in ordered], BATCH_ROWS):
         conn.execute(_REQUEUE.where(m.id.in_(keys)))
 
-    # A dead letter goes last in an ordered lane, so it needs a new id.
+    # An ordered lane delivers its messages in the order of their ids, and a revived dead letter has to go last. So its
+    # row is copied, which gives it a new id, and the old row is deleted.
     kept = [m.queue, m.precedence, m.attempt, m.history, m.task_id, m.task, m.data, m.lane]
     copies = sa.select(*kept, sa.literal(IN_LANE), sa.literal(ORDERED)).order_by(m.due_at, m.id)
     for keys in batched(sorted(ordered, key=lambda key: (ordered[key].due_at, key)), BATCH_ROWS):

@@ -1,15 +1,21 @@
 """The transaction of an atomic task, and the completion record that is committed in it.
 
-The primary key of the record lets a call commit only once. Two locks, held for the length of the transaction, decide who
-may try:
+An atomic task commits its own SQL writes exactly once, although its message may be delivered several times. The
+*completion record* is a row of ``celeriac_completion`` with the task's result. A later delivery that finds this row
+uses the result instead of running the task's function, the *body*, again.
+
+The primary key of the record lets a call commit only once. Two locks, held for the length of the transaction, decide
+who may try:
 
 - The *message lock* keeps two deliveries of one message apart. A later delivery takes it from an earlier one by ending
   that one's session, which also frees the rows that a frozen worker has locked. The sweep ends such sessions too,
   because the tasks that wait for those rows may fill all slots.
 - The *call lock* makes a second message with the same task id wait in its queue.
 
-The record and the claim must be read as they are now. PostgreSQL's ``READ COMMITTED`` allows that in the transaction, so
-tasks that fill a proxy's pool do not wait for one more connection. Otherwise they are read on the broker's own connection.
+A run has to know whether the record exists and whether its worker still has the claim on the message. Both must be read
+as they are now, not as they were when the transaction began. Under PostgreSQL's ``READ COMMITTED``, the task's own
+transaction sees the current rows, so they are read there. Tasks that fill a proxy's pool then do not wait for one more
+connection. In all other cases, they are read on the broker's own connection.
 """
 
 from __future__ import annotations
@@ -57,7 +63,10 @@ _END_SESSION = {
     f"FROM {_HELD_ON_POSTGRESQL} WHERE pid = {{session:d}} AND id = {{lock:d}}",
     MYSQL: "KILL if(is_used_lock('celeriac{lock:d}') = {session:d}, {session:d}, 0)",
 }
-"""Each spares a session that has given up the lock, because a pool may have handed it to someone else."""
+"""The statements that end the database session ``session``, but only if it still holds the message lock ``lock``.
+
+A session that has given up the lock must be left alone, because a pool may have handed it to someone else.
+"""
 _UNLOCK_ON_MYSQL = "DO release_lock(concat('celeriac', %s)), release_lock(concat('celeriac', %s))"
 
 _HELD = f"SELECT 1 FROM {{}} WHERE id = %s AND attempt = %s AND state = {CLAIMED}"  # noqa: S608 - a constant
@@ -105,7 +114,10 @@ def _digest(*parts: object) -> bytes:
 
 
 def _lock_of(db: Database, subject: int | str) -> int:
-    """Return the lock of a message's key or a call's name. MySQL's locks are shared by all databases of a server."""
+    """Return the number of the message lock for a message's key, or of the call lock for a record's name.
+
+    The number also depends on the database and the schema, because all databases of a MySQL server share their locks.
+    """
     schema = db.schema or "public"  # django:// and ?schema=public reach the same tables
     return int.from_bytes(_digest(db.url.database, schema, subject)[:8], "big") >> 1
 
@@ -125,6 +137,7 @@ class SqlTaskTransaction(ABC):
         self._name_of = name_of
         self._call: AtomicCall | None = None
         self._name = ""
+        """The primary key of the completion record: a digest of the task's name and the task id."""
         self._savepoint = f"SAVEPOINT celeriac_{id(self)}"
         """Set before the body. Its release afterwards works only if the transaction has neither ended nor failed."""
 
@@ -159,12 +172,18 @@ class SqlTaskTransaction(ABC):
 
     @shielded
     def begin(self, call: AtomicCall | None) -> Record | None:
-        """Begin the transaction, unless `call` has a completion record; then return that."""
+        """Begin the transaction, unless `call` has a completion record; then return that.
+
+        `call` is None if the run is not the delivery of a message, as when the task is called as a function. The
+        transaction then takes no locks and gets no completion record.
+        """
         found = None
         self._call = call
         try:
             if call is not None:
-                self._name_of(completion)  # the first lookup needs the broker's connection
+                # The first call of `_name_of` makes a query on the broker's connection. It is made here, before this
+                # transaction takes a connection of its own.
+                self._name_of(completion)
             self._open()
             self._is_open = True
             if call is None:
@@ -210,7 +229,9 @@ class SqlTaskTransaction(ABC):
         self._require_held(call)
 
         row = self._read(_COMPLETION, completion, self._name)
-        if self._reads_current:  # unlocks the tables, or a migration would wait for the body and block the queue
+        # If the reads above ran in this transaction, it now has locks on the broker's tables. Rolling back to the
+        # savepoint releases them. Otherwise a migration would wait for the body, and block the queue meanwhile.
+        if self._reads_current:
             self._query(f"ROLLBACK TO {self._savepoint}")
         if row is None:
             return None
@@ -225,6 +246,7 @@ class SqlTaskTransaction(ABC):
         return self._db.read(lambda conn: conn.exec_driver_sql(query, parameters).first())
 
     def _require_held(self, call: AtomicCall) -> None:
+        """Raise StoreUnavailable unless this delivery still has the claim on its message. Sets `_is_stale`."""
         self._is_stale = True  # also if that cannot be found out
         if self._read(_HELD, message, call.receipt.key, call.receipt.attempt) is None:
             raise StoreUnavailable("its message is no longer claimed by this worker")

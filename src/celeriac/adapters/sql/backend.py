@@ -78,6 +78,8 @@ class SqlBackend(StateBackend):
         self.sorted = SqlSortedKeys(self._tables)
         self.waits = SqlWaits(db, self.results, options)
         if db.family != ORACLE:
+            # This broker lets the database keep the failed tasks of other brokers. The scheme "postgresql" only selects
+            # the class `SqlBroker`, which serves the other SQL databases too.
             self.make_broker = broker_factory("postgresql", _database_url(url, options), options)
 
         self.facts = BackendFacts(
@@ -103,7 +105,9 @@ class SqlBackend(StateBackend):
         except StoreTooNew:
             raise
         except STORE_ERRORS:
-            pass  # plain tasks need none of our own tables, and whatever does gets the error
+            # The results of plain tasks are in Celery's tables, so the backend can be used without our own. A feature
+            # that needs keys or chords gets this error when it uses them.
+            pass
 
     def close(self) -> None:
         """Close all connections. Idempotent."""
@@ -135,10 +139,13 @@ class SqlBackend(StateBackend):
         """Store records. The last record of an id wins, but a SUCCESS is never replaced."""
         db = self.database
         self._tables.notice_upgrade()
+        # On PostgreSQL, one statement inserts or updates the rows of a table, so no transaction is needed.
         run = db.execute if db.family == POSTGRESQL else db.write
         try:
             run(self.results.write, records)
         except StoreRejected as exc:
+            # A refused result is replaced by a FAILURE, so that nobody waits for it for ever. With several records, it
+            # is not known which of them the database has refused.
             if len(records) == 1:
                 self.results.record_rejection(records, exc)
             raise

@@ -1,6 +1,12 @@
-"""`Backlog` for SQL tables.
+"""`Backlog` for SQL tables: reading and changing the messages that wait in a queue.
 
-A cursor is the state, the precedence and the id of a row, so that every step reads a range of one index.
+A message *waits* if its row in ``celeriac_message`` is in one of three states: DELAYED, READY, or IN_LANE, which means
+ready in a lane. A DELAYED row whose time has come keeps its state until a consumer changes it, but counts as ready
+here. In this module, `m` has the columns of that table, a *key* is the id of a row, and a row's ``precedence`` is its
+priority, with the smallest number first.
+
+A *scan* reads a queue in short steps, and each step returns a *cursor* from which the next one continues. A cursor is
+the state, the precedence and the id of a row, so that every step reads a range of one index.
 """
 
 from __future__ import annotations
@@ -59,6 +65,7 @@ _PROBES_PER_ROW_MAX = 10
 _WAITING = (DELAYED, READY, IN_LANE)
 """In the order of a scan."""
 _LATER = sa.case((in_state(DELAYED) & (m.due_at > NOW), m.due_at))
+"""The due time of a message that is not due yet, and NULL for any other."""
 _ROWS = sa.select(m.state, m.precedence, m.id, m.queue, m.attempt, m.crashes, m.data, _LATER.label("later_at"))
 _IS_READY = m.state.in_((IN_LANE, READY))
 _IS_DUE = in_state(DELAYED) & (m.due_at <= NOW)
@@ -92,7 +99,11 @@ class SqlBacklog(Backlog):
         return self._db.read(_seek, queue, state, task_id, timeout=BULK)
 
     def seek_delayed(self, ids: Sequence[str]) -> Sequence[tuple[str, str]]:
-        """Return the places of the delayed messages of these tasks, and of their work among those that are due next."""
+        """Return queues with cursors shortly before the delayed messages of these tasks.
+
+        This includes the messages that run in the name of these tasks, such as the steps of their workflows, but only
+        if they are among the `DELAYED_SEARCH_MAX` messages that are due next.
+        """
         return self._db.read(_seek_delayed, ids)
 
     def queues_held_up_by(self, ids: Sequence[str]) -> Sequence[str]:
@@ -133,7 +144,11 @@ def _view(row: Any) -> ScannedMessage:
 
 
 def _scan(conn: sa.Connection, queue: str, state: WaitingState | None, start: Position, limit: int) -> ScanStep:
-    """Return the next messages after `start`: the delayed rows, the ready ones, and then those in lanes."""
+    """Return the next messages after `start`: the delayed rows, the ready ones, and then those in lanes.
+
+    `state` is the state that the caller asks for, "ready" or "delayed". `stored` is the state of the cursor's row in
+    the table.
+    """
     stored, precedence, key = start
     # The scan goes on in the cursor's state: the rest of its precedence, then the later precedences. The later states
     # follow. A delayed row that is due counts as ready.
@@ -210,6 +225,7 @@ def locate(conn: sa.Connection, ids: Sequence[str]) -> list[Any]:
 _PLACES = sa.select(m.runs_for, m.queue, m.state, m.precedence, m.id).limit(DELAYED_SEARCH_MAX)
 _DUE_NEXT = _PLACES.where(in_state(DELAYED), m.due_at > NOW).order_by(m.due_at).subquery()
 _LANE_HOLDERS = _PLACES.where(m.held_lane.is_not(None)).order_by(m.held_lane).subquery()
+"""The messages that hold an ordered lane, which means that the lane's other messages have to wait for them."""
 
 
 def _locate_with_work(conn: sa.Connection, ids: Sequence[str], candidates: Any) -> list[Any]:
@@ -218,6 +234,7 @@ def _locate_with_work(conn: sa.Connection, ids: Sequence[str], candidates: Any) 
     The column ``runs_for`` has no index, so these are looked for only among `candidates`, a subquery with a limit.
     """
     wanted = set(ids)
+    # The server only tests for a beginning that all of the ids share. The exact comparison follows in Python.
     has_text = candidates.c.runs_for.contains(text_in_all(ids).decode())
     rows = conn.execute(sa.select(candidates).where(has_text)).all()
     return [*locate(conn, ids), *(row for row in rows if not wanted.isdisjoint(decode_owners([row.runs_for])))]
@@ -232,7 +249,11 @@ def _seek(conn: sa.Connection, queue: str, state: WaitingState, task_id: str) ->
 
 
 def _seek_delayed(conn: sa.Connection, ids: Sequence[str]) -> list[tuple[str, str]]:
-    """Return the queues and cursors before the delayed rows of these tasks. Neighbouring rows share a cursor."""
+    """Return the queues and cursors before the delayed rows of these tasks.
+
+    Each row's id is rounded down to a multiple of `SEEK_RANGE`, the number of messages that the caller scans from a
+    cursor. Neighbouring rows therefore share a cursor.
+    """
     starts = {
         (row.queue, row.precedence, row.id - row.id % SEEK_RANGE)
         for row in _locate_with_work(conn, ids, _DUE_NEXT)
@@ -329,6 +350,7 @@ def _filled_states(conn: sa.Connection, queues: Sequence[str]) -> dict[str, set[
     filled: dict[str, set[int]] = {}
     for some in batched(queues, _QUEUES_PER_STATEMENT):
         keys = conn.execute(_first_in_each_state(len(some)), {f"q{at}": queue for at, queue in enumerate(some)}).one()
+        # `keys` has one value for each pair of a queue and a state: the id of the first such message, or None.
         for queue, state in compress(product(some, _WAITING), keys):
             filled.setdefault(queue, set()).add(state)
     return filled

@@ -1,13 +1,19 @@
 """Bounds for the recurring scans of ``celeriac_message`` while PostgreSQL keeps deleted rows for an old snapshot.
 
-Every message that was handled since that snapshot then stays in the indexes, ahead of the live rows. A consumer that
-notices this surveys the table twice a second, and its other statements read only where the survey allows. A survey reads
-where the previous one found rows, and where rows can have appeared since:
+A *snapshot* is the view of the database that a query or transaction has. As long as an old one exists, for example that
+of a backup, PostgreSQL cannot remove the rows that were deleted since it was taken. Every message that was handled
+since then stays in the indexes, ahead of the live rows, and each claim would have to read past all of them.
+
+So a consumer makes a *check* for old snapshots now and then. While there is one, the consumer also makes a *survey*
+twice a second, which finds the ranges of ids and of due times in which the live rows are. These ranges are the
+*bounds*, and the consumer's other statements read only within them. A survey itself reads only where the previous one
+found rows, and where rows can have appeared since:
 
 - A new row has a larger id than any that had been issued when its transaction first wrote to the table.
 - A row that changes its state gets a ``due_at`` that is not earlier than that moment.
 
-The table's locks tell which transactions have written to it and not yet ended.
+The table's locks tell which transactions have written to it and not yet ended. These are called the *writers*. Their
+rows are not visible yet, so a later survey has to look for them.
 """
 
 from __future__ import annotations
@@ -45,7 +51,7 @@ _OLD_AFTER_S = 5.0
 _OLD_AFTER_CLAIMS = 1000
 """A snapshot is old after that time, or after this process has claimed so many messages."""
 _MARGIN_S = 1.0
-"""A statement reads the clock before it locks the table."""
+"""Subtracted from the time of a `_Mark`, because a writer's statement reads the clock before it locks the table."""
 _IDS_PER_SPAN = 100
 _GAP_IDS = 256
 """Spans that are closer than this are read as one."""
@@ -65,6 +71,11 @@ SELECT coalesce(pg_sequence_last_value(pg_get_serial_sequence(:table, 'id')), 0)
         UNION ALL SELECT xmin FROM pg_replication_slots
     ) AS held(xmin))
 """
+"""Returns one row with five values.
+
+They are the last message id that was issued, the server's time, the next transaction id, the age of the transaction id
+``xid``, and the age of the oldest snapshot. An age is a number of transactions.
+"""
 _WRITERS = """
 SELECT virtualtransaction FROM pg_locks WHERE relation = to_regclass(:table) AND mode = 'RowExclusiveLock'
     AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
@@ -73,6 +84,7 @@ _REQUEUED = f"""
 SELECT queue, precedence, min(id), max(id) FROM {{table}} WHERE state = {READY} AND due_at >= :since
 GROUP BY queue, precedence, id / {_GAP_IDS}
 """  # noqa: S608 - our own constants
+"""Returns the ranges of ids of the messages that have become ready again since ``since``."""
 # Adding 0 to a column keeps the planner from using an index on it.
 _DUE = f"""
 SELECT least(
@@ -83,6 +95,7 @@ SELECT least(
     UNION SELECT id FROM {{table}} WHERE state + 0 = {CLAIMED} AND id = ANY(CAST(:overdue AS bigint[]))
 )
 """  # noqa: S608 - our own constants
+"""Returns the earliest due time of a delayed message, and the ids for `_Survey.overdue`."""
 _SPANS = """
 unnest(CAST(:queues AS text[]), CAST(:levels AS integer[]), CAST(:lows AS bigint[]), CAST(:highs AS bigint[]))
     AS span(queue, precedence, low, high)
@@ -92,6 +105,7 @@ SELECT id FROM {{table}} WHERE state = {READY} AND queue = span.queue AND preced
     AND {{position}} BETWEEN low AND high ORDER BY {{position}}
 """  # noqa: S608 - our own constants
 _SURVEY = f"SELECT queue, precedence, high, ARRAY({_IN_SPAN} LIMIT {_IDS_PER_SPAN}) FROM {_SPANS}"  # noqa: S608
+"""Returns each given span with the ids of its first ready messages."""
 _READY_QUEUES = f"SELECT queue FROM {_SPANS}, LATERAL ({_IN_SPAN} LIMIT 1) AS found EXCEPT SELECT queue FROM {{paused}}"  # noqa: S608
 _NEXT = f"""
 SELECT found.id FROM {_SPANS}, LATERAL ({_IN_SPAN} LIMIT :limit FOR UPDATE SKIP LOCKED) AS found
@@ -113,7 +127,10 @@ class IsClaimed(NamedTuple):
 
 
 class _Mark(NamedTuple):
-    """A moment in the table's history. The default precedes all rows."""
+    """A moment in the table's history, as the last message id that had been issued and the server's time.
+
+    The default precedes all rows.
+    """
 
     last_id: int = 0
     at: float = 0.0
@@ -152,6 +169,7 @@ class ScanBounds:
         self.claims = 0
         """The number of messages that the consumer has claimed."""
         self._queues: frozenset[str] = frozenset()
+        """The queues that a survey covers, which are all that `spans_of` has been asked for."""
         self._reset()
         _instances.add(self)
 
@@ -161,7 +179,9 @@ class ScanBounds:
         self._check_at = time.monotonic() + CHECK_EACH_S if self._db.family == POSTGRESQL else math.inf
         self._check_at_claims = math.inf
         self._full_at = math.inf
+        """The monotonic time of the last survey of the whole table."""
         self._mark = _Mark()
+        """The mark of the last check, whether or not that led to a survey."""
         self._claims_at_mark = self.claims
         self._watched: tuple[int | None, float, int] = (None, 0.0, 0)
         """A transaction id, with the time and `claims` from which on snapshots that precede it count as old."""
@@ -175,7 +195,11 @@ class ScanBounds:
         return (self._survey or _Survey()).due_from
 
     def is_claimed(self, keys: Iterable[int | str] = ()) -> IsClaimed:
-        """Return the condition that a message is claimed. Beyond `keys`, it may miss those claimed within a lease."""
+        """Return the condition that a message is claimed.
+
+        While there are bounds, the condition only matches the messages with the ids in `keys` and those in
+        `_Survey.overdue`. It may therefore miss other messages that were claimed less than one lease period ago.
+        """
         survey = self._survey
         if survey is None:
             return IsClaimed(_IS_CLAIMED, {})
@@ -265,7 +289,8 @@ class ScanBounds:
         wanted = {key: [*previous.spans.get(key, [(0, _ID_MAX)]), (start.last_id + 1, _ID_MAX)] for key in keys}
         for queue, precedence, low, high in conn.execute(self._text(_REQUEUED), {"since": start.at}):
             wanted.get((queue, precedence), []).append((low, high))
-        # From the previous check on, so that the messages of short transactions need not wait for a survey.
+        # All ids that were issued since the previous check stay within the bounds, whether or not they have a visible
+        # row. A message that a short transaction commits can then be claimed without waiting for the next survey.
         found = {key: [(self._mark.last_id + 1, _ID_MAX)] for key in keys}
         spans = _arrays({key: _merged(each) for key, each in wanted.items()})
         for queue, precedence, high, ids in conn.execute(self._text(_SURVEY), spans):

@@ -15,8 +15,10 @@ statements share a transaction. The statements themselves are in `celeriac.adapt
 - `extend` renews the owner's lease, and `sweep` requeues the messages of owners whose leases have ended.
 
 A consumer learns of new messages by polling, and on PostgreSQL also by notifications (`celeriac.adapters.sql.wakeups`).
-A consumer that can rely on notifications leaves out its polls. While it is *quiet*, which means that its last probe has
-found nothing to sweep, it also leaves out most of the work of `extend` and `sweep`.
+A consumer that can rely on notifications leaves out its polls. Instead it runs one statement every few seconds, the
+*probe*, which asks whether anything needs attention. (The method `SqlBroker.probe` is unrelated: it tests the
+database.) While the consumer is *quiet*, which means that its last probe has found nothing to sweep, it also leaves out
+most of the work of `extend` and `sweep`.
 
 A *lane* is a part of a queue, and an *ordered* lane delivers one message at a time. Settling that message *frees* the
 lane, and other consumers are notified unless the same transaction claims its next message. A *body* in this module is a
@@ -83,6 +85,7 @@ from celeriac.adapters.sql.wakeups import SqlWakeups
 
 _RENEWAL_TIMEOUT_MIN_S = 2.0
 _SLOWEST_ROWS_PER_S = 2000
+"""The slowest rate of inserts that is expected. `SqlBroker.publish` adds the time at this rate to its timeout."""
 _OPTIONS = ("schema", "create_tables", "engine_options", "credential_provider", "listen_url", "polling_interval")
 
 _QueueAndLane = tuple[str, str]
@@ -121,6 +124,7 @@ class SqlBroker(Broker):
         if db.family == ORACLE:
             raise StoreMisconfigured("broker_url: Oracle can store results only; use PostgreSQL, MySQL or MariaDB")
         self._for_tasks = Database(url, {**options, "for_tasks": True})
+        """The same database, with separate connections for the transactions of atomic tasks."""
         self._results = _results_in(db, options.get("result_backend", {"url": url, "options": options}))
         self._may_create = options.get("create_tables", True)
         self._tables = schema.Tables(
@@ -143,6 +147,7 @@ class SqlBroker(Broker):
         self._cancellations = SqlCancellationExpirer()
         self._messages = Messages(db, ordered_priority(options))
         self._bounds = self._messages.bounds
+        """Keeps statements from reading past the deleted rows that PostgreSQL retains for an old snapshot."""
         self._lane_claims = self._messages.lanes
         self._listener = Listener(db, lambda: CHANNEL, options)
         self._write_once = db.execute if db.family == POSTGRESQL else db.write
@@ -326,6 +331,7 @@ class SqlBroker(Broker):
         return not self._lane_claims.queues.isdisjoint(claim.queues)
 
     def _hold(self, deliveries: Sequence[Delivery]) -> None:
+        """Record new claims. `_forget` removes them when they are settled or lost."""
         self._bounds.claims += len(deliveries)
         self._queue_order.end_turns(deliveries)
         for each in deliveries:
@@ -554,9 +560,12 @@ class SqlBroker(Broker):
             needs = leases.SweepNeeds() if is_quiet else db.read(leases.sweep_needs, is_claimed, timeout=timeout)
 
         requeued = 0
+        # Nobody can renew a lease during an outage of the database. So for a while after one, an ended lease does not
+        # mean that its owner is dead, and its claims are left alone.
         has_lost_claims = needs.has_lost_claims and self._outages.leases_may_end()
         if has_lost_claims:
             requeued, sessions = db.write(leases.recover, db, is_claimed, timeout=timeout)
+            # An atomic task of a frozen worker may still have its transaction open, and keep rows locked.
             end_sessions(db, sessions)
         self._recovery_log.note_sweep(now, has_lost_claims=has_lost_claims, requeued=requeued)
 

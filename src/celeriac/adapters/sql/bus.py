@@ -84,7 +84,11 @@ def _publish(conn: sa.Connection, topic: str, data: bytes) -> int:
 
 
 class SqlSubscription:
-    """A subscription to a set of topics."""
+    """A subscription to a set of topics.
+
+    A topic that ends in ``*`` stands for all topics with that prefix. The subscription has one row in
+    ``celeriac_subscription`` for each topic. These rows expire, so `receive` renews them.
+    """
 
     def __init__(self, db: Database, listener: Listener, topics: Sequence[str]) -> None:
         self._db = db
@@ -92,7 +96,9 @@ class SqlSubscription:
         self._id = random_id()
         self._topics = set(topics)
         self._payloads = tuple(_PAYLOAD + topic.removesuffix("*") for topic in topics)
+        """The prefixes of the notifications that concern this subscription. A notification only makes it poll."""
         self._notified = threading.Event()
+        # The monotonic times of the next poll and the next renewal. With -inf, they are due at once.
         self._poll_at = self._renew_at = -math.inf
         self._is_closed = False
         self._renew()
@@ -136,7 +142,9 @@ class SqlSubscription:
             self._notified.wait(min(left_s, self._poll_at - time.monotonic()))
 
     def _poll(self) -> list[tuple[str, bytes]]:
-        self._poll_at = -math.inf  # after an error or a full batch, no notification announces the rest
+        # After an error or a full batch, rows may be left that no further notification announces. So the next poll
+        # stays due at once, unless this one succeeds and reads all rows.
+        self._poll_at = -math.inf
         listener = self._listener
         pause_s = max(listener.poll_s, _RENEW_EACH_S) if listener.is_listening else listener.poll_s
         found = self._db.read(self._take)

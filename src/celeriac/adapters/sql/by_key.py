@@ -64,10 +64,15 @@ def delete_rows(conn: sa.Connection, key: sa.Column[Any], keys: Iterable[Any], *
 
 
 def delete_matching(conn: sa.Connection, key: sa.Column[Any], *conditions: sa.ColumnElement[bool]) -> int:
-    """Delete the rows that meet the conditions, and return their number. Rows that share a key must meet them alike."""
+    """Delete the rows that meet the conditions, and return their number.
+
+    If the primary key has several columns, several rows can have the same value of `key`. Either all or none of those
+    rows must meet the conditions, because on MySQL they are deleted by that value alone.
+    """
     if not _is_mysql(conn):
         return conn.execute(sa.delete(key.table).where(*conditions)).rowcount
-    # In a DELETE, a subquery among the conditions would wait for the rows of its own table.
+    # The keys are selected first. In a DELETE, a subquery among the conditions would wait for the locked rows of the
+    # table that it reads.
     rows = lock_matching(conn, sa.select(key).where(*conditions), key)
     return delete_rows(conn, key, [value for (value,) in rows])
 

@@ -3,6 +3,9 @@
 A message is cancelled through its own id or through one of its *owners*, the calls in whose name it runs
 (`celeriac._core.model.marks.cancel_scope`). The column ``runs_for`` repeats the owners, so that statements can read them. It
 has no index, which would slow down every step of every workflow.
+
+A *cancellation* is a row of ``celeriac_cancellation`` with the id of a revoked call and the time of its revocation. A
+message *names* a cancellation if that id is its own or that of one of its owners, such as its workflow.
 """
 
 from __future__ import annotations
@@ -44,7 +47,12 @@ def decode_owners(texts: Iterable[str | None]) -> set[str]:
 
 
 def claim_columns(family: str) -> Sequence[Any]:
-    """Return the columns that a claim has to return for `revocation_times`."""
+    """Return the columns that a claim has to return for `revocation_times`.
+
+    On PostgreSQL, that is the column ``revoked``: an array with one text for each cancellation that the message names,
+    or NULL if there is none. The text has the time, `_SEPARATOR` and the id. On other databases, the columns only have
+    the ids to look up: ``runs_for``, and ``cancelled_id``, which is the message's own task id if that is cancelled.
+    """
     if family != POSTGRESQL:
         is_cancelled = sa.exists().where(c.task_id == m.task_id).correlate(message)
         return m.runs_for, sa.case((is_cancelled, m.task_id)).label("cancelled_id")
@@ -74,7 +82,10 @@ class _Scan(NamedTuple):
 
 
 class SqlCancellationExpirer:
-    """Removes expired cancellations. It reads all messages first, a part in each sweep, and renews those that they name."""
+    """Removes the cancellations that have expired and that no message names.
+
+    It first reads all messages, a part in each sweep, and renews the expired cancellations that the messages name.
+    """
 
     def __init__(self) -> None:
         self._scan: _Scan | None = None
@@ -111,6 +122,7 @@ def _continue_scan(conn: sa.Connection, scan: _Scan | None) -> _Scan | None:
     # Read first, because in an UPDATE, MySQL's subquery would wait for a message that is not committed.
     _renew(conn, conn.scalars(sa.select(c.task_id).where(has_expired, has_message)).all(), has_expired)
     deleted_count = delete_some(conn, c.task_id, has_expired, ~has_message)
+    # After a full batch there may be more to delete, so the scan is not finished.
     return scan if deleted_count == BATCH_ROWS else None
 
 

@@ -1,10 +1,17 @@
 """Chord counting in SQL tables. The functions run in the transaction that `SqlChords` gives them.
 
-Every change locks the chord's row first, so exactly one header task sees the count become complete.
+A chord is a group of tasks, the *header*, followed by a task that receives their results. It has one row in
+``celeriac_chord`` with its counts, and rows in ``celeriac_chord_part`` for its header tasks. The task whose result is
+the last one *completes* the chord. Every change locks the chord's row first, so exactly one header task sees the count
+become complete.
 
 A chord that has failed may be kept with its results, so that its failed tasks can be retried. That is called a *hold*.
 To bound that storage, each hold is entered in the *log of holds*, which is stored like a chord with the id
 `HOLD_LOG_ID`. An entry's *offset* is the running total of the bytes of all holds. See `celeriac.adapters.base.chords`.
+
+A failed header task can be retried for ``keep_s`` seconds, and a chord is held only if one of its failures has a
+``keep_s`` above 0. A retry *withdraws* the failure, which removes it from the count. The hold ends when the last
+failure is withdrawn.
 """
 
 from __future__ import annotations
@@ -103,13 +110,19 @@ _PROGRESS = sa.select(chord.c.counted, _SIZE.label("size")).where(
 
 
 def _counting_statement() -> sa.Select[Any]:
-    """Return PostgreSQL's statement for `_count_ordinary`. If it has counted the results, it returns ``completed_by``."""
+    """Return PostgreSQL's statement for `_count_ordinary`.
+
+    The statement adds the given results that are new to the count, and stores them. It does so only if the chord meets
+    the conditions in `is_ordinary`, and then returns one row with ``completed_by``. Otherwise it changes nothing and
+    returns no row.
+    """
     names = ("task_id", "header_index", "entry")
     arrays = (array_parameter(chord_part.c[name], f"{name}_") for name in names)
     given = sa.select(sa.func.unnest(*arrays).table_valued(*names).render_derived()).cte("given")
 
     def lacks(kind: int) -> sa.ColumnElement[bool]:
-        # For NOT EXISTS, a plan may read all rows of the chord.
+        # The condition that a given task has no row of this kind. It is a scalar subquery, because with NOT EXISTS, a
+        # plan may read all rows of the chord.
         row = sa.select(chord_part.c.kind).where(_OF_CHORD, chord_part.c.task_id == given.c.task_id)
         return row.where(chord_part.c.kind == kind).correlate(given).scalar_subquery().is_(None)
 
@@ -122,7 +135,9 @@ def _counting_statement() -> sa.Select[Any]:
         chord.c.completed_by.is_(None),
         unindexed(chord.c.expires_at) > NOW,
         chord.c.added == 0,
+        # The chord may be completed only by the task `last_id`, and only if it does not have to be held.
         ~is_complete | (last_id.is_not(None) & ~_KEPT_FAILURES.exists()),
+        # None of the given tasks has failed before.
         ~sa.select(given.c.task_id).where(~lacks(_FAILED)).exists(),
     )
 
@@ -148,7 +163,7 @@ _COUNT = _counting_statement()
 
 
 class _Ordinary(Enum):
-    """The outcome of the attempt to count results in one request."""
+    """The outcome of `_count_ordinary`, the shortcut that counts the successes of an ordinary chord in one request."""
 
     NOT_POSSIBLE = auto()
     """Nothing has changed, and the general way has to count them."""
@@ -241,8 +256,10 @@ def add_header_task(conn: sa.Connection, group_id: str, task_id: str, expires_s:
 def _count_ordinary(conn: sa.Connection, parts: Sequence[HeaderResult], last_id: str | None) -> _Ordinary:
     """Count successes in one request, so that the chord is not locked for a round trip.
 
-    The chord must be registered and open, with no added task and no failure of these tasks. Only the task `last_id` may
-    complete it, and only if it then need not be kept. The server applies that part of `chord_outcome` itself.
+    This works only for an *ordinary* chord: it is registered, has neither been completed nor expired, has no added
+    task, and has no earlier failure of these tasks. Only the task `last_id` may complete the chord, so with None, no
+    task may. Nor may the chord be completed if it would then have to be held. The server applies that part of
+    `chord_outcome` itself.
     """
     chord_id = {"group_id": parts[0].group_id}
     first_by_id = {part.task_id: part for part in reversed(parts)}
@@ -263,9 +280,12 @@ def _count_ordinary(conn: sa.Connection, parts: Sequence[HeaderResult], last_id:
 
 
 def add_result(conn: sa.Connection, part: HeaderResult) -> bool | CompletedHeader:
-    """Count a header result once, and return whether this task is the one that completed the chord.
+    """Count a header result once.
 
-    The results of a chord that has failed are returned at once, because they may change after this transaction.
+    Returns:
+        False if this task has not completed the chord. True if it has, and the caller then reads the header results
+        after the commit. If the chord that it has completed is held, the header results are returned instead of True,
+        because a retry may change them as soon as this transaction has ended.
     """
     group_id = part.group_id
     task_id = part.task_id
@@ -415,7 +435,9 @@ def withdraw_failures(
     if failed and not dry_run:
         if reopens(failures):
             _update(conn, group_id, state, REOPENED_CHORD_TTL_S)
-        if held_by in failed:  # the hold must forget it, or its retry would count as a repeated run
+        # The `_HELD` row names the task that completed the chord. If that task is retried, its id is replaced with "".
+        # Otherwise `add_result` would take the retry for a repetition of the run that began the hold.
+        if held_by in failed:
             conn.execute(chord_part.update().where(_IS_HOLD).values(task_id=""), chord_id)
         _withdraw(conn, group_id, state, [*failed])
     return failures
@@ -502,7 +524,12 @@ def _add_part(conn: sa.Connection, **values: Any) -> bool:
 
 
 def _expire(conn: sa.Connection, ids: Sequence[str]) -> None:
-    """Delete these expired chords. The row of a completed one stays for a while longer, without its results."""
+    """Delete these expired chords with their header results.
+
+    A completed chord expires in two stages, so that a header task that runs again still finds it completed. The first
+    call deletes its results, sets ``counted`` to 0 and extends the lifetime of its row. When that has ended too, a
+    second call deletes the row.
+    """
     delete_rows(conn, chord_part.c.chord_id, ids)
     had_results = chord.update().where(chord.c.id.in_(ids), chord.c.completed_by.is_not(None), chord.c.counted > 0)
     conn.execute(had_results.values(counted=0, saved=None, expires_at=chord.c.expires_at + COMPLETED_CHORD_TTL_S))

@@ -50,7 +50,13 @@ _ANNOUNCE = sa.text(
         unnest(CAST(:xids AS bigint[]), CAST(:payloads AS text[])) AS sent(xid, payload),
         txid_visible_in_snapshot(xid, txid_current_snapshot()) AS has_ended"""  # noqa: S608 - constants
 )
-"""The server sends equal notifications only once. `txid_status` would fail for an id that a new primary has not reached."""
+"""The statement of a *check*, which finds the transactions that have ended and announces those that have committed.
+
+It takes pairs of a transaction id and a payload, and returns a row for each pair. ``is_heard`` says whether any session
+listens, and ``has_ended`` whether the transaction has ended. The server sends equal notifications only once.
+`txid_status` is called only for a transaction that has ended, because after a failover it would fail for an id that the
+new primary has not reached.
+"""
 
 
 class _OpenTransaction:
@@ -83,7 +89,11 @@ class CommitAnnouncer:
     def reset(self) -> None:
         """Start without transactions and without a thread, as a forked child must."""
         self._lock = threading.Lock()
-        """Never held while waiting, not even for the start of the thread: it may be older than gevent's patches."""
+        """Never held while waiting, not even for the start of the thread.
+
+        The lock may have been created before gevent's patches. A greenlet that waited for it would then block the whole
+        process.
+        """
         self._interrupt = threading.Event()
         self._thread: threading.Thread | None = None
         self._open: dict[int, _OpenTransaction] = {}
@@ -130,7 +140,8 @@ class CommitAnnouncer:
     def _plan_first_check(self, now: float) -> None:
         """Plan a check for a new transaction, but not in the time in which commits wait to share a notification."""
         check_at = max(now + _PAUSE_MIN_S, self._shares_until)
-        if not self._open:  # the thread does not sleep beyond that time
+        # Without open transactions, the thread sleeps at most until `_shares_until`, so it need not be interrupted.
+        if not self._open:
             self._check_at = check_at
         elif check_at < self._check_at:
             self._check_at = check_at
@@ -193,9 +204,14 @@ _announcers = after_fork_each(CommitAnnouncer.reset)
 
 
 def _stop_announcers() -> None:
-    """Leave no thread behind from sends at import, because a worker would then not fork its children."""
+    """End the threads before a worker forks its children.
+
+    Tasks that were sent while the app was imported may have started a thread, and a worker would then not fork.
+    """
     for announcer in list(_announcers):
         announcer.stop()
 
 
-WORKER_FORK_HOOKS.insert(0, _stop_announcers)  # before that of the pools, whose watchdog a check would start again
+# This hook has to run before the one in `pool.py`, which stops the watchdog threads. A later check would start a
+# watchdog again.
+WORKER_FORK_HOOKS.insert(0, _stop_announcers)

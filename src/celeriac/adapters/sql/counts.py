@@ -1,4 +1,8 @@
-"""The counts of queues. Those of one queue come from one statement, so that a message that moves on is counted once."""
+"""Counting the messages of queues, by their states.
+
+All counts of one queue come from one statement, so that a message that changes its state meanwhile is counted once. A
+*due* message is one whose row is still DELAYED although its time has come. It is reported as ready, not as delayed.
+"""
 
 from __future__ import annotations
 
@@ -30,8 +34,12 @@ _STATES = {
 _PAUSED = FAILED + 1
 _DUE = FAILED + 2
 _KINDS = {**_STATES, FAILED: "failed", _PAUSED: "paused", _DUE: "due"}
-"""Each statement returns rows of a queue, one of these kinds and a count."""
+"""The names of the kinds of count. Each statement returns rows of a queue, one of these kinds and a count.
+
+A kind is the number of a message state, or one of the two further numbers `_PAUSED` and `_DUE`, which are not states.
+"""
 _ALWAYS = (FAILED_BY_QUEUE, sa.select(paused_queue.c.queue, sa.literal(_PAUSED), 1))
+"""The queries that are part of every count: the number of failures of each queue, and a 1 for each paused queue."""
 _QUEUES_PER_STATEMENT = 20
 _SHORT_QUEUE = CountLimits.each(1000)
 _LISTED_ROWS = 200
@@ -40,7 +48,9 @@ _LISTED_ROWS = 200
 def count_all(conn: sa.Connection, queues: Sequence[str]) -> list[Depth]:
     """Count all messages of these queues, or of all. Only those that are due need more than an index."""
     if 0 < len(queues) <= _QUEUES_PER_STATEMENT:
-        # PostgreSQL takes a queue with many failures for a long one, and would read the whole table to count it.
+        # Kept failures are rows of their queue too. PostgreSQL therefore takes a queue with many failures for a long
+        # one, and would read the whole table to count it. So a count with limits, which reads indexes, is tried first.
+        # Its result is exact unless it has reached a limit.
         depths = count_up_to(conn, queues, _SHORT_QUEUE)
         if not any(each.is_lower_bound for each in depths):
             return depths
@@ -60,7 +70,8 @@ def count_up_to(conn: sa.Connection, queues: Sequence[str], limits: CountLimits)
     """Count the messages of these queues, or of all, as far as `limits`."""
     depths: list[Depth] = []
     for some in batched(sorted(set(queues or _names(conn))), _QUEUES_PER_STATEMENT):
-        # The first statement counts a due message as delayed too. If it finds any, the costlier one replaces it.
+        # The first statement counts a due message twice, as ready and as delayed. If it finds any due message, the
+        # count is repeated with the costlier statement that tells them apart.
         counts = _tally(conn.execute(_bounded_query(tuple(some), limits, has_due=False)))
         if limits.delayed and any(each["due"] for each in counts.values()):
             counts = _tally(conn.execute(_bounded_query(tuple(some), limits, has_due=True)))

@@ -1,4 +1,12 @@
-"""The connections to one SQL database, and the transactions that run on them."""
+"""The connections to one SQL database, and the transactions that run on them.
+
+The rest of the adapter passes its work to `Database` as a *body*: a function that takes a connection and runs
+statements on it. A *call* in this module is one use of `Database.read`, `execute` or `write`, not the call of a task.
+It consists of one or more *attempts* to run the body.
+
+Each call has a timeout, which limits how long the server may be silent. A thread of the pool, the *watchdog*, shuts
+down the socket of a call that reaches it (`deadlines.py`). Such a call has *expired*.
+"""
 
 from __future__ import annotations
 
@@ -53,6 +61,7 @@ _PING_AFTER_S = 2.0
 """A connection that was idle for longer is tested before use, because the server may have closed it."""
 _PING = sa.select(sa.literal_column("1", sa.Integer))
 _LARGE_BYTES = 1 << 18
+"""On MySQL, a longer value of ASCII bytes is sent as text. See `fit_mysql_row`."""
 _SKIPS_ROLLBACK = "skip_autocommit_rollback" in inspect.signature(DefaultDialect.__init__).parameters
 """Whether SQLAlchemy is 2.0.43 or later. Earlier releases roll back each connection that returns to the pool."""
 
@@ -111,6 +120,7 @@ class Database:
         self.url = self._tls.url
         self.store_id = dialects.store_id(self.family, self.url, self.named_schema)
         self.is_shared = not dialects.is_in_memory(self.family, self.url)
+        """Whether other processes can reach the database, which is true of all but SQLite in memory."""
         self.description = f"the database {unquote(self.store_id.partition('#')[0])}"
         """Names the database in error messages."""
 
@@ -142,6 +152,8 @@ class Database:
         """Find or create the pool and call `prepare`, which checks the tables. Idempotent."""
         with self._opening:
             if self._pool is None:
+                # The `Database` objects of a process share a pool if they agree in all that affects a connection. A
+                # database in memory is never shared, so the id of this object replaces its URL.
                 given = {name: value for name, value in self._options.items() if name.startswith(_CONNECTION_OPTIONS)}
                 given = {name: value for name, value in given.items() if value is not None} | self._engine_options()
                 url = self.url.render_as_string(hide_password=False) if self.is_shared else id(self)
@@ -197,6 +209,7 @@ class Database:
 
     def _create_engine(self) -> sa.Engine:
         given = self._engine_options()
+        # The adapter's own connections are tuned for its statements. Those of atomic tasks run the user's code.
         is_own = not self._options.get("for_tasks")
         defaults = dialects.connect_arguments(self.url, self._timeout_s)
         may_prepare = _preparation_test(given.get("connect_args", {}))
@@ -252,6 +265,8 @@ class Database:
 
     @shielded
     def _run(self, body: Callable[..., T], args: Sequence[Any], mode: _Mode, timeout: Timeout) -> T:
+        # With ``django://``, the body may have to run in the caller's own transaction. It then has no timeout and is
+        # not repeated.
         join = self._options.get("join_caller")
         run_joined = None if join is None else join(self, mode == "read")
         if run_joined is not None:
@@ -319,6 +334,7 @@ class Database:
         call.is_committing = False
         call.limit_s = call.connecting_s
 
+        # The generation changes when the pool gives up all its connections. This one is then closed after the attempt.
         generation = pool.generation
         # After a recent timeout, a table may be locked. Every call then runs in a transaction, because only that has a
         # lock timeout, without which each repeat would leave a session waiting on the server. The pipeline is not used
@@ -478,6 +494,7 @@ def _ping_if_idle(conn: sa.Connection, call: WatchedCall) -> None:
     info = conn.info
     was_idle = now - info.get("used_at", now) > _PING_AFTER_S
     info["used_at"] = now
+    # No reply is due on an unused connection. If its socket is readable, the server has probably closed it.
     may_be_dead = was_idle or (call.socket and wait_readable([call.socket.descriptor], 0))
     if may_be_dead:
         call.limit_s /= 2  # the other half is for a new connection

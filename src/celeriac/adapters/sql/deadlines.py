@@ -3,6 +3,8 @@
 The drivers wait for ever on a server that keeps the connection open and does not answer. So a thread watches the calls
 in progress, and shuts down the socket of one that has been silent for too long. The driver then reports a lost
 connection.
+
+A *call* in this module is a piece of work on a connection, such as one transaction, and not the call of a task.
 """
 
 from __future__ import annotations
@@ -29,6 +31,7 @@ class Timeout(NamedTuple):
 
     first_s: float
     max_s: float = 0.0
+    """The longest timeout. With the default, or any other value up to `first_s`, the timeout does not grow."""
 
 
 BULK = Timeout(600.0)
@@ -66,7 +69,8 @@ class WatchedCall:
 
     def check(self) -> None:
         """Count the time since the last check, and end the connection if the limit is reached."""
-        # A late check counts as a short one: this process was suspended, which says nothing about the server.
+        # If this check is late, this process was suspended, which says nothing about the server. `left_s` therefore
+        # counts at most two intervals for the time since the last check.
         self.silent_s = self.limit_s - self.left_s
         self.seen_at = time.monotonic()
 
@@ -76,6 +80,7 @@ class WatchedCall:
             return
         before = self.seen_bytes
         self.seen_bytes = transferred_bytes(known.descriptor)
+        # If the socket has transferred bytes since the last check, the server is not silent.
         if before not in {None, self.seen_bytes}:
             self.silent_s = 0.0
         elif self.silent_s >= self.limit_s:
@@ -118,6 +123,7 @@ class Watchdog:
         """End the thread now, unless a call is in progress. The next call starts a new one."""
         with self._lock:
             thread = None if self._calls else self._thread
+            # This makes the thread end at its next check, if there is no call then.
             self._idle_checks = _IDLE_CHECKS_MAX
         if thread is not None and thread.is_alive():
             self._interrupt.set()

@@ -1,8 +1,9 @@
 """Delayed messages, which a consumer *promotes* when they are due: it makes them ready, and announces them as new ones.
 
-Every consumer that wants messages keeps its own timer for the delayed messages of all queues, so none depends on another
-that may be full or dead. It learns the due times from notifications, and from a *lookup* in the table. Each promotion
-includes a lookup, so on PostgreSQL a delayed message costs each consumer one statement.
+Every consumer that wants messages keeps its own timer for the delayed messages of all queues, so none depends on
+another that may be full or dead. It learns the due times from notifications, and from a *lookup*, a query that returns
+the next due time of each queue. Each promotion includes a lookup, so on PostgreSQL a delayed message costs each
+consumer one statement.
 """
 
 from __future__ import annotations
@@ -31,7 +32,10 @@ _FIRST = (
     .order_by(m.due_at)
     .limit(BATCH_ROWS)
 )
-"""The next batch of delayed messages. ``due_from`` is `ScanBounds.due_from`."""
+"""The next batch of delayed messages, of all queues together.
+
+``due_from`` is `ScanBounds.due_from`, a time before which no message is due. It is usually 0.
+"""
 
 
 def _first_of_each_queue(messages: sa.Select[Any, Any, Any]) -> sa.Select[Any, Any, float]:
@@ -44,7 +48,10 @@ _LOOKUP = _first_of_each_queue(_FIRST)
 _DUE = _FIRST.where(m.due_at <= NOW).with_for_update(skip_locked=True)
 _PROMOTE = message.update().values(state=READY_AGAIN, due_at=NOW)
 _LOOKUP_LATER = _first_of_each_queue(_FIRST.where(m.due_at > NOW))
-"""It leaves out the due messages that are locked, because another consumer is promoting them."""
+"""The lookup that goes with a promotion. It leaves out the messages that are due already.
+
+This consumer promotes those, unless they are locked. In that case another consumer is promoting them.
+"""
 _PROMOTED = (
     _PROMOTE.where(m.id == sa.any_(sa.func.array(_DUE.with_only_columns(m.id).correlate(None).scalar_subquery())))
     .returning(m.queue, SKIP_DISK_WAIT)  # a promotion that the server loses is repeated
@@ -80,7 +87,11 @@ class DelayedMessages:
         self._needs_lookup = True
 
     def receive(self, payload: str) -> bool:
-        """Record a notification that begins with `NEW_DELAY`, and return whether the timer may have to be set earlier."""
+        """Record a notification that begins with `NEW_DELAY`, and return whether the timer may have to be set earlier.
+
+        The payload is either ``delay 1798958400.5 mail``, with a due time and a queue, or only ``delay``. In the
+        second case, the due time has to be looked up.
+        """
         if payload == NEW_DELAY:
             self.note_new()
             return True
@@ -96,7 +107,11 @@ class DelayedMessages:
         return is_first
 
     def note_probe(self, due_at: float | None) -> None:
-        """Make a lookup due if the first delayed message that a probe has found is unknown, as after a lost notification."""
+        """Make a lookup due if the consumer's periodic query, the probe (`wakeups.py`), has found an unknown message.
+
+        `due_at` is the earliest due time in the table. If it precedes all known ones, a notification may have been
+        lost.
+        """
         if due_at is not None and due_at < self._first_due_at():
             self.note_new()
 
@@ -123,7 +138,10 @@ class DelayedMessages:
         return self._first_due_at() - self._offset_s - time.time()
 
     def next_due_at(self, queues: Sequence[str]) -> float | None:
-        """Return when the next message of `queues` is due on this machine, if it is in the first batch of all queues."""
+        """Return when the next known message of `queues` is due, on this machine's clock, or None.
+
+        A lookup reads only the first batch of the delayed messages of all queues, so a later message may be unknown.
+        """
         with self._lock:
             times = [self._due_at[queue] for queue in queues if queue in self._due_at]
         return min(times) - self._offset_s if times else None

@@ -1,4 +1,8 @@
-"""What differs between SQL databases: URLs, drivers, column types, the clock and error codes."""
+"""What differs between SQL databases: URLs, drivers, column types, the clock and error codes.
+
+A *family* is one of `POSTGRESQL`, `MYSQL`, `SQLITE` and `ORACLE`, whichever driver is used. MariaDB belongs to the
+family of MySQL.
+"""
 
 from __future__ import annotations
 
@@ -192,6 +196,7 @@ def connect_arguments(url: sa.URL, timeout_s: float) -> dict[str, Any]:
 
 
 def _on_mysql(usual: TypeEngine[T], there: TypeEngine[Any]) -> TypeEngine[T]:
+    """Return a column type that is `there` on MySQL and MariaDB, and `usual` on all other databases."""
     # SQLAlchemy 1.4 takes one dialect for each variant.
     return usual.with_variant(there, "mysql").with_variant(there, "mariadb")
 
@@ -200,7 +205,8 @@ BYTES = _on_mysql(sa.LargeBinary(), mysql.LONGBLOB())
 TEXT = _on_mysql(sa.Text(), mysql.LONGTEXT(charset="utf8mb4"))
 KEY = _on_mysql(sa.LargeBinary(), sa.VARBINARY(1000)).with_variant(oracle.RAW(1000), "oracle")
 SERIAL = sa.BigInteger().with_variant(sa.Integer(), "sqlite")
-# Without a precision, FLOAT has 8 bytes everywhere but on MySQL. It stands in for the type that 1.4 lacks.
+# A time in seconds needs a float of 8 bytes. SQLAlchemy 1.4 has no `Double`, so `Float` stands in for it. Without a
+# precision, that has 8 bytes everywhere but on MySQL.
 SECONDS: TypeEngine[float] = _on_mysql(getattr(sa, "Double", sa.Float)(asdecimal=False), mysql.DOUBLE(asdecimal=False))
 MOMENT = _on_mysql(sa.DateTime(), mysql.DATETIME(fsp=6))
 
@@ -336,8 +342,9 @@ def is_lost_connection(family: str, exc: BaseException) -> bool:
     """Return whether a statement failed because its connection broke."""
     if not isinstance(exc, sa_exc.DBAPIError):
         return False
-    # After a reset, psycopg may leave the connection open and refuse all further statements. Only the client's own
-    # errors have no SQLSTATE.
+    # After a connection was reset, psycopg may leave it open and refuse all further statements, so SQLAlchemy does not
+    # mark it as invalid. Such an error is recognized by its missing SQLSTATE, because every error from the server has
+    # one.
     is_of_client = family == POSTGRESQL and isinstance(exc, sa_exc.OperationalError) and _code(exc) is None
     return exc.connection_invalidated or is_of_client
 

@@ -1,6 +1,10 @@
 """The broker and result backend ``django://ALIAS``: the SQL adapter on one of Django's ``DATABASES``.
 
-Both have their own connections. Django's connection is used only inside its transactions; see `_join`.
+The broker and the backend each have SQLAlchemy connections of their own, which are opened with Django's settings.
+Django's connection is used only while the caller is in one of Django's transactions. A send then *joins* that
+transaction: it runs on Django's connection, and is committed or rolled back with the caller's data. `_join` decides
+which other work does so too. The work comes as a *body*, a function that `Database` calls with a connection.
+
 Changes that wait for a commit are in `django_pending.py`, and what a `TestCase` needs is in `django_test_case.py`.
 """
 
@@ -82,7 +86,10 @@ class DjangoImplicitTransactions:
         return _setting(_joined_alias, self.alias)
 
     def apart(self) -> AbstractContextManager[None]:
-        """Make the broker use its own connections, except where every write joins; see `_join`."""
+        """Make the broker use its own connections, as if the caller were not in a transaction.
+
+        On SQLite and in a `TestCase`, writes still join the transaction; see `_join`.
+        """
         return _setting(_apart_alias, self.alias)
 
     def pending_changes(self, open_part: Callable[[], Transactions | None]) -> PendingChanges | None:
@@ -116,7 +123,10 @@ class _DjangoTransactions(SqlTransactions):
         return _DjangoTaskTransaction(self._db, self.name_of, self.implicit.alias)
 
     def _may_announce(self) -> bool:
-        """Return False in tests, whose database a connection of the thread would keep from being dropped."""
+        """Return whether a background thread may notify the workers after the caller's commit.
+
+        In tests it may not, because the thread's connection would keep the test database from being dropped.
+        """
         return not is_testing()
 
 
@@ -133,7 +143,9 @@ class DjangoBroker(SqlBroker):
             backend = {"url": backend_url, "options": backend_options}
         super().__init__(*_translate(url, {**options, "result_backend": backend}))
         self.transactions = _DjangoTransactions(self.database, self._for_tasks, self.alias)
-        # Another id, because results are committed with acknowledgements only if both URLs are django://.
+        # A result is committed with its acknowledgement if the broker and the backend have the same `store_id`. This
+        # broker can do that only for a backend that is django:// too, so the prefix sets its id apart from that of a
+        # plain URL of the same database.
         self.facts = replace(self.facts, store_id=f"django+{self.facts.store_id}")
         if is_testing():
             self._listener.is_possible = False
@@ -211,7 +223,10 @@ class _DjangoTaskTransaction(SqlTaskTransaction):
             with suppress(Exception):  # Django closes a connection that cannot roll back, and fails to open the next
                 self._block.__exit__(TransactionBroken, None, None)
         self._is_entered = False
-        # If the connection breaks while a block ends, Django may keep it, with autocommit off.
+        # False means that the connection was lost. One that was closed inside the block does not count as lost.
+        # Otherwise Django must still have the same driver connection. The transaction of a call is the outermost block,
+        # so autocommit must be on again too: if the connection breaks while a block ends, Django may keep it, with
+        # autocommit off.
         return was_closed or (django.connection is self._driver and (django.autocommit or self._call is None))
 
     def _close(self, is_clean: bool) -> None:
@@ -258,7 +273,11 @@ class _DjangoKv(SqlKv):
 
 
 def _apart_if_shared(keys: Sequence[str]) -> AbstractContextManager[None]:
-    """Leave the caller's transaction for the keys of identities. Every process needs them, so none may wait for a commit."""
+    """Return a block that ignores the caller's transaction if the keys begin with `SCOPE_PREFIX`.
+
+    Those keys record the identity of a broker, the name by which the state store knows it. Every process needs them, so
+    they must not stay invisible or locked until the caller commits.
+    """
     return _setting(_joined_alias, None) if keys and keys[0].startswith(SCOPE_PREFIX) else nullcontext()
 
 
@@ -427,6 +446,7 @@ def _join(alias: str, is_backend: bool, db: Database, is_read: bool) -> Callable
 
 
 def _run_joined(alias: str, db: Database, is_read: bool, body: Callable[..., T], args: Sequence[Any]) -> T:
+    """Run a body on Django's connection. A write gets a savepoint, so that its error leaves the transaction usable."""
     borrow: Any = partial(_BorrowedConnection, connections[alias].connection, db.family)
     pool = sa.pool.NullPool(borrow)
     with nullcontext() if is_read else _atomic(alias), sa.engine.Connection(db.check_open(), pool.connect()) as conn:
@@ -436,7 +456,12 @@ def _run_joined(alias: str, db: Database, is_read: bool, body: Callable[..., T],
 
 
 def _run_in_test_case(alias: str, db: Database, is_read: bool, body: Callable[..., T], args: Sequence[Any]) -> T:
-    """Run a body that production runs on our own connection, so that only the end of the test undoes it."""
+    """Run a body that production runs on our own connection, so that only the end of the test undoes it.
+
+    In production, such a write survives the rollback of the caller's ``atomic()`` block. In a `TestCase` it is on
+    Django's connection, and would be undone. So if the test or the code under test has opened a block, the write is
+    recorded in ``lasting_writes``, and is repeated after a rollback.
+    """
     run = partial(_run_joined, alias, db, is_read, body, args)
     result = run()
     if not is_read and is_in_own_block(connections[alias]):
@@ -481,6 +506,7 @@ def empty_tables(alias: str) -> None:
 def _check_allowed_in_test(alias: str) -> None:
     """Raise what a query would raise in a test without access to this database, whose settings may be the real ones."""
     connection = connections.create_connection(alias)
+    # Test frameworks refuse access in `ensure_connection`. Without `connect`, that check is all that the call does.
     connection.connect = lambda: None
     connection.ensure_connection()
 

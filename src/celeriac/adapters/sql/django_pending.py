@@ -1,9 +1,13 @@
 """The changes that wait for the commit of one of Django's transactions, such as a revocation (ADR 29).
 
+A revocation or a change of a schedule that is requested inside ``atomic()`` must take effect only if the transaction
+commits. Such a *change* is a function that is called after the commit.
+
 The changes are kept in a list in memory, which one callback of ``on_commit`` applies. Django drops the callbacks of an
 ``atomic()`` block that is rolled back, but not those that ``transaction.savepoint_rollback()`` should undo. So the
-database decides: the transaction writes the length of the list to a row of its own, the *counter*. Any rollback restores
-an earlier length, and the changes beyond it are forgotten. No other transaction uses that row, so nobody waits for it.
+database decides: the transaction writes the length of the list to a row of its own, the *counter*. Any rollback
+restores an earlier length, and the changes beyond it are forgotten. No other transaction uses that row, so nobody waits
+for it.
 
 The commit frees the user's row locks and shows the transaction's messages before the callback has run. The next request,
 or a task of that transaction, could then overtake the changes. But the counter is visible from the commit until they are
@@ -45,7 +49,7 @@ _COUNTERS_END = b"pending-changes;"
 _AWAIT_S_MAX = 5.0
 """A process that has not made its changes by then is taken to have died."""
 _ABANDONED_S = 3600.0
-"""The remaining lifetime of such a process's counter, by which others know not to wait for it again."""
+"""The new lifetime of a counter whose process is taken to have died. It tells others not to wait for that counter."""
 _POLL_FIRST_S = 0.002
 _POLL_MAX_S = 0.1
 
@@ -78,6 +82,7 @@ class _TransactionRecord:
         if count:
             self._execute("UPDATE {} SET data = %s WHERE name = %s", b"%d" % (count + 1), self._key)
         elif not self._create_counter():
+            # The transaction is read-only, so the change is made at once.
             change.apply()
             return
         self._changes.append(change)
@@ -150,19 +155,22 @@ class DjangoPendingChanges:
         self._open_part = open_part
 
     def add(self, change: PendingChange) -> None:
-        """See `PendingChanges`."""
+        """Make a change after the commit, unless it is rolled back before."""
         _record_of(self._connection).add(change, self._name_of(schema.kv))
 
     def surviving(self) -> Sequence[PendingChange]:
-        """See `PendingChanges`."""
+        """Return the changes that have not been rolled back, in order."""
         return _record_of(self._connection).surviving()
 
     def revokes(self, task_id: str) -> bool:
-        """See `PendingChanges`."""
+        """Return whether a change that has not been rolled back revokes this id."""
         return _record_of(self._connection).revokes(task_id)
 
     def cancel_sent(self, ids: Sequence[str]) -> None:
-        """See `PendingChanges`."""
+        """Cancel, within the transaction, those of these calls that it has sent itself.
+
+        A worker could otherwise start them between the commit and their revocation.
+        """
         sent_ids = _record_of(self._connection).sent_ids
         own_ids = [task_id for task_id in ids if task_id in sent_ids]
         if not own_ids or self._connection.needs_rollback:
@@ -190,8 +198,12 @@ class DjangoPendingChanges:
 
 
 def await_committed_changes(connection: Any, open_part: Callable[[], Transactions | None]) -> None:
-    """See `ImplicitTransactions.await_committed_changes`. `connection` is the caller's own connection of Django."""
-    # The changes would have to wait for the caller: as SQLite's only writer, or because it is making some itself.
+    """Wait, for a few seconds at most, until the transactions that have committed have made their changes.
+
+    `connection` is the caller's own connection of Django, and `open_part` is as for `DjangoPendingChanges`.
+    """
+    # In two cases the wait could not end. A caller that is making its own changes would wait for its own counter. And
+    # SQLite has only one writer at a time, so other changes may have to wait for the caller's transaction.
     if _is_applying.get() or (connection.vendor == SQLITE and connection.in_atomic_block):
         return
 

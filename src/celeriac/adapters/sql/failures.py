@@ -1,5 +1,13 @@
 """The failures and dead letters in SQL tables: rows of ``celeriac_message``, with an index and counts beside them.
 
+A message that is *buried* keeps its row, and is then called a *letter*. Its state is FAILED if the task has ended with
+an error and is kept for a retry, DEAD if a worker has given up on it, or PARKED if no worker had the code for it. A
+*key* is the id of that row.
+
+The *index* is the table ``celeriac_dead_letter``, with one *entry* for each letter that is not parked. Letters with the
+same task, exception and line form a *group*. The *counts* are the rows of ``celeriac_dead_letter_count``. They have the
+number and the size of the letters for each group and each queue, and two totals for the whole store.
+
 A transaction that changes the index first locks one row of the counts. Such transactions therefore take turns, and
 cannot deadlock on the other counts. Those that only acknowledge tasks never wait for them.
 """
@@ -83,7 +91,9 @@ def _is_count(kind: int, name: str) -> sa.ColumnElement[bool]:
 def _add(conn: sa.Connection, kind: int, name: str, number: int, size_bytes: int = 0) -> None:
     """Add to a count, and lock it. If two transactions create it, one is repeated."""
     ends: dict[str, Any] = {}
-    if kind == _GROUP:  # stored, because MySQL finds the ends of an index range quickly only for a constant name
+    # The count of a group also has its first and last position. They are stored so that listing the groups need not
+    # look for them: MySQL finds the ends of an index range quickly only for one given group.
+    if kind == _GROUP:
         for column, end in (("first_us", sa.func.min), ("last_us", sa.func.max)):
             ends[column] = conn.scalar(sa.select(end(entry.buried_us)).where(entry.group_id == name))
     added = {"total": counts.total + number, "size_bytes": counts.size_bytes + size_bytes}
@@ -95,6 +105,7 @@ def _add(conn: sa.Connection, kind: int, name: str, number: int, size_bytes: int
 
 def lock_index(conn: sa.Connection) -> None:
     """Wait for the other transactions that change the index. Call it before locking any dead letter."""
+    # Adding 0 changes nothing, but locks the row until the transaction ends.
     _add(conn, _STORE, _POSITION, 0)
 
 
@@ -131,6 +142,7 @@ def index(conn: sa.Connection, buried: Sequence[tuple[int, Bury]], times: Mappin
     for key, verdict in buried:
         position = max(position + 1, base.position_at(float(now) if times is None else times[key]))
         group = base.group_id(rows[key].task, verdict)
+        # The number of groups is limited. Beyond it, letters go into one mixed group for failures or for dead letters.
         if group not in groups and len(groups) >= GROUPS_MAX:
             group = base.MIXED_GROUPS[verdict.failed]
         groups.add(group)
@@ -164,6 +176,7 @@ def unindex(conn: sa.Connection, keys: Sequence[int]) -> None:
 def delete_where(conn: sa.Connection, condition: sa.ColumnElement[bool], limit: int | None = None) -> int:
     """Delete the buried messages that meet a condition, with their entries, and return their number."""
     query = sa.select(m.id).where(condition).limit(limit)
+    # One row is read first, so that the index is locked only if there is something to delete.
     if conn.scalar(query.limit(1)) is None:
         return 0
     lock_index(conn)
@@ -222,6 +235,11 @@ class SqlFailures(base.BaseFailureStore):
     def _between(
         self, group: str | None, low: int, high: int, limit: int, oldest_first: bool
     ) -> list[tuple[int, DeadLetter | None]]:
+        """Return up to `limit` positions from `low` to `high`, each with its letter, or with None if that is gone.
+
+        Without a `group`, the failures and the dead letters are read separately and merged, because the database's
+        index of positions begins with the column ``failed``.
+        """
         if group is not None and "\0" in group:
             return []
         order = entry.buried_us if oldest_first else entry.buried_us.desc()

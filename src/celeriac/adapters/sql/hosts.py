@@ -108,7 +108,11 @@ def _one_for_each(name: str, listed: str, count: int) -> list[str]:
 
 
 def _argument(arguments: Mapping[str, Any], name: str) -> str:
-    """Return a connection argument, or the variable that libpq reads in its place unless a service may define it."""
+    """Return a connection argument, or else the environment variable that libpq reads in its place, or else "".
+
+    If the connection names a service, the variable is ignored. The service file may define the argument, and libpq
+    prefers that value to the variable.
+    """
     default = "" if "service" in arguments or "PGSERVICE" in os.environ else os.environ.get(_ENVIRONMENT[name], "")
     return str(arguments.get(name) or default)
 
@@ -155,6 +159,7 @@ def connect_to_any(
     try:
         return _order.connect(hosts, connect_to, timeout_s)
     except NoServerError as exc:
+        # An error that is not a failure to connect, such as one of the credential provider, is raised as it is.
         for error in exc.errors.values():
             if not isinstance(error, (error_class, TimeoutError)):
                 raise error from None

@@ -45,6 +45,7 @@ class KombuTables(Broker):
         )
 
         self._last_id = 0
+        """The id of the last message that `take` has returned. Rows are not marked, so only this prevents repeats."""
         self.facts = BrokerFacts(
             name="kombu",
             lease="connection",

@@ -33,13 +33,18 @@ def _upsert(overwrites: sa.ColumnElement[bool] | None = None) -> Any:
     return insert.on_conflict_do_update(index_elements=[kv.c.name], set_=changes, where=overwrites)
 
 
-# These are for PostgreSQL only.
+# These are for PostgreSQL only. A statement with RETURNING tells by its row whether it has written the key.
 _ADD = _upsert(overwrites=~_IS_ALIVE).returning(kv.c.expires_at)
 _SET = _upsert()
 _REPLACE_EXACT = _REPLACE.returning(kv.c.expires_at)
 _REPLACE_ROUNDED = _REPLACE.values(expires_at=sa.func.ceil(_EXPIRY / 60) * 60).returning(kv.c.expires_at)
-"""Rounds the expiry up to a minute. An update that leaves that indexed column as it is writes no index entries."""
+"""Does the same as `_REPLACE_EXACT`, but rounds the expiry up to a whole minute.
+
+The column ``expires_at`` is indexed, and an update that leaves it as it is writes no index entries. With the rounding,
+that is the case for repeated updates of a key within one minute.
+"""
 _ROUNDED_ABOVE_S = 7 * 86400.0
+"""Only a lifetime that is longer than this is rounded."""
 _GET = sa.select(kv.c.name, kv.c.data).where(kv.c.name == sa.any_(array_parameter(kv.c.name, "keys")), _IS_ALIVE)
 
 
@@ -210,7 +215,10 @@ def delete_expired(conn: sa.Connection) -> int:
 
 
 def _lock(conn: sa.Connection, key: str) -> bytes | None:
-    """Lock a key and return its value, or return None after making sure that it has no row."""
+    """Lock a key and return its value, or None if it is missing or has expired.
+
+    The row of an expired key is deleted, so that after None the caller can insert the key.
+    """
     query = sa.select(kv.c.data, (kv.c.expires_at - NOW).label("left_s")).where(kv.c.name == key.encode())
     row = conn.execute(query.with_for_update()).first()
     if row is None:

@@ -1,4 +1,13 @@
-"""The part `Broker.lanes`: what operators see of lanes, and which ones a consumer skips. Claims are in `lanes`."""
+"""The part `Broker.lanes`: what operators see of lanes, and which ones a consumer skips. Claims are in `lanes.py`.
+
+A *lane* is the part of a queue with the messages of one key. Nothing is stored for a lane unless it is paused: it
+consists of the rows of ``celeriac_message`` (`m`) that have its name in the column ``lane``. Such a row is in the state
+IN_LANE while it is ready. A row's ``precedence`` is its priority, with the smallest number first.
+
+An *ordered* lane delivers one message at a time, and its rows have `ORDERED_PRECEDENCE`. From its first claim until it
+ends, a message *holds* that lane, and has the lane's name in ``held_lane`` too. Within a lane, rows are sorted by
+``lane_rank``, which puts a retry before the other messages of an ordered lane, and then by id.
+"""
 
 from __future__ import annotations
 
@@ -31,6 +40,7 @@ from celeriac.adapters.sql.schema import (
 from celeriac.adapters.sql.wakeups import SqlWakeups
 
 _COUNTED_MAX = 10_000
+"""The most rows that are read from one range of the index. A count that reaches it is only a lower bound."""
 _WAITING = (IN_LANE, DELAYED)
 _FIRST = sa.select(m.id, m.state, m.lane_rank, m.data, m.due_at, m.attempt, m.crashes, (m.due_at > NOW).label("later"))
 
@@ -48,7 +58,10 @@ _PARTS = [
     for state in _WAITING
     for level in range(ORDERED_PRECEDENCE + 1)
 ]
-"""The ranges of the index that a lane can be in. A query for several at once would sort them."""
+"""One query for each range of the index in which the lane ``name`` can have rows: each state with each precedence.
+
+They are separate because a query for several ranges at once would sort their rows.
+"""
 _FIRST_IDS = sa.select(*(part.limit(1).scalar_subquery() for part in _PARTS))
 _COUNTS = [sa.select(sa.func.count()).select_from(part.limit(_COUNTED_MAX).subquery()) for part in _PARTS]
 _NAMES = [
@@ -68,6 +81,7 @@ class SqlLanes(Lanes):
         """Leave these lanes out of later claims."""
         previous = self._claims.skipped
         self._claims.skipped = names
+        # A lane that is no longer skipped may have messages, which no further notification announces.
         if not previous <= names:
             self._wakeups.poll_now()
 
@@ -156,12 +170,14 @@ def _count_lanes(conn: sa.Connection, queue: str, limit: int) -> LaneCounts:
         m.lane, size.label("size"), sa.func.min(m.id).label("first"), sa.func.sum(size).over().label("total")
     )
     sizes = sizes.where(in_state(IN_LANE), m.queue == queue, m.lane.is_not(None)).group_by(m.lane)
+    # Each row also has the total of all lanes, so one row is needed even if `limit` is 0.
     rows = conn.execute(sizes.order_by(size.desc(), m.lane).limit(max(limit, 1))).all()
     if not rows:
         return LaneCounts(0, ())
 
     firsts = {view.message.lane: view for view in read_rows(conn, [row.first for row in rows])}
     ordered = {row.lane: row.first for row in rows if row.lane in firsts and firsts[row.lane].message.ordered}
+    # A lane that is held up has no message that could be delivered now, so it is reported without a first one.
     for name in _held_up(conn, queue, ordered) if ordered else ():
         del firsts[name]
 
@@ -178,7 +194,11 @@ def _held_up(conn: sa.Connection, queue: str, first_ids: Mapping[str, int]) -> s
 
 
 def _largest_lanes(conn: sa.Connection, queue: str, limit: int) -> list[Lane]:
-    """Return the longest lanes. In a long queue, they are chosen among the first ones and by a sample of the table."""
+    """Return the longest lanes.
+
+    It reads the lane names of up to `_COUNTED_MAX` rows in each state. If the queue has more, a long lane may lie
+    beyond those rows, so lengths are also estimated from a sample of the table. The larger of the two numbers counts.
+    """
     found = [conn.scalars(query, {"source": queue}).all() for query in _NAMES]
     sizes = Counter(name for names in found for name in names)
     if _COUNTED_MAX in map(len, found):

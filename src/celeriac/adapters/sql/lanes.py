@@ -1,20 +1,30 @@
 """Claims from lanes. Nothing is stored for a lane: a claim steps from one lane to the next in an index of the messages.
 
+A *lane* is the part of a queue with the messages of one key, such as a customer. The lanes take turns, so that one with
+many messages does not delay the others. An *ordered* lane also delivers only one message at a time. A message's
+*precedence* is its priority, with the smallest number first. A claim passes over the lanes that an operator has
+*paused*, and over those that this consumer has chosen to *skip*.
+
 A ready message with a lane has the state `IN_LANE`, so the statements for other messages never read past it. The claim
 of an ordered message sets its ``held_lane``. That column is unique, so of two claims that see different first messages,
 as after a late commit, one fails and is repeated.
 
-Within a precedence, a claim alternates between the messages without a lane and the lanes, which share their half.
-Ordered lanes have a precedence of their own. A claim reads the next of them, and gives the oldest of their first messages
-the turn of the messages without a lane, if they are older than those.
+Within a precedence, a claim alternates between two *sides*, each of which gets half of the messages:
 
-The code calls the two sides *keyed*, for the unordered lanes, and *nameless*, for the turn of the messages without a
-lane (the *plain* ones) and the ordered lanes. Where a lane's name is expected, "" stands for the nameless turn. A
-*level* is a precedence, and a lane's *head* is its first ready message. An ordered lane is *held up* while an earlier
-message of it is claimed, parked or delayed.
+- The *keyed* side has the unordered lanes, which get equal shares of its half.
+- The *nameless* side, or nameless turn, has the messages without a lane, which are called *plain*. Where a lane's name
+  is expected, "" stands for this side.
 
-A consumer that has had to pass over many blocked or skipped lanes keeps a shortlist of the others for a while, so that
-it does not read them all for each claim.
+The rows of ordered lanes are stored with a precedence of their own, `ORDERED_PRECEDENCE`, but a consumer serves them
+together with one ordinary precedence, on the nameless side. A claim reads the first messages of the next ordered lanes,
+compares them with the plain messages, and takes the oldest.
+
+A *level* is a precedence, and a lane's *head* is its first ready message. An ordered lane is *held up* while an earlier
+message of it is claimed, parked or delayed. A *walk* goes through the lanes of one precedence in the order of their
+names, starting after the lane that was served last. It reads their heads a *page* at a time.
+
+A consumer that has had to pass over many lanes that are held up, paused or skipped keeps a *shortlist* for a while: the
+names of the lanes that are not held up. Its walks then read only those lanes, and the ones that get new messages.
 
 A claim that returns fewer messages than it asked for has usually taken all that no other claim has locked. It may have
 *left* some if it has met ordered lanes, passed over paused or skipped ones, or read a shortlist. Only then is the queue polled.
@@ -56,7 +66,11 @@ from celeriac.adapters.sql.statements import StatementReply, fetch, fetch_and_co
 m = message.c
 
 unindexed_queue = sa.func.coalesce(m.queue, "")
-"""An operator would imply that the queue is not NULL, and let PostgreSQL read the whole index with that condition."""
+"""The column ``queue`` in a form that no index serves, for statements that find their rows by another column.
+
+A comparison with the column itself would imply that the queue is not NULL. That is the condition of a partial index,
+and PostgreSQL might then read the whole of that index.
+"""
 PASSED_MAX = 500
 """A claim that passes over more lanes than this makes a shortlist."""
 SHORTLIST_PER_LANE_S = 0.0002
@@ -71,6 +85,9 @@ _AFTER_ALL = "\x7f"
 _HELD_UP = 0
 """What `_PAGE` returns as the ``first_id`` of an ordered lane from which no message can be claimed now."""
 
+# The statements below are templates. `_names` supplies the parts in braces that depend on the database, such as {table}
+# and the index hints {by_order} and {by_lane}. The parameter :source is the queue, :level is a precedence, :after is
+# the name of the lane after which a page begins, and :count is the size of the page.
 _LEVEL = """(SELECT precedence FROM {{table}} {{by_order}} WHERE state = {state} AND queue = :source AND precedence {range}
     ORDER BY precedence {order} LIMIT 1) AS {name}"""
 _FROM_LEVEL = f"BETWEEN :level AND {LEVELS - 1}"
@@ -102,13 +119,18 @@ _STEPS = f"""(WITH RECURSIVE step AS (
     ({_HEADS} AND {{among}} {_FIRST})
     UNION ALL SELECT found.* FROM step, LATERAL ({_HEADS} AND lane > step.lane AND {{bound}} {_FIRST}) AS found
 ) SELECT * FROM step)"""
+"""PostgreSQL's query for the heads of consecutive lanes. Each step of the recursion looks up the next lane."""
 _NAMED = f"""SELECT found.* FROM unnest(CAST(:names AS text[])) AS listed(name),
     LATERAL ({_HEADS} AND lane = listed.name {_FIRST}) AS found"""
+"""PostgreSQL's query for the heads of the lanes in ``names``."""
 _GROUPS = f"""SELECT * FROM (
     SELECT lane, lane_rank, min(id) AS id FROM {_IN_LANES} AND {{among}}
     GROUP BY state, queue, precedence, lane, lane_rank ORDER BY state, queue, precedence, lane, lane_rank {{limit}}
 ) AS grouped"""
-"""MySQL cannot start a range of an index at a value from another row, but it can jump from one group to the next."""
+"""What the other databases use in place of `_STEPS` and `_NAMED`. It returns a row for each lane and rank.
+
+MySQL cannot start a range of an index at a value from another row, but it can jump from one group to the next.
+"""
 _PAGE = f"""
 SELECT lane, lane_rank, CASE WHEN lane_rank < {UNORDERED} THEN coalesce(
     (SELECT CASE WHEN state = {IN_LANE} THEN id ELSE 0 END
@@ -119,7 +141,15 @@ SELECT lane, lane_rank, CASE WHEN lane_rank < {UNORDERED} THEN coalesce(
     head.id
 ) END AS first_id FROM ({{heads}}) AS head
 """
-"""For an ordered lane, ``first_id`` is the id of the message that can be claimed, or 0 if the lane is held up."""
+"""A page of lanes, whose heads come from one of the three queries above.
+
+``first_id`` is NULL for an unordered lane. For an ordered lane, it is the id of the message that can be claimed, or 0
+if the lane is held up. The three arguments of ``coalesce`` are the three cases:
+
+- A message holds the lane. It can be claimed if it is ready again, and otherwise the lane is held up.
+- A delayed message precedes the head, so the lane is held up.
+- Otherwise the head can be claimed.
+"""
 _NEW = f"""SELECT id, lane FROM {{table}} {{by_order}} WHERE state = {IN_LANE} AND {_AT_LEVEL} AND {{position}} > :last_id
 ORDER BY {{position}} LIMIT {BATCH_ROWS}"""
 
@@ -131,6 +161,7 @@ ARRAY(
     LATERAL ({_OF_LANE.replace("{name}", "turn.name")} LIMIT share {{lock}}) AS found
 ) || ARRAY({_OF_NO_LANE} LIMIT :plain_share {{lock}})
 """
+"""PostgreSQL's array of the ids to claim: a share from each unordered lane in ``names``, and ``plain_share`` others."""
 
 
 class _Head(NamedTuple):
@@ -177,6 +208,7 @@ class _Walk:
         """The lanes seen that are not held up, including skipped ones. They would make up a shortlist."""
 
     def _offers(self, head: _Head) -> bool:
+        """Return whether a message can be claimed from a lane, and record the lane in the counts and in `not_held`."""
         is_held_up = head.first_id == _HELD_UP
         if not is_held_up:
             self.not_held.add(head.name)
@@ -206,10 +238,15 @@ class _NamelessTurn:
         self._heads = heads
         self._read_plain_ids = read_plain_ids
         self.last_compared: str | None = None
+        """The name of the last ordered lane that was read. The next claim continues after it."""
 
     @cached_property
     def waiting(self) -> list[_Head]:
-        """The messages that have not been chosen yet. Empty without ordered lanes, when there is no choice to make."""
+        """The messages that have not been chosen yet, oldest first. `choose` removes messages from this cached list.
+
+        A message without a lane appears as a `_Head` with the name "". If there are no ordered lanes, the list is
+        empty, because the messages without a lane then get the whole share and need not be compared.
+        """
         heads = list(self._heads)
         if not heads:
             return []
@@ -294,7 +331,10 @@ def _shares(names: Sequence[str], limit: int) -> dict[str, int]:
 
 
 def _just_before(name: str) -> str:
-    """Return a text after which the lane with this name comes next."""
+    """Return a text after which the lane with this name comes next.
+
+    For the lane ``acme``, that is ``acmd`` followed by `_AFTER_ALL`.
+    """
     return name[:-1] + chr(ord(name[-1]) - 1) + _AFTER_ALL
 
 
@@ -313,6 +353,7 @@ class LaneClaims:
         self.left_in: set[str] = set()
         """The queues in which a claim may have left messages. The caller removes a queue before it claims from it."""
         self.skipped: frozenset[str] = frozenset()
+        """The lanes that this consumer leaves out of its claims. `SqlLanes.skip_lanes` sets them."""
 
         self._last: dict[tuple[str, int], str] = {}
         """By queue and precedence, the lane that was served last."""
@@ -323,8 +364,10 @@ class LaneClaims:
         self._paged: dict[str, set[int]] = {}
         """By queue, the precedences whose lanes the last claim has read."""
         self._read_ahead: dict[_PageStart, StatementReply] = {}
+        """The pages that `_submit_first_pages` has asked for before the claim knew whether it needs them."""
 
         self._ordered_level = LEVELS - 1 - priority_level(ordered_priority)
+        """The ordinary precedence together with which the ordered lanes are served."""
         self._is_postgresql = db.family == POSTGRESQL
         self._names = _names(db)
 
@@ -415,7 +458,10 @@ class LaneClaims:
                 shortlist.names.add(name)
 
     def give_back(self, queue: str, precedence: int, lane: str) -> None:
-        """Let the side and lane of a message that was not started go next, unless those of an earlier one do."""
+        """Undo the turn of a message that was released before it started, so that its side and its lane go next.
+
+        If several messages are given back between two claims, the first of them decides.
+        """
         shortlist = self._shortlists.get((queue, precedence))
         if shortlist and lane:
             shortlist.names.add(lane)
@@ -528,7 +574,11 @@ class LaneClaims:
     def _take(
         self, conn: sa.Connection, values: Row, nameless: _NamelessTurn, may_commit: bool, shares: Mapping[str, int]
     ) -> Sequence[Any]:
-        """Claim the shares. `may_commit` says that only ordered lanes are left, and nothing follows their last message."""
+        """Claim the shares of one round of `_share_out`, and return their rows.
+
+        `may_commit` is true if this precedence has only ordered lanes, and the caller runs no statement after the
+        claim. On PostgreSQL, the round that takes the last message of `nameless` then commits in the same round trip.
+        """
         named = {name: share for name, share in shares.items() if name}
         values = values | nameless.choose(shares.get("", 0))
         if not (named or values["first_ids"] or values["plain_share"]):

@@ -1,7 +1,8 @@
 """Leases, the recovery of a dead owner's messages, and the removal of expired rows.
 
-A claim is valid for one lease period by itself, and after that for as long as its owner's row in ``celeriac_lease`` has
-not expired. So a claim needs no second write, and one write renews any number of claims.
+The *owner* of a claim is the broker object that has made it, usually that of one worker. A claim is valid for one lease
+period by itself, and after that for as long as its owner's row in ``celeriac_lease`` has not expired. So a claim needs
+no second write, and one write renews any number of claims.
 
 The column ``due_at`` of a message depends on its state (see `celeriac.adapters.sql.schema`). For a CLAIMED message it
 is the end of that first lease period, and a renewal does not change it. For a DEAD one it is the time of its burial.
@@ -37,6 +38,7 @@ _LOCKED_S = 2.0
 """Another worker that is recovering the same claims has them locked for less than this."""
 
 _RETURNED = sa.select(m.id, m.queue, m.crashes, m.history, m.owner)
+"""The columns that `release_or_bury` needs to return a message to its queue, and the owner."""
 _IS_LOST = (m.due_at < NOW, ~sa.exists().where(lease.c.owner == m.owner, lease.c.expires_at > NOW))
 """The conditions that a claimed message is lost: its first lease period has ended, and its owner has no live lease."""
 _CANCELLATION_ENDED = cancellation.c.expires_at < NOW

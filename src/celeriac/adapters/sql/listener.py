@@ -46,11 +46,14 @@ class Listener:
     def __init__(self, db: Database, channel: Callable[[], str], options: Mapping[str, Any]) -> None:
         direct = options.get("listen_url")
         self._db = Database(direct, options) if direct else db
+        """The database on which the thread listens. With ``listen_url``, this object opens and closes it."""
         self._main_db = db
+        """The database as the other connections reach it. Without ``listen_url``, it is the same as `_db`."""
         self._owns_db = bool(direct)
         self._channel = channel
         self.interval_s = parse_seconds_option(options, ("polling_interval",), _POLL_S)
         self.is_possible = self._db.url.get_driver_name() == "psycopg"
+        """Whether notifications can be received at all. It turns False if the connection leads to a pooler."""
         self._reset()
         _listeners.add(self)
 
@@ -76,6 +79,7 @@ class Listener:
         """Wait for the first attempt to listen. Return False if this database or connection has no notifications."""
         with self._lock:
             self._start_thread()
+        # If the attempt takes too long, the event is set here, so that later calls do not wait for it again.
         if self.is_possible and not self._has_tried.wait(_START_S):
             self._has_tried.set()
         return self.is_possible
@@ -152,6 +156,7 @@ class Listener:
                 if not is_direct(conn):  # a pooler would accept LISTEN and give the notifications to others
                     self.is_possible = False
                     return
+                # Senders notify a channel only while some session holds this shared lock on it.
                 conn.execute(LISTENER_LOCK, [self._channel()])
                 conn.execute(f'LISTEN "{self._channel()}"')
 
@@ -162,6 +167,7 @@ class Listener:
 
             while stop.fileno() not in wait_readable([stop.fileno(), conn.fileno()], _CHECK_POOL_S):
                 # This connection sends nothing, so it cannot tell that its server is silent or no longer the primary.
+                # It therefore connects anew whenever the pool has given up its connections or left this host.
                 if main_pool.generation != generation:
                     raise ConnectionError("the other connections were given up")
                 if host is not None and hosts.has_failed(host):

@@ -1,7 +1,13 @@
 """The statements that publish, claim and settle messages. Each method runs on the caller's connection.
 
-A message is one row from its publication until it is acknowledged. A claim locks rows with SKIP LOCKED only for the
-moment in which it marks them; after that, the lease protects them.
+A message is one row of ``celeriac_message``, whose columns are `m`, from its publication until it is acknowledged. A
+claim locks rows with SKIP LOCKED only for the moment in which it *marks* them, which sets their state to CLAIMED and
+their ``owner`` to the id of the claiming broker. After that, the lease protects them.
+
+A row's ``precedence`` is its priority, with the smallest number first. A message may be in a *lane*, the part of its
+queue for one key. It then has the state IN_LANE instead of READY, and `lanes.py` claims it. A *plain* message has no
+lane. An *ordered* lane delivers one message at a time. That message *holds* the lane, and has the lane's name in the
+unique column ``held_lane``.
 """
 
 from __future__ import annotations
@@ -71,7 +77,11 @@ from celeriac.adapters.sql.statements import (
 )
 
 CHANNEL = "celeriac"
-"""The channel of all notifications of brokers. A payload is one of the following, a queue's or a topic's."""
+"""The channel of all notifications of brokers.
+
+A payload announces a ready message (`queue_payload`), a delayed message (`NEW_DELAY`), a broadcast (`bus.py`) or a
+change among the idle consumers (`rotation.py`).
+"""
 NEW_DELAY = "delay"
 """The payload that announces a delayed message. Its due time and queue follow; without them, consumers look it up."""
 ROW_COLUMNS = ("state", "queue", "precedence", "due_at", "task_id", "task", "runs_for", "data")
@@ -163,7 +173,11 @@ def as_retries(rows: Sequence[Row]) -> list[Row]:
 
 
 def notifications_of(rows: Iterable[Row]) -> list[tuple[str, str]]:
-    """Return the notifications that announce new rows."""
+    """Return the notifications that announce new rows.
+
+    Each row needs ``queue`` and ``state``. For delayed rows, the earliest ``due_at`` of each queue is announced, as in
+    ``delay 1798958400.5 mail``. If a delayed row has no such key, the payload is only ``delay``.
+    """
     payloads: set[str] = set()
     first_due_at: dict[str, float] = {}
     for row in rows:
@@ -186,9 +200,16 @@ def in_state(state: int) -> sa.ColumnElement[bool]:
 READY_AGAIN = sa.case((m.lane.is_(None), READY), else_=IN_LANE)
 """The state in which a stored message is ready."""
 IN_ANY_QUEUE = m.queue >= sa.literal_column("''")
-"""Implies the condition of the index of the delivery order. PostgreSQL 18 would drop IS NOT NULL, and then not use it."""
+"""A condition that is true of every message, and lets PostgreSQL use the index of the delivery order.
+
+That index is partial, with the condition ``queue IS NOT NULL``, so a statement has to imply this to use it. PostgreSQL
+18 would drop a literal IS NOT NULL from the statement, and then not use the index.
+"""
 HOLDS_LANE = sa.func.length(m.held_lane) > 0
-"""Written so that PostgreSQL cannot read the index of all holders, where a few rows are wanted by id."""
+"""The condition that a message holds an ordered lane, for statements that want a few rows by their ids.
+
+With IS NOT NULL in place of the length, PostgreSQL might read the whole index of held lanes.
+"""
 
 
 def _next_ready(queue: Any, *states: int) -> sa.Select[Any]:
@@ -289,6 +310,7 @@ class Messages:
 
     def __init__(self, db: Database, ordered_priority: Priority = None) -> None:
         self.claims_in_one_statement = db.family == POSTGRESQL
+        """True on PostgreSQL. It also selects the other statements that only PostgreSQL has."""
         self.bounds = ScanBounds(db)
 
         self._insert = BulkInsert(db.family, message, ROW_COLUMNS)
@@ -300,6 +322,7 @@ class Messages:
         plain = _next_ready(source, READY).limit(limit).with_for_update(skip_locked=True)
         either = _next_ready(source, IN_LANE, READY).limit(limit).with_for_update(skip_locked=True)
         self._next = either.add_columns(m.state)
+        """Locks the next messages, except on PostgreSQL. If the queue has lanes, the first row is IN_LANE."""
 
         mark = message.update().values(
             state=CLAIMED,

@@ -2,6 +2,9 @@
 
 Statements wait in a queue until one's rows are needed. They bypass the cursors of SQLAlchemy and psycopg, which take
 longer for a short statement than the server does. The caller's watchdog ends a wait by shutting the socket down.
+
+A *request* is one queued statement. A *Sync* is the message of PostgreSQL's protocol that ends a series of requests.
+Outside an explicit transaction, the server commits the series at that point.
 """
 
 from __future__ import annotations
@@ -36,7 +39,10 @@ _SUCCEEDED = (ExecStatus.COMMAND_OK, ExecStatus.TUPLES_OK)
 class _Compiled(NamedTuple):
     text: str
     defaults: Mapping[str, Any]
-    """By name, in the order of their numbers in the text, the parameters with the values that the statement gives them."""
+    """The parameters by name, in the order of ``$1``, ``$2`` and so on in `text`.
+
+    Each has the value that is built into the statement, which is used unless the caller passes another.
+    """
 
 
 @lru_cache(maxsize=256)
@@ -200,9 +206,10 @@ class Pipeline:
 def _with_syncs(requests: Sequence[QueuedStatement]) -> list[QueuedStatement | None]:
     """Return the requests with None for each Sync message.
 
-    The server's timeout for an idle transaction runs only after a Sync. Without one, a client that is lost halfway
-    through a long queue would keep its locks. Outside a transaction there is only the last, because a pooler
-    may then hand the session to another client.
+    The last request is always followed by a Sync. A queue that is too long for one packet also gets a Sync after each
+    request inside a transaction. The server's timeout for an idle transaction runs only after a Sync, so without these,
+    a client that is lost halfway through sending the queue would keep its locks. Outside a transaction no further Sync
+    is added, because a pooler may hand the session to another client after each one.
     """
     size_bytes = sum(len(value) for request in requests for value in request.data if value is not None)
     if size_bytes <= _PACKET_BYTES:

@@ -1,4 +1,8 @@
-"""The connections of a process to one SQL database. Its brokers, result backends and state stores share them."""
+"""The connections of a process to one SQL database. Its brokers, result backends and state stores share them.
+
+A *call* in this module is one use of a connection, such as a transaction. The *watchdog* is the thread that ends a call
+when the server has been silent for too long (`deadlines.py`).
+"""
 
 from __future__ import annotations
 
@@ -25,6 +29,7 @@ class SqlPool:
     def __init__(self, engine: sa.Engine, key: object) -> None:
         self.engine = engine
         self.users: WeakSet[object] = WeakSet()
+        """The `Database` objects that have opened this pool and not closed it yet."""
         self.watchdog = Watchdog()
         self.generation = 0
         """Changes when all connections are given up. Whoever is using an older one closes it afterwards."""
@@ -109,6 +114,8 @@ class SqlPool:
             self.close_if_unused()
             if slots is not None:
                 pool = self.engine.pool
+                # A call that got no slot may have opened a further connection. If too many are idle now, all idle ones
+                # are closed, and later calls open new ones.
                 if isinstance(pool, sa.pool.QueuePool) and pool.checkedin() > _WORKER_CONNECTIONS:
                     pool.dispose()
                 if has_slot:
@@ -128,7 +135,10 @@ _by_key: WeakValueDictionary[str, SqlPool] = WeakValueDictionary()
 
 
 def _stop_watchdogs() -> None:
-    """Leave no thread behind from queries at import, because a worker would then not fork its children."""
+    """End the watchdog threads before a worker forks its children.
+
+    Queries that were made while the app was imported may have started a thread, and a worker would then not fork.
+    """
     for pool in list(_pools):
         pool.watchdog.stop_if_idle()
 
@@ -137,7 +147,11 @@ WORKER_FORK_HOOKS.append(_stop_watchdogs)
 
 
 def shared_pool(key: object, user: object, create_engine: Callable[[], sa.Engine]) -> SqlPool:
-    """Add `user` to the pool whose key has the same `repr`, which is created if it has no other user."""
+    """Add `user` to the pool whose key has the same `repr`, which is created if it has no other user.
+
+    `key` has all that affects a connection, and may contain functions. The `repr` of a function has its address, so the
+    pool keeps the key alive. Otherwise another function could get the same address, and match this pool.
+    """
     pool = _by_key.get(repr(key))
     if pool is None or not pool.users:
         pool = SqlPool(create_engine(), key)

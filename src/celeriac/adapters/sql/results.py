@@ -40,6 +40,7 @@ _ID_CHARS_MAX = 155
 _LONG_ID = b"\0celeriac-id\0"
 """The prefix of a result column that begins with the whole id, because the row has a shortened one."""
 _ADDRESS = re.compile(r"[0-9a-f-]{32,36}")
+"""The form of a ``reply_to`` that is notified. A record with any other, such as an empty one, wakes nobody."""
 
 
 def result_channel(reply_to: str) -> str:
@@ -115,6 +116,7 @@ class ResultTable:
         self._is_expired: sa.ColumnElement[bool] = sa.false()
         if "expires_at" in present:
             self._is_expired = sa.func.coalesce(table.c.expires_at, NEVER) <= now
+        # A write replaces a row unless it is in one of `kept_states` and has not expired. Groups have no state.
         replaceable: sa.ColumnElement[bool] = sa.true()
         if "status" in table.c:
             replaceable = sa.and_(*map(table.c.status.is_distinct_from, sorted(kept_states))) | self._is_expired
@@ -150,7 +152,8 @@ class ResultTable:
                 states |= {row.record_id: row.status for row in conn.execute(self._lock, {"ids": ids})}
             found = [key for key in states if key in new]
             if found:
-                # Changes nothing, but lets the audit log of a chaos test see the writes that a SUCCESS refuses.
+                # On MySQL, `_touch` updates the rows that have a SUCCESS without changing them. That fires the triggers
+                # with which the chaos tests record writes, so they also see the writes that a SUCCESS has refused.
                 if self._touch is not None:
                     kept = [key for key in found if states[key] == SUCCESS]
                     if kept:
@@ -161,6 +164,11 @@ class ResultTable:
             self._insert(conn, list(new.values()), now=now)
 
     def _stored_row(self, record_id: str, values: Row) -> Row:
+        """Return the values to store for a record, in the columns that the table has.
+
+        An id that is too long for its column is shortened. The result column then has `_LONG_ID`, the whole id and a
+        zero byte before the result, and `with_whole_id` takes them apart again.
+        """
         row = {name: values.get(name) for name in self._names}
         row[self._key.name] = _key_of(record_id)
         if len(record_id) > _ID_CHARS_MAX:
@@ -230,6 +238,8 @@ class Results:
             group_table(names.get("group") or "celery_tasksetmeta", schemas.get("group")),
         )
 
+        # The two differ if the user has named no schema, and our own tables are in PostgreSQL's schema "celeriac".
+        # Celery's tables must then stay where Celery looks for them.
         if db.schema != db.named_schema:
             for table in self.tables:
                 _leave_to_search_path(table)
@@ -256,6 +266,7 @@ class Results:
         for record in records:
             rows = groups if record.id.startswith(SAVED_GROUP) else tasks
             key = record.id.removeprefix(SAVED_GROUP)
+            # Of several records with the same id, the last one wins, unless an earlier one is a SUCCESS.
             if key not in rows or rows[key]["status"] != SUCCESS:
                 rows[key] = _row_of(record, now)
                 if keeps_dates:

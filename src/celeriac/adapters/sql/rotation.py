@@ -1,8 +1,13 @@
 """The rotation in which the idle consumers of the same queues answer PostgreSQL's notifications.
 
-All listeners receive the same notifications in the same order. A consumer that joins or leaves sends the list of members
-as one of them. From there on, each member counts the notifications for its queues and answers those that fall to it. A
-consumer that is not on the list answers all, so whoever is in doubt claims.
+Every listening consumer receives the notification of a new message. If all of them *answered* it, which means making a
+claim, all but one would do so in vain. So the idle consumers form a *rotation*, whose *members* take turns. Each member
+has a row in ``celeriac_subscription``.
+
+All listeners receive the same notifications in the same order. A consumer that joins or leaves sends the list of
+members as one of these notifications. From there on, each member counts the notifications for its queues, and answers
+one if the count points to its own place in the list. A consumer that is not on the list answers all, so whoever is in
+doubt claims.
 """
 
 from __future__ import annotations
@@ -25,7 +30,11 @@ KEEP_S = 60.0
 _MEMBERS_MAX = 800
 """Their names must fit in a payload of 8,000 bytes."""
 _SUCCESSORS = 2
-"""How many members claim when one leaves. It may be full, and a burst then reaches all members in a few steps."""
+"""How many members claim when one leaves.
+
+A member may have left because it is full, so more messages may be waiting. If those that claim become full and leave
+too, each wakes this many more. A large number of new messages thus reaches all members in a few steps.
+"""
 
 s = subscription.c
 
@@ -35,6 +44,7 @@ class Rotation:
 
     def __init__(self, queues: Iterable[str], schema: str | None) -> None:
         self._texts: dict[Change, str] = {}
+        """The SQL text of each kind of change, once it has been built."""
         digest = sha256(repr((schema, sorted(set(queues)))).encode()).hexdigest()
         self.topic = f"rotation {digest[:16]}"
         self._lock_key = int(digest[:15], 16)
@@ -42,6 +52,7 @@ class Rotation:
         self._members: Sequence[str] = ()
         self._alive = sa.select(s.subscriber).where(s.topic == self.topic, s.expires_at > NOW)
         self._turn = 0
+        """The number of notifications for the queues since the last list of members."""
         self.is_listed = False
         """Whether the last list of members has this consumer, which then leaves notifications to the others."""
 
@@ -83,7 +94,7 @@ class Rotation:
         leaving = sa.true() if change == "reset" else s.subscriber == self._name
         row = {"subscriber": self._name, "topic": self.topic, "is_prefix": 0, "expires_at": NOW + KEEP_S}
 
-        # In a new order each time, because the count starts again.
+        # The members are shuffled. Each new list restarts the count, so a fixed order would favour the same members.
         members = self._alive.order_by(sa.func.random()).limit(_MEMBERS_MAX)
         names = sa.func.array_to_string(sa.func.array(members.scalar_subquery()), " ")
 

@@ -1,7 +1,11 @@
 """Conversion between result records and the rows of Celery's tables, which have one column per field.
 
-Celery 5.7 encodes each binary column with the result serializer. Celery 5.6 and older pickle the result whatever
-the serializer is. A stored pickle is loaded only if the app accepts pickled results.
+A record is one encoded dictionary with the result and its other fields. `columns_of` splits it into the columns of a
+row, and `record_of` joins them again. *Stamps* are Celery's custom headers on a task. In a record, each is a field of
+its own, and ``stamped_headers`` lists their names. In a row, they share the column ``stamps``.
+
+Celery 5.7 encodes each binary column with the result serializer. Celery 5.6 and older pickle the result whatever the
+serializer is. A stored pickle is loaded only if the app accepts pickled results.
 """
 
 from __future__ import annotations
@@ -31,7 +35,9 @@ from celeriac._core.wire.serialization.serializers import (
 )
 
 _ENCODED = ("result", "children", "args", "kwargs", "stamps")
+"""The binary columns, whose values are encoded with a serializer."""
 _PLAIN = ("traceback", "name", "worker", "retries", "queue")
+"""The columns that hold a text or a number as it is."""
 _NAME_CHARS_MAX = 155
 _UNSPLIT = b"\0celeriac-record\0"
 """The prefix of a result column that holds a content type and a whole payload, which is not in Celery's format."""
@@ -39,7 +45,11 @@ _decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 def columns_of(record: Record) -> dict[str, Any]:
-    """Return the values of the columns that describe a record's outcome. Absent fields are left out."""
+    """Return the values of the columns that describe a record's outcome. Absent fields are left out.
+
+    A record that must not be split, such as some signed ones, or that cannot be decoded, is stored whole in the result
+    column, after `_UNSPLIT`.
+    """
     with suppress(CeleriacError, LookupError, TypeError, ValueError, AttributeError):
         if may_be_split(record.content_type):
             return _split(record)
@@ -60,7 +70,7 @@ def _split(record: Record) -> dict[str, Any]:
     payload = record.payload
     method = ""
     if payload.startswith(COMPRESSED_MARK):
-        # The name of the method, such as "gzip", follows the mark and ends with a zero byte.
+        # The method's MIME type, such as "application/x-gzip", follows the mark and ends with a zero byte.
         method = payload[len(COMPRESSED_MARK) :].partition(b"\0")[0].decode()
         payload = decompress_record(payload)
 
@@ -82,6 +92,7 @@ def _split(record: Record) -> dict[str, Any]:
 def _split_decoded(payload: bytes, serializer: Serializer) -> dict[str, Any]:
     """Decode a record, and encode each binary column by itself."""
     meta = serializer.loads(payload)
+    # An unpickled exception may carry a record of its details, which pickling it again would otherwise drop.
     meta["result"] = keep_carried_record(meta["result"])
     stamps = None
     if names := meta.get("stamped_headers"):
@@ -144,7 +155,9 @@ def record_of(record_id: str, state: str, row: Mapping[Any, Any], formats: Resul
         values = {name: keep_carried_record(serializers[name].loads(data)) for name, data in encoded.items()}
         return join_fields(record_id, state, _join_decoded(meta, values), serializer)
     except (CeleriacError, LookupError, TypeError, AttributeError):
-        # Empty for JSON, because a result that looks like a record must not be taken for one.
+        # The error is left to whoever decodes the record, so it gets a payload that fails there: the result column
+        # alone. For JSON the payload is empty instead, because a result that looks like a record would be taken for
+        # one.
         payload = b"" if content_type == JSON.content_type else result
         return Record(record_id, state, payload, content_type=content_type)
 

@@ -1,6 +1,14 @@
 """Celeriac's own tables, their versions and their creation. Celery's result tables are in `results`.
 
 Columns that end in ``_at`` hold POSIX seconds on the database's clock.
+
+The tables are grouped into *components*: those of the broker, those of keys and chords (named "results"), and the task
+history. The table ``celeriac_schema`` has the version of each component. A running process reads these versions again
+every few seconds, to notice when a newer release has upgraded the tables.
+
+A *lane* is the part of a queue with the messages of one key, and an *ordered* lane delivers one message at a time. A
+*probe* is the statement that an idle consumer on PostgreSQL runs every few seconds (`wakeups.py`). Among other things,
+it looks for newer versions.
 """
 
 from __future__ import annotations
@@ -125,7 +133,10 @@ class _Position(sa.sql.ColumnElement):  # type: ignore[type-arg] # not generic i
 compiles(_Position)(lambda _element, compiler, **_: "(id + 0)" if compiler.dialect.name == POSTGRESQL else "id")
 
 POSITION = _Position()
-"""A message's id as it appears in the index of the delivery order. The primary key cannot serve this expression."""
+"""A message's id as it appears in the index of the delivery order, which is ``id + 0`` on PostgreSQL.
+
+The primary key cannot serve that expression, so a statement that sorts by it leaves the planner only that index.
+"""
 
 _LANE = name_type(LANE_CHARS_MAX).with_variant(sa.String(LANE_CHARS_MAX, collation="C"), POSTGRESQL)
 """Lanes sort as in Python."""
@@ -144,6 +155,7 @@ message = sa.Table(
     # - DEAD, PARKED, FAILED: when it was buried.
     sa.Column("due_at", SECONDS),
     sa.Column("owner", name_type(36)),
+    # `attempt` counts the claims. `history` encodes the interrupted starts (`celeriac._core.model.marks.attempts`).
     *(sa.Column(name, sa.Integer, nullable=False, server_default="0") for name in ("attempt", "crashes", "history")),
     sa.Column("task_id", name_type(), nullable=False),
     sa.Column("task", name_type(), nullable=False),
@@ -171,7 +183,8 @@ message = sa.Table(
         *("state", "queue", "precedence", "lane", "lane_rank", "id"),
         postgresql_where=sa.text(f"lane IS NOT NULL AND state <= {DELAYED}"),
     ),
-    # MySQL's check for duplicates locks the next entry too. With the lane first, that is never an uncommitted sender's.
+    # MySQL's check for duplicates also locks the next entry of the index. The rows of a sender's open transaction have
+    # no held lane, so with that column first they sort before all held lanes, and are never the next entry.
     sa.Index(
         "celeriac_message_held_lane",
         "held_lane",
@@ -337,7 +350,9 @@ class Tables:
         self._usable_until: dict[str, float] = {}
         """For each component that `require` has accepted, the monotonic time until which it is not checked again."""
         self._noticed_at = time.monotonic()
+        """The monotonic time at which `notice_upgrade` last read the versions."""
         self._created_at: float | None = None
+        """When the tables that were last seen were created. If it changes, they have been dropped meanwhile."""
 
     def require(self, component: Component, timeout: Timeout | None = None) -> None:
         """Make sure that a component's tables can be used. Most calls answer from memory.
@@ -349,6 +364,7 @@ class Tables:
         now = time.monotonic()
         if now < self._usable_until.get(component.name, now):
             return
+        # The component was accepted before, and a recent probe has seen no newer version, so no query is needed.
         if component.name in self._usable_until and now < _confirmed_at.get(self.database.store_id, -inf) + RECHECK_S:
             return
 
@@ -370,7 +386,11 @@ class Tables:
         _confirmed_at[self.database.store_id] = time.monotonic() if is_current else -inf
 
     def notice_upgrade(self) -> None:
-        """Raise StoreTooNew now and then if `require` would. This is for calls that work without these tables."""
+        """Raise StoreTooNew after an incompatible upgrade of the tables. It looks at most once in `RECHECK_S`.
+
+        This is for callers that do not need Celeriac's own tables and so do not call `require`, such as the write of a
+        result. It does nothing until `require` has accepted a component.
+        """
         now = time.monotonic()
         if self._usable_until and now - self._noticed_at >= RECHECK_S:
             self._noticed_at = now
@@ -415,6 +435,7 @@ class Tables:
 
     def _versions(self, conn: sa.Connection) -> dict[str, int]:
         """Return the stored version of each component. Raises StoreTooNew."""
+        # Missing tables are normal at the first use. Later, the query below reports them as `TableMissing`.
         if not self._usable_until and not has_table(conn, versions):
             return {}
         found = {row.component: row for row in conn.execute(versions.select())}

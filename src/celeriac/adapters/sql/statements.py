@@ -1,11 +1,15 @@
 """Statements that share a round trip where the driver allows it, and the notifications that follow a commit.
 
-A body that `Database` runs may mix `submit` with the methods of its connection; the statements run in the order of the
-calls. See docs/adr/0069.
+With psycopg 3, a connection has a *pipeline* (`pipeline.py`). `submit` only adds a statement to the pipeline's queue,
+and the whole queue is sent when a reply is needed or the transaction commits. With other drivers, `submit` runs the
+statement at once.
 
-A pipeline also prepares the submitted statements, and the server plans each of them once. A queue may be empty at that
-moment and long a second later, so the planner is told to use indexes whatever the size of a table. These settings end with
-the transaction. All other statements, such as counts and listings, are planned at each use (docs/adr/0101).
+A *body* is a function that `Database` calls with a connection. It may mix `submit` with the methods of its connection;
+the statements run in the order of the calls. See docs/adr/0069.
+
+A pipeline also prepares the submitted statements, and the server plans each of them once. A table may be empty at that
+moment and long a second later, so the planner is told to use indexes whatever the size of a table. These settings end
+with the transaction. All other statements, such as counts and listings, are planned at each use (docs/adr/0101).
 """
 
 from __future__ import annotations
@@ -42,7 +46,11 @@ _MANY = _NOTIFY.format("unnest(CAST(:channels AS text[]), CAST(:payloads AS text
 _NOTIFY_ONE = sa.text(f"{_ONE} WHERE {IS_HEARD}")
 _NOTIFY_MANY = sa.text(f"{_MANY} WHERE {IS_HEARD}")
 _NOTIFY_AT_COMMIT = sa.text(_MANY)
-"""For a caller's transaction, in which the test for listeners would keep a new one waiting."""
+"""Notifies without the test for listeners, in a transaction that belongs to the caller.
+
+If nobody listens, `IS_HEARD` gets its lock and keeps it until the transaction ends. A new listener would have to wait
+for that long.
+"""
 _BEGIN = sa.text("BEGIN ISOLATION LEVEL READ COMMITTED")
 _SET_TIMEOUTS = sa.text(
     f"SELECT set_config('idle_in_transaction_session_timeout', '{STALL_S}s', true), "
@@ -55,7 +63,11 @@ _PLAN_FOR_ANY_SIZE = sa.text(
     "SELECT set_config('plan_cache_mode', 'force_generic_plan', true), set_config('enable_seqscan', 'off', true), "
     "set_config('enable_bitmapscan', 'off', true), set_config('jit', 'off', true)"
 )
-"""Needed at each use, because the server plans again after ANALYZE. A plan that must scan would seem costly enough for JIT."""
+"""Makes the planner use one plan with indexes for each prepared statement, until the transaction ends.
+
+It is needed at each use of a statement, not only the first, because the server plans again after ANALYZE. JIT
+compilation is turned off too: these settings make a plan that cannot avoid a scan seem costly enough for it.
+"""
 SKIP_DISK_WAIT = sa.literal_column("set_config('synchronous_commit', 'off', true)", sa.Text).label("synchronous_commit")
 """A column that lets PostgreSQL commit without waiting for the disk, for a change that a crash of the server may undo."""
 _STATEMENT_EVENTS = ("before_execute", "after_execute", "before_cursor_execute", "after_cursor_execute")
@@ -91,6 +103,7 @@ class SqlAttempt:
             self.pipeline = None
 
         self.notifications: list[Notification] = []
+        """What the body has passed to `notify`. It is sent after the commit."""
         self.may_have_committed = False
         """Whether the body may have taken effect if the connection is lost now."""
 
@@ -226,10 +239,14 @@ def use_pipelines(engine: sa.Engine, may_prepare: Callable[[Any], bool]) -> None
 
 
 def submit(conn: sa.Connection, statement: Any, values: Mapping[str, Any]) -> StatementReply:
-    """Run a statement, on a pipeline only when a reply is needed or at the commit. Its error may be raised there.
+    """Run a statement, or queue it if the connection has a pipeline.
 
-    The statement must be a long-lived object, and on PostgreSQL have no expanding parameters. It must find its rows through
-    an index whatever its values are, and an INSERT must read no table.
+    A queued statement runs when its reply or a later one is needed, or at the commit, and its error is raised only
+    then.
+
+    The statement must be a long-lived object, because it is compiled once for each object. On PostgreSQL it must have
+    no expanding parameters. It must find its rows through an index whatever its values are. An INSERT must read no
+    table, because it is planned without `_PLAN_FOR_ANY_SIZE`.
     """
     attempt = _attempt_on(conn)
     return conn.execute(statement, values) if attempt is None else attempt.submit(statement, values)
@@ -267,8 +284,9 @@ def fetch_and_commit(conn: sa.Connection, statement: Any, values: Mapping[str, A
 def notify(conn: sa.Connection, notifications: Iterable[Notification]) -> None:
     """Send notifications after the commit. Only PostgreSQL has listeners.
 
-    Transactions that notify commit one at a time, each with its own wait for the disk. One that does nothing else has no
-    such wait.
+    PostgreSQL commits the transactions that notify one at a time, each with its own wait for the disk. So the
+    notifications are not part of the body's transaction, but follow in one that writes nothing and has no such wait.
+    Only in a transaction that belongs to the caller are they part of that transaction.
     """
     if conn.dialect.name != POSTGRESQL:
         return

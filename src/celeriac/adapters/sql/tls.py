@@ -1,4 +1,8 @@
-"""TLS options as arguments of the database drivers."""
+"""TLS options as arguments of the database drivers.
+
+TLS can be configured in two ways: with Celeriac's *options*, such as ``broker_use_ssl`` or ``ssl_ca_certs``, or with
+the driver's own *parameters*, such as libpq's ``sslmode``. Both may appear in the URL, and they cannot be combined.
+"""
 
 from __future__ import annotations
 
@@ -48,6 +52,8 @@ class DatabaseTls:
     def __init__(self, url: sa.URL, options: Mapping[str, Any]) -> None:
         driver = url.drivername.partition("+")[2]
         self._driver = driver
+        # `in_url` starts with all TLS parameters of the URL. Each branch below leaves in it only those that count as
+        # our options. These are removed from the URL, and the driver receives the others.
         in_url = {name: values[-1] for name, values in url.normalized_query.items() if is_tls_option(name)}
 
         self.options = None
@@ -59,7 +65,9 @@ class DatabaseTls:
             renamed = {_PYMYSQL_PARAMETERS.get(name, name): value for name, value in in_url.items()}
             self.options = parse_tls_options("", {**options, **renamed}, supported=CONTEXT_NAMES)
         else:
-            if url.get_backend_name() != "sqlite":  # SQLAlchemy has an ssl_check_hostname of its own
+            # Our options cannot be applied to any other driver, so they are refused. A server's driver keeps its own
+            # parameters, including ssl_check_hostname, which SQLAlchemy also has under that name.
+            if url.get_backend_name() != "sqlite":
                 in_url = {name: in_url[name] for name in in_url.keys() & (OPTION_NAMES - {"ssl_check_hostname"})}
             fix = "use postgresql+psycopg://, mysql+pymysql:// or the driver's own parameters"
             refuse_tls_options("", {**options, **in_url}, url.drivername, fix)

@@ -57,8 +57,11 @@ class SqlTransactions(Transactions):
         self._db = db
         self._for_tasks = for_tasks
         self.announcer = CommitAnnouncer(db)
+        """On PostgreSQL, it wakes the workers once the caller's transaction has committed."""
         xid = _XID if db.family == POSTGRESQL else "NULL"
         self._identify = f"SELECT {_IDENTITY[db.family]} AS identity, {xid} AS xid"
+        # `_describe` sets the next four attributes when they are first needed. `_identity` is the value of `_IDENTITY`
+        # in the broker's database, and `_packet_bytes` is MySQL's limit on the size of a statement.
         self._identity: object = None
         self._table = sa.table(message.name)
         self._insert = ""
@@ -126,7 +129,12 @@ class SqlTransactions(Transactions):
         return self._db.check_open().dialect.identifier_preparer.format_table(named)
 
     def _check_identity(self, identity: object) -> None:
-        if identity != self._identity:  # also after a restart of the server
+        """Raise StoreRejected unless the caller's connection, which has this identity, leads to the broker's database.
+
+        Call it before each insert, because its first call also prepares the table and the statement.
+        """
+        # The known identity is missing at first, and on PostgreSQL it changes when the server restarts.
+        if identity != self._identity:
             self._db.read(self._describe)
         if identity != self._identity:
             raise StoreRejected(
@@ -135,6 +143,7 @@ class SqlTransactions(Transactions):
             )
 
     def _fitted(self, rows: Sequence[Row]) -> Sequence[Row]:
+        """On MySQL, return the rows in their shortest form. Raises StoreRejected if one is too large."""
         limit = self._packet_bytes
         return [fit_mysql_row(row, limit - len(self._insert)) for row in rows] if limit else rows
 

@@ -1,4 +1,8 @@
-"""Listing, filling and emptying all of Celeriac's tables in a database."""
+"""Listing, filling and emptying all of Celeriac's tables in a database.
+
+This serves ``celeriac migrate``, which copies the contents of one store to another, and
+``celeriac purge --everything``.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +40,11 @@ _PAGE_ROWS = 200
 _WAITING = schema.message.select().where((m.state + 0).in_((IN_LANE, READY, DELAYED, PARKED)))
 """``state + 0`` makes each page a range of the primary key."""
 _TURN = sa.case((m.held_lane.is_not(None), -2), (m.lane_rank == RETRY, -1), else_=m.precedence)
-"""Messages are delivered by this, and then by id."""
+"""The number by which `SqlBrokerTransfer.messages` sorts, before the id. It reproduces the order of delivery.
+
+It is the message's ``precedence``, which is its priority with the smallest number first. Two negative numbers put
+messages at the front of their ordered lane: -2 the message that the lane is waiting for, and -1 any other retry.
+"""
 _RELATED_NAME = re.compile("celery|celeriac|kombu")
 _KEPT_TABLES = (schema.versions.name, schema.subscription.name)
 """They hold no data of tasks, and the senders and listeners that are connected rely on their rows."""
@@ -81,6 +89,7 @@ class _SqlTransfer(Transfer):
         self._db.write(write, timeout=BULK)
 
     def _cleared_tables(self, conn: sa.Connection, role: Role) -> list[sa.Table]:
+        """Return the existing tables that `clear` empties in a database that the app uses in this role."""
         tables = [*schema.RESULTS.tables, *schema.HISTORY.tables]
         if role == "broker":
             tables += schema.BROKER.tables
@@ -143,7 +152,11 @@ class SqlBrokerTransfer(_SqlTransfer, BrokerTransfer):
                 yield stored
 
     def load_messages(self, messages: Mapping[str, StoredMessage], keep_s: float) -> None:
-        """Store the messages whose keys are absent, and those keys, in one transaction."""
+        """Store the messages that have not been copied before, in one transaction.
+
+        Each message is given with a key of ``celeriac_kv`` that records its copy. A message whose key exists is
+        skipped. The others are stored together with their keys, which last for `keep_s`.
+        """
         insert = BulkInsert(self._db.family, schema.message, (*ROW_COLUMNS, *NO_LANE, "attempt", "crashes", "history"))
 
         def load(conn: sa.Connection) -> None:
@@ -235,6 +248,7 @@ class SqlBackendTransfer(_SqlTransfer, BackendTransfer):
     def chords(self) -> Iterator[StoredChord]:
         """Yield the registered chords."""
         table = schema.chord
+        # The row of a completed chord outlives its results, and then has a count of 0. Such a chord is left out.
         has_results = table.c.completed_by.is_(None) | (table.c.counted > 0)
         query = sa.select(table, _left_s(table)).where(table.c.expected.is_not(None), table.c.expires_at > NOW)
         for row in self._rows(query.where(has_results), table.c.id):

@@ -1,5 +1,10 @@
 """When an idle consumer claims: after the notifications that fall to it, and when a poll is due.
 
+On PostgreSQL, each new message is announced to all consumers by a notification. A consumer *answers* it by making a
+claim. So that not all of them do, idle consumers form a *rotation* (`rotation.py`), in which each notification *falls
+to* one member. A consumer that cannot rely on notifications *polls*: it claims at short intervals. A *full* consumer
+has no room for more messages, and has called `SqlWakeups.listen` without queues.
+
 While notifications arrive, one rare statement, the *probe*, asks whether anything needs attention without one:
 
 - Is a message ready or due? Then its notification was lost, fell to a dead consumer, or was never sent because the sender
@@ -90,7 +95,11 @@ def _first_due_at(state: int, *conditions: sa.ColumnElement[bool]) -> sa.ColumnE
 
 
 _LEASE_END = sa.select(lease.c.expires_at).where(lease.c.owner == m.owner).scalar_subquery()
-"""For NOT EXISTS, a plan that was made for a few leases would read all of them for each message."""
+"""The end of the lease of a message's owner, or NULL if the owner has none.
+
+It is a scalar subquery, because with NOT EXISTS, a plan that was made for a few leases would read all of them for each
+message.
+"""
 _IS_NEWER = sa.or_(
     *((versions.c.component == each.name) & (versions.c.version > each.version) for each in (BROKER, RESULTS, HISTORY))
 )
@@ -156,19 +165,24 @@ class SqlWakeups(Wakeups):
 
         self._rotation = Rotation((), None)
         self._has_joined = False
+        """Whether it has asked to join and not left since. `Rotation.is_listed` says whether it is a member now."""
         self._empty_claims = 0
         """The number of claims that have answered a notification and found nothing, since the last delivery."""
         self._join_at = -math.inf
+        """The monotonic time before which the consumer does not join the rotation again."""
         self._renew_at = -math.inf
 
         self._probe_at = -math.inf
+        """The monotonic time at which `has_changed` makes the next probe."""
         self._probe_holds_until = -math.inf
+        """The monotonic time until which the findings of the last probe are relied on."""
         self._needs_sweeps = True
         self._polls_until = -math.inf
         """The monotonic time until which the consumer polls because a claim may have left messages in lanes."""
         self._doubts_until = -math.inf
         """The monotonic time until which it polls because a message has come without a notification."""
         self.saw_parked = True
+        """Whether the last probe has found a parked message. It is True until the first probe."""
 
     def listen(self, queues: Sequence[str]) -> int | None:
         """Return a descriptor that is readable after a publish to `queues`, or None if there are no notifications."""
@@ -211,7 +225,11 @@ class SqlWakeups(Wakeups):
         return self.woken.copy()
 
     def has_changed(self) -> bool:
-        """Return True once per polling interval or, while notifications suffice, if a probe finds a ready message."""
+        """Return whether the consumer should claim now. It makes the probe if that is due.
+
+        While the consumer polls, the answer is True once per polling interval. While notifications suffice, it is True
+        only if the probe finds a message that is ready or due, or after `poll_now`.
+        """
         is_ready = False
         if self._wants_wakeups and time.monotonic() >= self._probe_at and self._can_probe():
             with self._outages.request():
@@ -289,6 +307,8 @@ class SqlWakeups(Wakeups):
         self._was_notified = False
         was_full = not self._wants_wakeups
         is_busy = count or was_notified or was_full
+        # Messages that were left in lanes can become available without a notification. An idle consumer learns of them
+        # from its next probe, and a busy one polls until then.
         if self._has_left_in_lanes(claim.queues) and is_busy:
             self._poll_for(self._probe_each_s)
         if count and now < self._doubts_until:
@@ -330,7 +350,11 @@ class SqlWakeups(Wakeups):
         return not self._needs_sweeps and time.monotonic() < self._probe_holds_until and self._listener.is_listening
 
     def is_claiming(self) -> bool:
-        """Return whether a notification leads to the claim of each message, so that no poll or commit need look for one."""
+        """Return whether notifications suffice: each new message leads to a claim without a poll.
+
+        That is so while the consumer is quiet, and polls neither for messages in lanes nor because it doubts the
+        notifications. A commit then need not claim either.
+        """
         return self.is_quiet and time.monotonic() >= max(self._polls_until, self._doubts_until)
 
     def idle_s(self) -> float:

@@ -1,6 +1,10 @@
 """Administrative operations on the queues of a SQLite store.
 
 Each function that takes `conn` is the body of a transaction.
+
+A *letter* is a row of the table ``dead``: a dead letter, a failure that is kept for a retry, or a *parked* message,
+which waits for a worker that knows its task. An *ordered lane* is a part of a queue that delivers one message at a
+time. Its other messages are *blocked*, and deleting its first message *frees* the lane for the next one.
 """
 
 from __future__ import annotations
@@ -31,11 +35,13 @@ _COUNTED = (
     ("dead", "dead where queue=q.id and not failed and parked=0"),
     ("parked", "dead where queue=q.id and not failed and parked=1"),
 )
-"""The rows of a queue, each with its field of `CountLimits`."""
+"""Pairs of a field of `CountLimits` and the rows of the queue ``q`` that are counted for that field."""
 _COUNTS = ", ".join(f"(select count(*) from {rows})" for _, rows in _COUNTED)  # noqa: S608 - our own text
 _COUNTS_UP_TO = ", ".join(f"(select count(*) from (select 1 from {rows} limit :{state}))" for state, rows in _COUNTED)  # noqa: S608
 _DEPTH = "select q.name, q.paused, ifnull((select count from failed_queue where queue=q.id), 0), {} from queue q"
-# The letters with a task id. If the second parameter is a time, those that were buried after it are left out.
+# The letters with a task id. If the second parameter is a time, those that were buried after it are left out:
+# `position` is the microsecond of the burial. Without a time, or for a parked message, which has no position, the
+# comparison is null, and the letter is selected.
 _NAMED = "task_id=? and ifnull(position<=round(?*1e6), 1)"
 # Maximum number of rows that one `purge` call deletes from each table.
 _PURGE_MAX = 1000
@@ -153,7 +159,8 @@ def _peek(conn: ClockedConnection, queue: str, limit: int, wanted: MessageState 
     (queue_id,) = row
 
     views: list[PeekedMessage] = []
-    # A message that is due but not yet promoted is listed as ready, in its delivery position.
+    # A delayed message stays in `due` until a claim moves it. If its time has come, it is listed among the ready ones,
+    # at the position that it will get there.
     sources: tuple[tuple[str, MessageState], ...] = (
         (
             """select rank, key, attempt, crashes, null as due_at from ready where queue=:queue union all
@@ -237,6 +244,7 @@ def _revive(
 
 
 def _requeue_dead(conn: ClockedConnection, rows: Iterable[_DeadRow]) -> list[str]:
+    """Move letters back to their queues in the order of publishing, and return the queue of each."""
     queues: list[str] = []
     for row in sorted(rows):
         conn.execute("delete from dead where key=?", (row.key,))

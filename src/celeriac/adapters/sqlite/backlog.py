@@ -1,6 +1,17 @@
-"""`Backlog` for a SQLite store.
+"""Reading and changing the waiting messages of a SQLite store, for the port `Backlog`.
 
-A cursor is 0, a due time and a key in the table ``due``, or 1, a rank and a key among the ready messages.
+A message's *key* is the microsecond at which it was accepted. Its *rank* sorts it within its queue: the whole part
+encodes the priority, and a fraction identifies its *lane*, a part of the queue (`celeriac.adapters.sqlite.lanes`). An
+*ordered* lane delivers one message at a time, and its other messages are *blocked*.
+
+A scan goes through a queue in two *parts*. A position in the scan, which a cursor encodes as text, is the triple (part,
+place, key). The *place* is the value by which the part is sorted:
+
+- `_DUE_PART` is the table ``due``, and the place is the due time. The table has the delayed messages, and also those
+  whose time has come but which no claim has moved to ``ready`` yet. The latter are reported as ready.
+- `_READY_PART` has the ready and the blocked messages, and the place is the rank.
+
+Reading starts after a position, so the cursor just before a message has its key minus one.
 """
 
 from __future__ import annotations
@@ -64,8 +75,9 @@ _ABOVE_ALL_KEYS = 1 << 62
 _FRONT_LANES_MAX = 100
 """How many lanes of a priority are searched for its oldest message."""
 _NEAR_MAX = 2000
-"""How many messages are searched for an id at one place."""
+"""How many messages are searched for a task id, from each key that `_search_starts` yields."""
 _BATCH_PLACES_MAX = 25
+"""How many such ranges of messages are searched one after another, from the time at which the id was generated."""
 _FROM_KEY = "select key, data from message where key>=? order by key"
 _NEAR = f"select key, data from ({_FROM_KEY} limit ?) where instr(data, ?)"  # noqa: S608 - our own constant
 
@@ -113,7 +125,7 @@ class SqliteBacklog(Backlog):
         return self._handle.connection().read(_seek_delayed, text_in_all(ids))
 
     def queues_held_up_by(self, ids: Sequence[str]) -> Sequence[str]:
-        """Return the queues that have both ordered messages and delayed ones in lanes."""
+        """Return the queues that have both ordered messages and delayed ones in lanes, whatever `ids` are."""
         return self._handle.connection().read(lambda conn: [name for (name,) in conn.execute(_HELD_UP)])
 
     def sample(self, queue: str, state: WaitingState, size: int, total: int) -> Sequence[ScannedMessage]:
@@ -252,6 +264,8 @@ def _replace(conn: ClockedConnection, waiting: _Waiting, data: bytes, target: in
     conn.execute("update message set data=? where key=?", (data, waiting.key))
     stays = target == waiting.state.queue
     if stays and waiting.is_blocked:
+        # A message stays in its queue only if it is made ready. This one keeps its place in its lane, and loses its
+        # delay.
         conn.execute("update ordered set due_at=null where key=?", (waiting.key,))
         return
     conn.execute(f"delete {waiting.clause}", waiting.values)
@@ -290,21 +304,30 @@ def _seek_delayed(conn: ClockedConnection, text: bytes) -> list[tuple[str, str]]
 
 
 def _search_starts(conn: ClockedConnection, queue: str, task_id: str, at: float) -> Iterator[int]:
-    """Yield the keys soon after which a task may be stored, given that its id was generated at `at`."""
+    """Yield the keys soon after which a task may be stored, given that its id was generated at `at`.
+
+    Keys are times, so the first candidate is the time `at` itself. The loops below cover two cases in which the message
+    has a much later key.
+    """
 
     def is_reached(key: int) -> bool:
+        """Return whether the next message after `key` in the lane `rank` is the task, a later one, or missing."""
         first = _read(conn, queue, (_READY_PART, rank, key), 1, until=rank)
         return not first or (created_at(first[0].message.id) or 0.0, first[0].message.id) >= (at, task_id)
 
     start = int(at * 1e6)
-    for _ in range(_BATCH_PLACES_MAX):  # a batch is stored at its end, so many earlier ids can come first
+    # The calls of a batch get their ids one by one, and are stored together when the batch ends. Many messages with
+    # earlier ids can therefore come first, and the search moves on until it meets a later id.
+    for _ in range(_BATCH_PLACES_MAX):
         yield start
         row = conn.execute(f"{_FROM_KEY} limit 1 offset ?", (start, _NEAR_MAX)).fetchone()
         if row is None or (created_at(decode_or_placeholder(*row).id) or math.inf) > at:
             break
         start = row[0]
 
-    for front in _fronts(conn, queue):  # a message gets a new key when a worker moves it to a lane
+    # A message gets a new key when a worker moves it to a lane, so its key no longer tells the time of its id. The
+    # oldest lane of each priority is therefore searched by bisection, comparing the ids of its messages.
+    for front in _fronts(conn, queue):
         part, rank, key = decode_position(front.cursor)
         if part == _READY_PART and front.message.lane:
             yield bisect_left(range(_ABOVE_ALL_KEYS), True, lo=key, key=is_reached)
@@ -348,6 +371,7 @@ def _fronts(conn: ClockedConnection, queue: str) -> list[ScannedMessage]:
                 break
             firsts += first
             _, rank, _ = decode_position(first[0].cursor)
+            # Skip the other messages of this rank, so that the next read finds the first message of the next lane.
             start = (_READY_PART, rank, _ABOVE_ALL_KEYS)
 
         found += [each for each in firsts if not each.message.lane]
@@ -365,7 +389,11 @@ select (select count(*) from {_READY}) + (select count(*) from {_BLOCKED}),
 
 
 def _measure(conn: ClockedConnection, queue: str, mark: object) -> QueueMeasure:
-    """Count the waiting messages, and those whose keys are larger than `mark`."""
+    """Count the waiting messages, and those that have arrived since an earlier measure.
+
+    `mark` is the largest key at the time of that measure, so the new messages are those with larger keys. If no ready
+    message of that time is left, new ones may have been consumed too, and the number of arrivals is unknown.
+    """
     row: Sequence[Any] = conn.execute(_MEASURE, {"queue": queue, "mark": mark}).fetchone()
     ready, new_ready, delayed, new_delayed, last_key = row
     has_earlier_ready = bool(mark) and ready > new_ready
@@ -401,7 +429,7 @@ def _next_tasks(conn: ClockedConnection, queues: Sequence[str], limit: int) -> s
 
 
 def _tasks_of(conn: ClockedConnection, keys: Iterable[tuple[int]]) -> set[str]:
-    """Return the task names of the first `LOOK_BYTES_MAX` of these messages."""
+    """Return the task names of these messages, stopping once more than `LOOK_BYTES_MAX` bytes have been read."""
     names: set[str] = set()
     read_bytes = 0
     for (key,) in keys:

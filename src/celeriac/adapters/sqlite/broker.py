@@ -200,8 +200,9 @@ class SqliteBroker(Broker):
         searched = None
         try:
             while True:
-                # Passing over many skipped lanes is slow. While lanes are skipped, the search is therefore repeated
-                # only if the database or those lanes have changed since `searched`, or if a delayed message is about to
+                # A worker can tell its broker to skip some lanes (parts of a queue), and passing over many of them is
+                # slow. While lanes are skipped, the search is therefore repeated only if the database or those lanes
+                # have changed since the last search, whose state is in `searched`, or if a delayed message is about to
                 # be due.
                 skipped = self._owner.turns.skipped
                 state = (self._store.data_version(), skipped) if skipped else None
@@ -222,7 +223,10 @@ class SqliteBroker(Broker):
                 listener.close()
 
     def _next_poll_s(self, queues: Sequence[str]) -> float:
-        """Return how long to wait for a wakeup. Due messages and other users' writes cause none, so the wait is short."""
+        """Return how long to wait for a wakeup, which is never long.
+
+        No wakeup is sent when a delayed message becomes due, or by a process that runs as another system user.
+        """
         due_at = self._store.main.read(next_due_at, queues)
         if due_at is None:
             return POLL_INTERVAL_S
@@ -270,7 +274,11 @@ class SqliteBroker(Broker):
         return [receipt for receipt in receipts if receipt not in held]
 
     def register_owner(self, slot_table_bytes: int) -> SlotTableFile | None:
-        """Lock a region of the nodes file, which the kernel releases when this process dies, and return it."""
+        """Lock a region of the file ``<database>-nodes``, and return it as the memory for the worker's slot table.
+
+        The kernel releases the lock when this process dies. Other processes then know that it is dead, and can read
+        from the slot table which of its messages were running.
+        """
         fd = self._handle.connection().write(self._owner.register_owner, slot_table_bytes)
         return SlotTableFile(fd, offset=self._owner.region * UNIT_BYTES)
 

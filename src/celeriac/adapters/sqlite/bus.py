@@ -1,6 +1,9 @@
 """Publish/subscribe in a SQLite store: a table of broadcast messages and a wakeup channel per subscriber.
 
 Nothing is written for a topic without subscribers.
+
+A *channel* is a named pipe or its equivalent, through which a publisher wakes a waiting subscriber
+(`celeriac.adapters.sqlite.channels`). The subscriber then reads the new rows of the table.
 """
 
 from __future__ import annotations
@@ -55,6 +58,10 @@ def _channel_of(subscriber: str) -> str:
 
 
 def _subscribers(conn: ClockedConnection, topic: str) -> list[str]:
+    """Return the live subscribers of `topic`. A subscribed topic that ends with ``*`` matches by its prefix.
+
+    `lease_until` is on the monotonic clock, which restarts at boot, so only the rows of the current boot count.
+    """
     rows = conn.execute(
         "select distinct subscriber from subscription where (topic=? or substr(topic, -1)='*'"
         " and substr(?, 1, length(topic)-1)=substr(topic, 1, length(topic)-1)) and boot_id=? and lease_until>?",
@@ -79,6 +86,7 @@ class SqliteSubscription:
         self._lease_until = 0.0
         self._closed = False
         self._last_id = store.main.write(self._register)
+        """The id of the last row of ``broadcast`` that was read, or that was published before this subscription."""
 
     def _register(self, conn: ClockedConnection) -> int:
         """Register or renew the subscription and return the id of the last message published so far."""

@@ -1,21 +1,34 @@
 """Chord counting in a SQLite store. Each function that takes `conn` is the body of a transaction.
 
-Each chord has a row that counts its header results, so adding one costs the same for any chord size. Expired chords are
-hidden immediately and removed a few rows per write and by each sweep.
+A chord is a group of tasks, the *header*, followed by a task that receives their results. Each chord has a row in the
+table ``chord`` that counts its header results, so adding one costs the same for any chord size. The results themselves
+are in the column ``entry`` of the table ``chord_part``. The *size* of a chord is the number of results that it waits
+for, and the task that adds the last result *completes* it. Expired chords are hidden immediately and removed a few rows
+per write and by each sweep.
 
-The row of a completed chord is renamed and expires with its results. A new row remembers which task completed the chord.
+When a chord completes, `_RESULTS` is appended to the id of its row, and that row expires together with the results. A
+new row under the original id remembers which task completed the chord.
 
 A chord that has all its results is *held* if one of them is a failure that can be retried: it keeps the results for
-that retry. A hold adds one to the chord's size, so that no further result completes it. To bound their storage, holds
-are logged with an *offset* that grows with each of them, and the oldest are dropped.
+that retry. A hold adds one to the chord's size, so that no further result completes it. Retrying a task *withdraws* its
+failure from the count, and the hold ends when no failure is left.
 
-Besides the header tasks, the table ``chord_part`` has *marks*, which are rows without an entry. Its columns therefore
-depend on the kind of row:
+The storage of held chords has to be bounded. Each hold is therefore written to a log with an *offset*, which is the
+running total of the bytes of the results of all holds so far. Once the total is `FailureLimits.bytes_max` past the
+offset of a hold, its chord is dropped. The log is stored as if it were a chord, with the id `HOLD_LOG_ID`.
 
-- A header task has its id in ``task_id``, and its index in the header in ``position``.
-- The mark of a failure has `_FAILED` and the task's id, and the seconds for which the task can be retried.
-- The mark of a hold has `_HELD` and the id of the task that completed the chord, and the offset of the hold.
-- The log of holds is the chord `HOLD_LOG_ID`. Each of its marks has an offset, and the key of the held chord.
+Besides the header tasks, the table ``chord_part`` has *marks*. These are rows for bookkeeping, which have no ``entry``
+and put the other columns to different uses:
+
+===============  ==================  =========================================  ====================================
+kind of row      ``chord``           ``task_id``                                ``position``
+===============  ==================  =========================================  ====================================
+header task      key of the chord    id of the task                             index of the task in the header
+mark of failure  key of the chord    `_FAILED` + id of the failed task          seconds for which it can be retried
+mark of hold     key of the chord    `_HELD` + id of the task that completed    offset of the hold
+                                     the chord, and so began the hold
+mark in the log  key of the log      offset of a hold, as text                  key of the held chord
+===============  ==================  =========================================  ====================================
 """
 
 from __future__ import annotations
@@ -54,12 +67,13 @@ from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.kv import ALIVE, Clocks, clocks
 from celeriac.adapters.sqlite.store import StoreHandle
 
-# More than one write can add, so that expired rows never accumulate.
+# Each write removes more expired rows than it can add, so that they never accumulate.
 _REMOVE_WITH_EACH_WRITE = 4
 _LIFE = "expires_at=:wall + :ttl, expires_monotonic=:mono + :ttl, boot_id=:boot"
+# `size` is the registered size of the header. `extra_size` counts the tasks that were added later, and one for a hold.
 _FIND = f"select key, size + extra_size, counted, completed_by, {ALIVE} from chord where id=:id"  # noqa: S608 - our own text, here and below
 _NEW = "insert into chord(id, completed_by, expires_at, expires_monotonic, boot_id) values(:id, :task, :wall + :ttl, :mono + :ttl, :boot)"
-# A chord without an id is being removed.
+# Ends a chord: without an id it is no longer found, and it counts as expired. `remove_expired` deletes its rows later.
 _END = "update chord set id=null, expires_at=0, expires_monotonic=0 where id=:id"
 # Never shortens the lifetime. The remainder is taken from the wall clock, as the monotonic one restarts at boot.
 _RENEW = (
@@ -68,7 +82,8 @@ _RENEW = (
 )
 _SIZE = "update chord set size=:size where key=:key"
 _SAVE = "insert or replace into chord_header(chord, saved) values(:key, :saved)"
-# A row without an entry only announces a header task. It is counted once it has an entry.
+# Records a task that is added to a header after the chord was registered. The task is counted once its row has an
+# entry.
 _ANNOUNCE = (
     "insert into chord_part(chord, task_id, announced) values(:key, :task, 1) "
     "on conflict(chord, task_id) do update set announced=1 where not announced"
@@ -85,19 +100,21 @@ _RESULTS = "\nresults"
 """Ends the id of the row that has the results of a completed chord."""
 _FAILED = "\nfailed "
 _HELD = "\nheld "
-"""The prefixes of markers. A task id follows: that of the failed task, or of the task that completed the chord."""
+"""The prefixes of the ``task_id`` of marks, as in the table above."""
 _MARK = "insert into chord_part(chord, task_id, position) values(:key, :mark, :position)"
 _UNMARK = "delete from chord_part where chord=:key and task_id=:mark"
 # The marks with the prefix `:mark`. A prefix ends with a space, and "!" is the next character.
 _MARKS = "from chord_part where chord=:key and task_id>=:mark and task_id<rtrim(:mark) || '!'"
 _KEEP_S = f"select coalesce(max(coalesce(position, {KEEP_S_DEFAULT})), 0) {_MARKS}"
 _SET_LIFE = f"update chord set {_LIFE} where key=:key"  # noqa: S608
+# The oldest marks in the log of holds, up to an offset.
 _DISPLACED = "select task_id, position from chord_part where chord=? and task_id<=? order by task_id limit ?"
+# Like `_END`, but only if the chord still has the hold with `:offset`. A chord whose hold has ended meanwhile is kept.
 _DROP = f"update chord set id=null, expires_at=0, expires_monotonic=0 where key=:key and {ALIVE} and exists(select 1 {_MARKS} and position=:offset)"  # noqa: S608
 _UNCOUNT = "update chord_part set entry=null where chord=:key and task_id=:task"
 _IS_MARKED = "select 1 from chord_part where chord=:key and task_id=:mark"
 _NO_RESULTS = -1
-"""A key that no row has."""
+"""A key that no row has, so that `_read_results` returns no results for it."""
 # The saved header comes first, then the results with a position, then the others.
 _SAVED_SECTION = 0
 _READ_RESULTS = (
@@ -106,6 +123,7 @@ _READ_RESULTS = (
     "order by section, position, task_id"
 )
 _EXPIRED = f"select key from chord where expires_at<=:wall and not {ALIVE} order by expires_at limit 1"  # noqa: S608
+# Deletes up to `:many` of the header tasks and marks of a chord that has expired or was ended.
 _REMOVE = (
     "delete from chord_part where chord=:key and task_id in "
     "(select task_id from chord_part where chord=:key limit :many)"
@@ -196,7 +214,8 @@ def _add_header_task(conn: ClockedConnection, group_id: str, task_id: str, expir
 def _add_result(conn: ClockedConnection, part: HeaderResult) -> int | CompletedHeader | None:
     """Count a header result. If this task completed the chord, return the key to pass to `_read_results`.
 
-    The results of a chord that has failed are returned at once, because they may change after this transaction.
+    The results of a held chord are returned instead of its key, because a retry may change them after this transaction.
+    None means that the task has not completed the chord.
     """
     now = clocks(conn)
     results_id = part.group_id + _RESULTS
@@ -211,6 +230,8 @@ def _add_result(conn: ClockedConnection, part: HeaderResult) -> int | CompletedH
     is_new = _count(conn, row, part, now)
     remove_expired(conn, now)
 
+    # The task that completed a held chord has to fail the chord's body, and may run again before it has done so. Such a
+    # repeated run is recognized by the task's id in the mark of the hold, and gets all results again.
     has_begun_hold = not is_new and _first_mark(conn, row, _HELD) == _HELD + part.task_id
     keep_s = _keep_s(conn, row) if is_full(row.size, row.counted) else 0.0
     outcome = chord_outcome(row.size, row.counted, keep_s=keep_s, has_begun_hold=has_begun_hold)
@@ -253,12 +274,13 @@ def _keep_s(conn: ClockedConnection, row: _Row) -> float:
 
 
 def _hold(conn: ClockedConnection, row: _Row, part: HeaderResult, keep_s: float, now: Clocks) -> CompletedHeader:
-    """Keep a chord that has failed, in place of the oldest others if there is no room."""
+    """Hold a chord that has failed, and return its results. The oldest held chords are dropped if there is no room."""
     completed = _read_results(conn, row.key)
     ttl_s = held_ttl_s(keep_s)
 
     log = _get_or_create(conn, HOLD_LOG_ID, ttl_s, now).key
     (last_offset,) = conn.execute("select max(task_id) from chord_part where chord=?", (log,)).fetchone()
+    # The holds whose offsets are at most `displaced` no longer fit into the limit.
     offset, displaced = next_offsets(part, completed.entries, int(last_offset or 0))
     # An offset is padded, as in "00000000000000004096", so that the marks sort in its order.
     conn.execute(_MARK, {"key": log, "mark": f"{offset:020}", "position": row.key})
@@ -277,8 +299,11 @@ def _hold(conn: ClockedConnection, row: _Row, part: HeaderResult, keep_s: float,
 def _add_results(conn: ClockedConnection, parts: Sequence[HeaderResult]) -> list[str]:
     """Count the results that do not complete the chord, and return the ids of those that `_add_result` has to handle.
 
-    Those are an uncounted result that would complete the chord, and a repetition by the task that has completed it or
-    begun its hold. A result replaces an earlier failure of its task.
+    The caller passes only successes, all of the same chord. So no mark of a failure is written here, and each result
+    replaces an earlier failure of its task.
+
+    Two kinds of result are left to `_add_result`: an uncounted one that would complete the chord, and a repeated one of
+    the task that has completed the chord or begun its hold.
     """
     now = clocks(conn)
     row = _get_or_create(conn, parts[0].group_id, parts[0].expires_s, now)
@@ -341,7 +366,7 @@ def _withdraw_failures(
 
 
 def _withdraw(conn: ClockedConnection, row: _Row, task_id: str) -> bool:
-    """Remove a task's result if it is a failure, and return whether it is. The last failure ends the hold."""
+    """Remove a task's result if it is a failure, and return whether it is. Removing the last failure ends the hold."""
     key = {"key": row.key}
     if not conn.execute(_UNMARK, {**key, "mark": _FAILED + task_id}).rowcount:
         return False
@@ -362,6 +387,7 @@ def _withdraw(conn: ClockedConnection, row: _Row, task_id: str) -> bool:
 
 
 def _first_mark(conn: ClockedConnection, row: _Row, prefix: str) -> str | None:
+    """Return the ``task_id`` of the chord's first mark with `prefix`, such as `_HELD` + a task id, or None."""
     columns = conn.execute(f"select task_id {_MARKS} limit 1", {"key": row.key, "mark": prefix}).fetchone()
     return None if columns is None else str(columns[0])
 
@@ -375,7 +401,7 @@ def _read_results(conn: ClockedConnection, key: int) -> CompletedHeader:
 
 
 def read_stored(conn: ClockedConnection, key: int, row_id: str, size: int, left_s: float | None) -> StoredChord:
-    """Return the whole chord of a row that has a size."""
+    """Return all that is stored about a registered chord, so that it can be copied to another store."""
     group_id = row_id.removesuffix(_RESULTS)
     (saved,) = conn.execute("select max(saved) from chord_header where chord=?", (key,)).fetchone()
     (completed_by,) = conn.execute("select max(completed_by) from chord where id=?", (group_id,)).fetchone()

@@ -113,13 +113,14 @@ def queue_status(conn: ClockedConnection, node: int, queues: Sequence[str]) -> d
 
 def has_claimable(conn: ClockedConnection, queues: Sequence[str], turns: lanes.LaneTurns) -> bool:
     """Return whether a claim would find a message. Needs no writer lock."""
-    for status in queue_status(conn, 0, queues).values():
+    for status in queue_status(conn, 0, queues).values():  # no owner has the id 0, and the lease is not needed here
         if status.has_due:
             return True
         if not status.has_ready:
             continue
         if not status.has_lanes:
             return True
+        # The ready messages may all be in lanes that are paused, or that this owner skips.
         if any(turns.next_head(conn, status.id, priority) for priority in lanes.priorities(conn, status.id)):
             return True
     return False
@@ -166,6 +167,7 @@ def claim(
             continue
 
         has_cancellations = status.has_cancellations
+        # Before the first message is claimed, the owner needs a row in `node` with enough of its lease left.
         if not taken and owner.needs_renewal(status.lease_until, conn.clock.monotonic()):
             owner.ensure(conn)
         taken += _claim_from_queue(conn, owner, status, request.limit - len(taken))
@@ -225,6 +227,7 @@ def _claim_front(conn: ClockedConnection, node: int, queue: int, limit: int) -> 
 
 
 def _read_lane(conn: ClockedConnection, queue: int, rank: float, *, after_key: int, limit: int) -> list[TakenRow]:
+    """Read the ready messages with one rank. A whole number as `rank` selects those of a priority that have no lane."""
     return list(starmap(TakenRow, conn.execute(_TAKE_OF_LANE, (queue, rank, after_key, limit)).fetchall()))
 
 
@@ -247,10 +250,11 @@ def _read_in_turns(conn: ClockedConnection, turns: lanes.LaneTurns, queue: int, 
 def _read_priority(
     conn: ClockedConnection, turns: lanes.LaneTurns, queue: int, priority: int, limit: int, *, has_ordered: bool
 ) -> list[TakenRow]:
-    """Read up to `limit` messages of one priority, plain and keyed ones alternately. A side gets what the other leaves.
+    """Read up to `limit` messages of one priority, plain and keyed ones alternately.
 
-    *Keyed* messages are those in fair lanes. *Plain* ones are those without a lane and, with `has_ordered`, the first
-    messages of ordered lanes.
+    *Keyed* messages are those in lanes that are not ordered. *Plain* ones are those without a lane and, with
+    `has_ordered`, the first messages of ordered lanes. Each of these two *sides* gets half of `limit`, and also the
+    room that the other side leaves unused.
     """
     sides = turns.sides[queue, priority]
     has_plain = has_ordered or lanes.head_of(conn, queue, priority) is not None
@@ -317,6 +321,11 @@ def _move_to_claimed(conn: ClockedConnection, node: int, queue: int, rows: Seque
 
 
 def _retries(conn: ClockedConnection, taken: Iterable[TakenRow]) -> frozenset[int]:
+    """Return the value of `ClaimedRows.retries`.
+
+    `retried_attempt` is the attempt count at which a retry replaced its message. If the count was still the same before
+    this claim, the retry has not been delivered yet.
+    """
     query = "select 1 from ordered where key=? and retried_attempt=?"
     return frozenset(
         row.key

@@ -144,7 +144,10 @@ class SqliteConnection:
         self.generation = 0
         """Incremented by every connect and rollback, so that callers can invalidate their caches."""
         self.stalled_at = -inf
-        """The monotonic time at which a write last failed or waited long for another writer."""
+        """The monotonic time at which a write last failed or waited long for another writer.
+
+        Other processes could probably not renew their leases at that time either, so the sweeper gives them more time.
+        """
 
         self._migrations = migrations
         self._lock = new_database_lock()
@@ -232,7 +235,8 @@ class SqliteConnection:
         conn = self._conn
         if conn is not None:
             if self._is_same_file():
-                # A process that upgrades the schema sets the size of the lock file to the new version.
+                # A process that upgrades the schema sets the size of the lock file to the new version. A size above the
+                # number of our migrations means that a newer release has done so, and we may be unable to use the file.
                 if os.fstat(self._writer_lock.fd).st_size > len(self._migrations):
                     check_version(conn, self._migrations)
                 self._recheck_at = now + _RECHECK_S

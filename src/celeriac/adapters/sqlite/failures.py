@@ -1,6 +1,8 @@
 """The failures and dead letters of a SQLite store.
 
-Both are rows of ``dead``. Triggers keep their counts per group and per queue.
+Both are rows of ``dead``, and are called *letters* here. Letters with the same task, exception and line form a *group*.
+Triggers keep the counts per group and per queue. The *position* of a letter is the microsecond of its burial, made
+unique. It orders the letters, and is the cursor for paging.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.messages import delete_dead
 from celeriac.adapters.sqlite.store import StoreHandle
 
+# For each group: its id, its count, its first position, and then the position and details of its newest letter.
 _GROUPS = """
 select g.id, g.count, (select min(position) from dead where group_id=g.id), d.position, d.task_id, d.task, d.error,
   d.failed
@@ -26,6 +29,8 @@ _TOTALS = """
 select ifnull(sum(count), 0), ifnull(sum(size), 0), ifnull((select value from meta where name='failures_dropped'), 0)
 from failed_queue
 """
+# The time of the cancellation with the first id, if it covers the letter with the second id. It covers the messages
+# that existed when it was made (`last_key`) or were published before `until_at`. A key is a time in microseconds.
 _REVOKED_AT = """
 select c.revoked_at from cancellation c cross join dead d
 where c.id=? and d.task_id=? and (c.last_key>=d.key or c.until_at*1e6>d.key)
@@ -46,7 +51,7 @@ class SqliteFailures(base.BaseFailureStore, FailureStore):
         return sorted(found, key=lambda letter: -letter.buried_at)
 
     def cancelled(self, messages: Sequence[Message]) -> frozenset[str]:
-        """Return the task ids of those of these letters' messages that a revocation applies to."""
+        """Take the messages of some letters, and return the task ids of the messages that have been revoked."""
         return self._handle.connection().read(
             lambda conn: frozenset(message.id for message in messages if _is_cancelled(conn, message))
         )
@@ -58,6 +63,7 @@ class SqliteFailures(base.BaseFailureStore, FailureStore):
     def trim(self, limits: FailureLimits) -> tuple[int, int]:
         """Delete a batch of the oldest failures that are outside the limits. Return how many expired and were dropped."""
         connection = self._handle.connection()
+        # A read of the oldest failure tells whether there is anything to delete, without taking the writer lock.
         return connection.write(_trim, limits) if any(connection.read(_count_outside, limits, 1)) else (0, 0)
 
     def _groups(self) -> list[FailureGroup]:
@@ -80,6 +86,7 @@ def _totals(conn: ClockedConnection) -> FailureTotals:
 
 
 def _count_outside(conn: ClockedConnection, limits: FailureLimits, limit: int) -> tuple[int, int]:
+    """Return how many of the `limit` oldest failures have expired, and how many more exceed the count or the size."""
     oldest = conn.execute(
         "select position, size from dead indexed by failed_by_position where failed order by position limit ?", (limit,)
     ).fetchall()

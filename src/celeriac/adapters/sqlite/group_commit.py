@@ -1,4 +1,9 @@
-"""Group commit: threads that publish at the same time share one transaction."""
+"""Group commit: threads that publish at the same time share one transaction.
+
+One thread at a time writes, and is called the *leader*. Threads that want to publish meanwhile put their batches into a
+list and wait for the leader's lock. The next thread that gets the lock commits the waiting batches together, so the
+others usually find that their messages are already stored.
+"""
 
 from __future__ import annotations
 
@@ -44,6 +49,8 @@ class GroupCommit:
         """Wait for the current leader, then commit all waiting batches unless it has already committed this one."""
         self._waiting.append(batch)
         if not self._lead_until_done(batch):
+            # The wait for the lock has timed out. If the batch is still in the list, it is certain that it was not
+            # stored.
             try:
                 self._waiting.remove(batch)
             except ValueError:

@@ -1,8 +1,11 @@
 """Key-value storage in a SQLite store. Each function that takes `conn` is the body of a transaction.
 
-Each expiry time is stored twice: on the monotonic lease clock together with the machine's boot id, and on the wall
-clock for readers after a reboot. Expired keys are hidden immediately. Writers remove a few with each write, because a
-file that is only a result store has no node to sweep it.
+Each expiry time is stored twice. The time on the monotonic clock is not affected when the system's clock is set, but is
+valid only until a reboot, so it is stored with the machine's boot id. After a reboot, the time on the wall clock
+applies.
+
+Expired keys are hidden immediately. Writers remove a few with each write, because a file that is only a result store
+has no node to sweep it.
 """
 
 from __future__ import annotations
@@ -16,10 +19,12 @@ from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.leases import BOOT_ID
 from celeriac.adapters.sqlite.store import StoreHandle
 
-# More than one write can add, so that expired rows never accumulate.
+# Each write removes more expired rows than it can add, so that they never accumulate.
 _REMOVE_WITH_EACH_WRITE = 4
 # A scan reads this many keys per transaction.
 _SCAN_MAX = 500
+# SQL expressions for whether a row has not expired, and for the seconds that it has left. `clocks` gives the
+# parameters.
 ALIVE = "(expires_at is null or case when boot_id=:boot then expires_monotonic>:mono else expires_at>:wall end)"
 LEFT_S = "case when boot_id=:boot then expires_monotonic-:mono else expires_at-:wall end"
 _GET = f"select value from kv where key=:key and {ALIVE}"  # noqa: S608 - our own text, here and below
@@ -33,9 +38,9 @@ _DELETE_EXPIRED = (
     "delete from kv where key in "  # noqa: S608
     f"(select key from kv where expires_at<=:wall order by expires_at limit {_REMOVE_WITH_EACH_WRITE}) and not {ALIVE}"
 )
-# SQLite's JSON functions truncate a string at this character.
+# SQLite's JSON functions truncate a string at this character, so `get_many` reads a key that has it separately.
 _NUL = "\0"
-_LAST = "\U0010ffff"
+_LAST = "\U0010ffff"  # the largest character
 
 Clocks = dict[str, object]
 """The named parameters of statements that check expiry."""

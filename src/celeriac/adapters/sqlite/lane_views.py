@@ -1,4 +1,12 @@
-"""The part through which nodes skip the lanes of a SQLite store, and tools describe and pause them."""
+"""The part through which nodes skip the lanes of a SQLite store, and tools describe and pause them.
+
+A *lane* is a part of a queue, such as the messages of one tenant. It has no row of its own. Instead, the column
+``rank`` of each message has a whole part, which encodes the priority, and a *fraction*, which is a digest of the lane's
+name. So ``rank % 1`` identifies the lane, and a lane with messages of several priorities has several ranks.
+
+An *ordered* lane delivers one message at a time. All its messages are listed in the table ``ordered``, where all but
+the first are *blocked*. `celeriac.adapters.sqlite.lanes` has the details.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +29,9 @@ _COUNTS_MAX = 30
 
 _READY = "ready where queue=:queue"
 _DUE = f"due indexed by due_in_lane where queue=:queue and {HAS_LANE}"
+# Where the waiting messages are: the ready, the delayed and the blocked ones.
 _WAITING = (_READY, _DUE, "ordered where queue=:queue and is_blocked=1")
+# Selects the first message of an ordered lane, which holds up the lane also while it is claimed or parked (in `dead`).
 _HEAD = "key=(select key from ordered where queue=:queue and is_blocked=0 and rank=:rank)"
 _FIRST: tuple[tuple[str, MessageState], ...] = (
     (f"null, 0 from claimed where {_HEAD}", "claimed"),
@@ -91,7 +101,9 @@ def _resume(conn: ClockedConnection, queue: str, names: Sequence[str]) -> None:
     number = _queue_id(conn, queue)
     fractions = [fraction_of(name) for name in names]
     conn.executemany("delete from paused_lane where queue=? and fraction=?", [(number, each) for each in fractions])
-    conn.executemany(  # for the owners that have dropped them from a shortlist
+    # A consumer that skips many lanes remembers which others it can claim from, and has removed the paused ones from
+    # that list. A row in `lane_entry` makes it add a lane again.
+    conn.executemany(
         "insert into lane_entry(queue, rank) select queue, rank from ready where queue=? and rank=? limit 1",
         [(number, rank + each) for each in fractions for rank in WHOLE_RANKS],
     )
@@ -109,7 +121,8 @@ def _largest_lanes(conn: ClockedConnection, queue: str, limit: int) -> list[Lane
             rows = conn.execute(query, {"queue": number, "rank": rank, "most": COUNT_MAX}).fetchall()
             if not rows:
                 break
-            # The last lane may have been cut short, so the next statement counts it again.
+            # The last lane may have been cut short, so it is left out unless it is the only one. The loop leaves the
+            # last counted lane in `rank`, and the next statement continues after that lane.
             for rank, count in rows[:-1] or rows:
                 # The fraction of a rank identifies its lane, and is 0 for a message without one.
                 counts[rank % 1] += count if source in _WAITING else 0
@@ -134,6 +147,7 @@ def _count_lanes(conn: ClockedConnection, queue: str, limit: int) -> LaneCounts:
     for fraction, count in counts.most_common(max(limit, 0)):
         rank = first_ranks[fraction]
         first = first_of_rank(conn, queue, rank)
+        # An ordered lane has no row in `ready` while its first message is claimed, delayed or parked.
         is_open = conn.execute(_IS_READY, {"queue": number, "rank": rank}).fetchone()[0]
         if first is not None:
             lanes.append(LaneCount(first.message.lane, count, first if is_open else None))
@@ -141,10 +155,12 @@ def _count_lanes(conn: ClockedConnection, queue: str, limit: int) -> LaneCounts:
 
 
 def _queue_id(conn: ClockedConnection, queue: str) -> int:
+    """Return the id of a queue, or 0, which matches no rows, if it does not exist."""
     return int(conn.execute("select ifnull(max(id), 0) from queue where name=?", (queue,)).fetchone()[0])
 
 
 def _describe(conn: ClockedConnection, queue: int, fraction: float) -> Lane | None:
+    """Return the size and the first message of the lane with this fraction, or None if it is empty."""
     places = [{"queue": queue, "rank": rank + fraction, "most": COUNT_MAX} for rank in WHOLE_RANKS]
     counts = [
         conn.execute(f"select count(*) from (select 1 from {source} and rank=:rank limit :most)", place).fetchone()[0]  # noqa: S608

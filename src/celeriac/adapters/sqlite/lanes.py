@@ -1,14 +1,24 @@
 """Lanes in a SQLite store.
 
-The rank of a message in a lane has a fraction, which is a digest of the lane's name. The primary key of ``ready`` thus
-sorts by priority, lane and position, and every state row carries the lane.
-Two lanes with the same digest (one pair in 2**49) count as one.
+A *lane* is a part of a queue, such as the messages of one tenant. Claims serve the lanes of a priority in turn.
 
-Ordered lanes have the whole rank `ORDERED`, which no priority has. Only the first message of each has a state row. The
-others wait in ``ordered``, where a claim never looks, and a trigger moves the next one when the first is deleted or buried.
+Each message has a *state row*, in a table such as ``ready`` or ``claimed``, with its *rank*. The *whole rank* is the
+whole part of that number, and encodes the priority: 0 is delivered first. The parameters named `priority` below are
+whole ranks. The rank of a message in a lane also has a *fraction*, which is a digest of the lane's name. The primary
+key of ``ready`` thus sorts by priority, lane and position, and every state row carries the lane. Two lanes with the
+same digest (one pair in 2**49) count as one.
 
-An owner that skips many lanes keeps a shortlist of the others, so that it does not pass them all in each claim. The
-table ``lane_entry`` tells it which lanes have become ready since.
+An *ordered* lane delivers one message at a time. Ordered lanes have the whole rank `ORDERED`, which no priority has.
+Only the first message of each has a state row. The others wait in ``ordered``, where a claim never looks, and a trigger
+moves the next one when the first is deleted or buried.
+
+Within a priority, claims alternate between two *sides*. The *keyed* side has the lanes that are not ordered. The
+*plain* side has the messages without a lane, and the first messages of the ordered lanes.
+
+A *lease owner* is one open broker object that claims messages. It can *skip* lanes, which leaves them out of its own
+claims, whereas a *paused* lane is left out by all owners. An owner that skips many lanes keeps a *shortlist* of the
+others, so that it does not pass them all in each claim. The table ``lane_entry`` tells it which lanes have become ready
+since.
 
 The functions run inside the caller's transaction.
 """
@@ -42,13 +52,15 @@ ENTRIES_KEPT = 10_000
 """An owner that has missed more rows of ``lane_entry`` reads all lanes again."""
 
 HAS_LANE = "typeof(rank)='real'"
-"""The condition of the partial indexes on ``ready`` and ``due``."""
+"""Whether a row is in a lane, which is if its rank has a fraction. The partial indexes have the same condition."""
 
-# It slows down every acknowledgement, so a file gets it only with its first ordered message.
+# This trigger removes a deleted message from its ordered lane. It slows down every acknowledgement, so a file gets it
+# only with its first ordered message.
 _FREE_ON_DELETE = """
 create trigger if not exists ordered_deleted after delete on message begin delete from ordered where key=old.key; end
 """
-# It slows down every publish, so a file gets it only when an owner skips many lanes.
+# This trigger adds a row to `lane_entry` when a lane without ready messages gets one. It slows down every publish, so a
+# file gets it only when an owner skips many lanes.
 _RECORD_ENTRIES = f"""
 create trigger if not exists lane_entered after insert on ready when typeof(new.rank)='real'
   and not exists(select 1 from ready where queue=new.queue and rank=new.rank and key<>new.key) begin
@@ -56,8 +68,11 @@ create trigger if not exists lane_entered after insert on ready when typeof(new.
   delete from lane_entry where id<=(select max(id) from lane_entry)-{ENTRIES_KEPT};
 end
 """  # noqa: S608 - our own constant
+# Whether the lane with this rank is not paused.
 _IS_OPEN = "not exists(select 1 from paused_lane where queue=:queue and fraction={rank}-cast({rank} as int))"
 _HEAD = f"select min(key) from ready where queue=:queue and rank=:rank and {_IS_OPEN.format(rank=':rank')}"  # noqa: S608
+# The rank and the first key of each lane above `:low` and up to `:high`. The recursion jumps from one rank to the next,
+# so it does not read the other messages of a lane.
 _LANES_BETWEEN = f"""
 with recursive lane(rank) as (
   select min(rank) from ready where queue=:queue and rank>:low union all
@@ -95,7 +110,10 @@ def head_of(conn: ClockedConnection, queue: int, rank: float) -> LaneHead | None
 
 
 def all_heads(conn: ClockedConnection, queue: int, priority: int, last: float) -> Iterator[LaneHead]:
-    """Yield the lanes of a whole rank that have ready messages and are not paused, once around from the rank `last`."""
+    """Yield the lanes of a whole rank that have ready messages and are not paused.
+
+    The lanes after the rank `last` come first, and then those from the lowest rank up to `last`.
+    """
     start = max(last, priority)
     for low, high in ((start, priority + LAST_FRACTION), (priority, start)):
         if low < high:
@@ -104,7 +122,10 @@ def all_heads(conn: ClockedConnection, queue: int, priority: int, last: float) -
 
 
 class LaneTurns:
-    """Where one lease owner is in its rounds through the lanes. A transaction that is retried passes some lanes over.
+    """Where one lease owner is in its rounds through the lanes.
+
+    This state is in memory, and is not rolled back with a transaction. If a claim is retried, the lanes that its first
+    attempt has read therefore lose one turn.
 
     Args:
         connection: The connection on which the owner claims.
@@ -133,18 +154,22 @@ class LaneTurns:
         self._last_entry = 0
         """The id of the last row of ``lane_entry`` that the shortlists take into account."""
         self._generation = -1
-        """The connection's generation in which `_last_entry` and the shortlists hold."""
+        """The `SqliteConnection.generation` in which `allow_shortlists` last took effect.
+
+        A rollback or a new connection changes the generation. `_last_entry` and the shortlists are then no longer used.
+        """
 
     def skip(self, names: Iterable[str]) -> None:
         """Replace the set of lanes that get no turn."""
         before = self.skipped
         self._fractions = {name: self._fractions.get(name) or fraction_of(name) for name in names if name}
         self.skipped = frozenset(self._fractions.values())
+        # The lanes that are no longer skipped may have ready messages, so they return to the shortlists.
         for (_, priority), shortlist in self._shortlists.items():
             shortlist.update(priority + fraction for fraction in before - self.skipped)
 
     def turn_of(self, rank: float) -> float:
-        """Return the rank in whose turn a message with this rank is claimed."""
+        """Return the rank in whose turn a message with this rank is claimed. It differs only for an ordered lane."""
         return self.ordered_rank if rank > ORDERED else rank
 
     def allow_shortlists(self, conn: ClockedConnection) -> None:
@@ -182,7 +207,10 @@ class LaneTurns:
             self.end_turn(queue, head.rank)
 
     def give_back(self, queue: int, rank: float) -> None:
-        """Let the side and lane of a message that was not started go next, unless those of an earlier one do."""
+        """Undo the turn of a message that was released without being started, so that its side and its lane go next.
+
+        If several messages are given back before the next claim, the first of them decides.
+        """
         turn = self.turn_of(rank)
         key = queue, int(turn)
         is_keyed = turn % 1 > 0
@@ -214,6 +242,8 @@ class LaneTurns:
                 continue
 
             heads.append(head)
+            # A shortlist needs all lanes, so reading goes on beyond `limit` while most of the lanes so far were
+            # skipped.
             is_worth_listing = may_list and passed > max(PASSED_MAX, len(heads))
             if len(heads) >= limit and not is_worth_listing:
                 return heads
@@ -249,6 +279,7 @@ class LaneTurns:
             self._last_entry = number
             if (its_queue, int(rank)) in self._shortlists:
                 self._shortlists[its_queue, int(rank)].add(rank)
+        # A shortlist that is longer than the set of skipped lanes no longer saves work.
         for key in [key for key, shortlist in self._shortlists.items() if len(shortlist) > len(self.skipped)]:
             del self._shortlists[key]
         return self._shortlists.get((queue, priority))

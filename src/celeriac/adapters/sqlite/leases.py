@@ -1,8 +1,11 @@
 """Lease owners in a SQLite store: their leases, and the file locks that reveal their death.
 
-One row per owner holds the lease for all of its claims, on a monotonic clock. An owner that has registered also locks a
-region of the file ``<database>-nodes``, and the kernel releases that lock as soon as the process dies. The region holds
-the slot table, which records the message that each of the owner's children is running.
+A *lease owner* is one open broker object that claims messages. Its row in the table ``node`` holds the lease for all of
+its claims, on a monotonic clock. A *sweep* requeues the claims of owners that are gone, and deletes their rows.
+
+A worker's node also calls `SqliteLeaseOwner.register_owner`, which locks a *region* of the *nodes file*,
+``<database>-nodes``. The kernel releases that lock as soon as the process dies, so a sweep need not wait for the lease
+to end. The region holds the slot table, which records the message that each of the owner's children is running.
 """
 
 from __future__ import annotations
@@ -29,6 +32,7 @@ from celeriac.adapters.sqlite.lanes import ORDERED, LaneHead, LaneTurns, priorit
 
 # Regions are aligned to this size, a multiple of every page size in use, so that they can be memory-mapped.
 UNIT_BYTES = 64 * 1024
+# The size of one record of a slot table. Its first 8 bytes are the key of the running message, or 0.
 _RECORD_BYTES = 64
 _UNITS_MAX = 1 << 20
 
@@ -54,7 +58,7 @@ class StarvationGuard:
 
     def __init__(self) -> None:
         self._taken: dict[int, tuple[int, int]] = {}
-        """Maps a queue id to the number of claims and the rank of the least urgent one."""
+        """Maps a queue id to the number of claims and the highest rank among them, which is the least urgent."""
 
     def record_claim(self, queue: int, count: int, rank: float) -> None:
         """Record that `count` messages were claimed, the last of them with this rank."""
@@ -62,7 +66,10 @@ class StarvationGuard:
         self._taken[queue] = (before + count, max(worst, int(rank)))
 
     def find_starved(self, conn: ClockedConnection, queue: int, turns: LaneTurns) -> LaneHead | None:
-        """Return a starved message to claim ahead of more urgent ones, or None."""
+        """Return a starved message to claim ahead of more urgent ones, or None.
+
+        If a check is due, this also restarts the count, and ends the turn of each lane that it looks at.
+        """
         count, worst = self._taken.get(queue, (0, 0))
         if count < STARVATION_CHECK_EVERY:
             return None
@@ -72,6 +79,8 @@ class StarvationGuard:
         # Of each of the ten priorities, only the lane whose turn it is: a check must not visit all lanes.
         for priority in priorities(conn, queue, worst + 1):
             if priority == ORDERED and turns.ordered_rank <= worst:
+                # Ordered lanes are stored under the last rank, but are served with a priority that is not being
+                # starved.
                 continue
             if head := turns.next_head(conn, queue, priority):
                 turns.pass_head(queue, head)
@@ -96,7 +105,7 @@ def open_nodes(path: str) -> int:
 
 
 def lock_sweeper(fd: int) -> bool:
-    """Try to take the sweeper lock, which is held until `fd` is closed."""
+    """Try to lock the nodes file `fd`, so that only this process sweeps. The lock is held until `fd` is closed."""
     try:
         lock_file(fd, TRY_EXCLUSIVE)
     except BlockingIOError:
@@ -110,6 +119,7 @@ class SqliteLeaseOwner:
     def __init__(self, path: str, lease_s: float, oid: str, turns: LaneTurns) -> None:
         self.lease_s = lease_s
         self.oid = oid
+        """Names the owner in its row: the id of this process's store, or of a session of ``celeriac serve``."""
         self.starvation_guard = StarvationGuard()
         self.turns = turns
 

@@ -2,6 +2,15 @@
 
 Datagrams only shorten the wait. A result is committed before it is sent and waiters also poll the database, so a lost,
 duplicated or unsent datagram causes nothing but a delay.
+
+A waiting process has a socket named ``r-ADDRESS``, and sends that *address* as the `reply_to` of its tasks. A datagram
+carries either whole records, or only task ids, whose records the waiter then reads from the database. The flag
+`all_stored` says whether the store has written all records of a batch. If it is False, the store may have kept an
+earlier SUCCESS in place of one of them, so only ids are sent.
+
+A thread waits either in one call of `SqliteResultListener.wait`, or through a *watch* (`SqliteWatch`), which follows
+many tasks for a long time. A task may wait too, and its time limit can raise an exception at any instruction. The
+*shield* defers such an exception while the lists of waiters are changed (`celeriac._core.model.runs.shield`).
 """
 
 from __future__ import annotations
@@ -63,6 +72,7 @@ def _successes_only(datagram: ResultDatagram) -> ResultDatagram:
 
 
 def _datagrams(records: Sequence[Record], all_stored: bool, bytes_max: int = _DATAGRAM_BYTES_MAX) -> list[bytes]:
+    """Encode records as datagrams of at most `bytes_max`. A record that is too large alone is replaced with its id."""
     datagram = ResultDatagram(list(records), []) if all_stored else _ids_only(records)
     data = _encode(datagram)
     if len(data) <= bytes_max:
@@ -152,6 +162,7 @@ class SqliteResultListener:
         """Wakes the thread that reads the socket."""
         self._path = ""
         self._reading = False
+        """Whether a thread is reading the socket. The other waiters then wait for `changed`."""
 
         self._wanted: dict[str, int] = {}
         """By task id, the number of calls of `wait` that are waiting for it."""
@@ -288,6 +299,7 @@ class SqliteResultListener:
             return  # timed out or closed meanwhile; the caller polls the database
         with suppress(msgspec.MsgspecError, UnicodeDecodeError):
             datagram = _decode(data)
+            # On a system where other users can send to the socket, a record may be forged, so only the ids are used.
             trusted = _successes_only(datagram) if DATAGRAMS_ARE_PRIVATE else ResultDatagram([], datagram.ids)
             self._dispatch(trusted)
 
@@ -362,6 +374,7 @@ class SqliteWatch:
     def __init__(self, result_listener: SqliteResultListener) -> None:
         self._result_listener = result_listener
         self._wanted = WatchState()
+        """The watched ids, their pending updates, and the *unseen* ids, which have to be read from the database."""
         self._backoff = Backoff(2 * POLL_FIRST_S, POLL_MAX_S)
         """The delays that follow the first poll."""
         # Spend at most a tenth of the time polling, however many ids are watched.

@@ -1,6 +1,14 @@
 """Publishing and settling of messages in a SQLite store.
 
 Each function runs inside the caller's transaction. Wherever possible, one statement handles a whole batch.
+
+A message is a row of ``message`` with its bytes, and a *state row* in one of ``ready``, ``due`` (delayed), ``claimed``
+and ``dead``. Its *key* is the microsecond at which it was accepted, made unique. A *receipt* is the key and the attempt
+number of one claim, and `node` is the id of the broker object that holds the claim.
+
+The *rank* sorts the messages of a queue. Its whole part encodes the priority, and a fraction identifies a *lane*, which
+is a part of the queue. In an *ordered* lane, only the first message has a state row, and the others wait in the table
+``ordered`` (`celeriac.adapters.sqlite.lanes`).
 """
 
 from __future__ import annotations
@@ -31,6 +39,7 @@ UNREADABLE = (msgspec.DecodeError, UnicodeDecodeError)
 decode_message = msgspec.msgpack.Decoder(Message).decode
 """Decodes a stored message. Raises one of `UNREADABLE`."""
 
+# The parameter is the current time in microseconds. A new key is also larger than all existing ones.
 _NEW_KEY = "max(?, (select ifnull(max(key), 0) + 1 from message))"
 _INSERT_MESSAGE = f"insert into message(key, data) values({_NEW_KEY}, ?)"
 _INSERT_READY = "insert into ready(queue, rank, key, attempt, crashes) values(?,?,?,0,0)"
@@ -198,9 +207,10 @@ def settle_one(conn: ClockedConnection, node: int, receipt: Receipt, verdict: Ve
 
 
 def retry_in_lane(conn: ClockedConnection, node: int, receipt: Receipt, follow_up: Message) -> bool:
-    """Replace a claimed message with `follow_up` if that inherits its place. Return whether it was replaced.
+    """Replace a claimed message with `follow_up` if that is its retry in an ordered lane. Return whether it is.
 
-    The retry keeps the key. It continues the count of attempts, so that the receipts of its predecessor stay stale.
+    The retry keeps the key, and so stays first in the lane. It also continues the count of attempts. Otherwise a
+    receipt of the replaced message could match a later claim of the retry.
     """
     key = receipt.key
     state = _held(conn, node, receipt)
@@ -227,6 +237,7 @@ def _data_of(conn: ClockedConnection, key: int | str) -> bytes:
 
 
 def _held(conn: ClockedConnection, node: int, receipt: Receipt) -> StateRow | None:
+    """Return the state row of a claim, or None if `node` no longer holds the message under this receipt."""
     row = conn.execute(
         "select queue, rank, attempt, crashes from claimed where key=? and attempt=? and node=?", (*receipt, node)
     ).fetchone()
@@ -252,7 +263,7 @@ def _apply_verdict(conn: ClockedConnection, key: int | str, state: StateRow, ver
 
 
 def bury_acknowledged(conn: ClockedConnection, queues: QueueIds, message: Message, verdict: Bury) -> None:
-    """Store a message anew, as a dead letter, that was acknowledged before it ran."""
+    """Store a message anew, as a dead letter. Its task runs at most once, so it was acknowledged before the run."""
     insert_stored(conn, queues, StoredMessage("", message, attempt=1, burial=verdict, buried_at=conn.clock.wall()))
 
 
@@ -272,7 +283,11 @@ def insert_stored(conn: ClockedConnection, queues: QueueIds, stored: StoredMessa
 
 
 def _bury(conn: ClockedConnection, key: int | str, state: StateRow, verdict: Bury, buried_at: float) -> None:
-    """Add the state row of a dead letter. Unless it is parked, it gets a position and a group in the index of failures."""
+    """Add the state row of a dead letter, a failure or a parked message.
+
+    Unless it is parked, it gets a *position*, which is the unique microsecond of its burial, and a *group*, which it
+    shares with others that have the same task and error.
+    """
     data = _data_of(conn, key)
     message = decode_message(data)
 
@@ -306,7 +321,10 @@ def _bury(conn: ClockedConnection, key: int | str, state: StateRow, verdict: Bur
 
 
 def _next_position_and_group(conn: ClockedConnection, now: float, task: str, verdict: Bury) -> tuple[int, str]:
-    """Return a position after all earlier ones, and the letter's group, which is a mixed one if there are too many."""
+    """Return a position after all earlier ones, and the letter's group.
+
+    If the letter would need a new group and there are already `GROUPS_MAX`, it goes into a shared *mixed* group.
+    """
     conn.execute(
         "insert into meta(name, value) values('dead_position', ?) "
         "on conflict(name) do update set value=max(value+1, excluded.value)",
@@ -374,7 +392,8 @@ def start_cancellation_expiry(conn: ClockedConnection, keys: Iterable[int | str]
     """Start the expiry period of the cancellations of these messages, which are about to be deleted.
 
     A task that was running may have sent a retry or a next step, to which its cancellation must still apply. So the
-    cancellation is kept for its whole period from now on. Only a message that was stored before it has this effect.
+    cancellation is kept for its whole period from now on. Only a message that was stored before the cancellation, as
+    `last_key` tells, prolongs it in this way.
     """
     if not any_cancellation(conn):
         return

@@ -92,6 +92,7 @@ def _step(conn: ClockedConnection, now: float) -> tuple[ExpiryScan, int]:
     began_at = time.monotonic()
     scan, _ = _load(conn)
     if scan.after is None:
+        # A new scan begins. It finds the earliest expiry time anew, from the rows that it keeps.
         scan = ExpiryScan("")
         conn.execute(_SET_META, (EARLIEST_EXPIRY, _NEVER))
 
@@ -132,7 +133,7 @@ _READ_MANY = (
     "select r.id, r.state, r.payload, r.content_type, r.expires_at "
     "from json_each(?) wanted cross join result r on r.id=wanted.value"
 )
-# SQLite's JSON functions truncate a string at this character.
+# SQLite's JSON functions truncate a string at this character, so `read_records` reads an id that has it separately.
 _NUL = "\0"
 
 

@@ -121,7 +121,7 @@ class SettleTransaction:
         return lanes.queues_of(conn, [receipt.key for receipt in self._receipts])
 
     def _touch_freed(self, conn: ClockedConnection, queues: Iterable[str]) -> None:
-        """Notify the queues in which lanes were freed, unless this call has claimed all that they had."""
+        """Add the queues in which lanes were freed to `touched`, unless this call has claimed all that they had."""
         self.touched.update(queue for queue in queues if lanes.has_ready(conn, queue))
 
     def settle_each(self, conn: ClockedConnection) -> None:
@@ -136,6 +136,7 @@ class SettleTransaction:
 
         for index, settlement in enumerate(self._settlements):
             if settlement.receipt is None:
+                # There is no claim to settle, as for an at-most-once task, which was acknowledged before it ran.
                 verdict = settlement.verdict
                 if isinstance(verdict, Bury) and verdict.message is not None:
                     bury_acknowledged(conn, self._queues, verdict.message, verdict)
@@ -157,6 +158,7 @@ class SettleTransaction:
             if isinstance(settlement.verdict, Release):
                 released.add(queue_name(conn, state.queue))
                 if settlement.verdict.keeps_turn:
+                    # The lanes of a queue are served in turn. The task was not started, so its lane goes next again.
                     self._owner.turns.give_back(state.queue, state.rank)
 
         self._store_effects(conn, effective, retries)
@@ -177,7 +179,7 @@ class SettleTransaction:
         return None
 
     def _store_effects(self, conn: ClockedConnection, effective: Iterable[int], retries: Mapping[int, int]) -> None:
-        """Store the records and follow-ups of the settlements that were not stale, except the `retries` by index."""
+        """Store the records and follow-ups of the `effective` settlements, except the follow-ups in `retries`."""
         self.records = []
         packed_messages: list[PackedMessage] = []
         for index in effective:

@@ -43,7 +43,7 @@ class SqliteStore:
     def __init__(self, store_id: str, main: SqliteConnection, renewal: SqliteConnection, channels: Channels) -> None:
         self.store_id = store_id
         self.oid = random_id()
-        """Identifies this store to other processes. A forked child gets a new id."""
+        """The address at which other processes send results to this one. A forked child gets a new address."""
 
         self.main = main
         self.renewal = renewal
@@ -58,6 +58,7 @@ class SqliteStore:
 
         self.owners: weakref.WeakSet[SqliteLeaseOwner] = weakref.WeakSet()
         self._users: set[int] = set()
+        """The `id` of each `StoreHandle` that has the store open."""
         _live_stores.add(self)
 
     def open(self, user: int) -> None:
@@ -107,13 +108,17 @@ class SqliteStore:
     def notify_waiters(self, records: Sequence[Record], all_stored: bool) -> None:
         """Notify the waiters for these records, in this and other processes.
 
-        Unless `all_stored`, they receive only the ids and read the records from the database.
+        `all_stored` is False if the database may have another record than one of these. The waiters then receive only
+        the ids, and read the records from the database.
         """
         self.result_listener.deliver(records, all_stored)
         self.result_sender.send(records, self.oid, all_stored)
 
     def data_version(self) -> tuple[int, int]:
-        """Return a value that changes with each commit. The pragma leaves out this process's own connection."""
+        """Return a value that changes with each commit.
+
+        The pragma changes only with the commits of other connections, so the changes of this one are counted beside it.
+        """
         return self.main.read(lambda conn: (conn.execute("pragma data_version").fetchone()[0], conn.total_changes))
 
 

@@ -1,6 +1,11 @@
 """Maintenance of a SQLite store: requeues the claims of dead owners and removes expired rows.
 
-One process sweeps at a time.
+An *owner* is one open broker object that claims messages, usually that of a worker's node. It is *lost* if its process
+is dead or its lease has expired. A node locks a *region* of the file ``<database>-nodes``, which `fd` refers to below.
+A free lock shows that the node is dead, and the slot table in the region shows which of its messages were running
+(`celeriac.adapters.sqlite.leases`).
+
+One process sweeps at a time, under a lock on the same file.
 """
 
 from __future__ import annotations
@@ -35,17 +40,20 @@ from celeriac.adapters.sqlite.store import SqliteStore
 _EXPIRE_MAX = 500
 # Time limit for removal in one sweep. It is enough to remove rows several times faster than tasks can finish.
 _EXPIRE_FOR_S = 0.1
-# Delay before redelivery, by crash count. After more crashes a message is redelivered at once, to be dead-lettered.
+# Delay before redelivery, by crash count. Only the second crash causes a delay. After more crashes a message is
+# redelivered at once, to be dead-lettered.
 _PAUSE_AFTER_CRASH_S = {2: 1.0}
 # How long broadcast messages are kept for slow subscribers.
 _BROADCAST_TTL_S = 60.0
 SWEEP_IN_TAKE_EACH_S = 0.5
+# The grace period in which an owner can still renew a lease that a sweep has found expired.
 _RENEW_WITHIN_S = 0.4
 # After finding the sweeper lock taken this many times in a row, sweep anyway. A sweep takes milliseconds.
 _REFUSED_MAX = 3
 # Interval between checks for sockets and FIFOs left behind by dead processes.
 _CLEAN_EACH_S = 60.0
-# The cancellation has expired and covers no remaining message, because all of them are newer.
+# The cancellation has expired and covers no remaining message, because all of them are newer. It covers the keys up to
+# `last_key` and those before `until_at`. A key is the microsecond at which its message was accepted.
 _CANCEL_EXPIRED = "until_at<=? and max(last_key, until_at*1e6) < ifnull((select min(key) from message), 9e18)"
 
 
@@ -96,7 +104,8 @@ class SqliteSweeper:
     def _reclaimable(self, lost: Iterable[LostOwner]) -> set[int]:
         """Return the ids of owners that are dead, or whose lease this process has seen expired for a grace period.
 
-        The grace period lets owners renew after the whole machine was frozen.
+        The grace period lets owners renew after the whole machine was frozen. This call starts it for each owner that
+        is newly in `lost`.
         """
         now = time.monotonic()
         self._expired_since = {one.node: self._expired_since.get(one.node, now) for one in lost}
@@ -194,6 +203,7 @@ def running_key(node: int) -> str:
 
 
 def _pop_running(conn: ClockedConnection, node: int) -> set[int]:
+    """Return and delete the list of running messages that ``celeriac serve`` stores for an owner without a region."""
     (listed,) = kv.get_many(conn, [running_key(node)])
     kv.delete_many(conn, [running_key(node)])
     return set(json.loads(listed or b"[]"))
@@ -234,6 +244,7 @@ def remove_owner(conn: ClockedConnection, node: int, running: Collection[int]) -
 
 def _is_stale(path: Path, subscribers: Collection[str]) -> bool:
     """Return whether a file is a result socket without a process, or the channel of a subscriber that is long gone."""
+    # A result socket is named r-ADDRESS, and the channel of a subscriber s-SUBSCRIBER.
     kind, _, owner = path.name.partition("-")
     if kind == "r":
         return not is_bound(str(path))

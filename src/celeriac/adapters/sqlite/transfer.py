@@ -1,4 +1,4 @@
-"""Listing, filling and emptying a whole SQLite store."""
+"""Listing, filling and emptying a whole SQLite store, for ``celeriac migrate`` and ``purge --everything``."""
 
 from __future__ import annotations
 
@@ -35,7 +35,11 @@ _STATES = (
     ("ready", "1", ("queue", "rank", "key"), "null, null, 0"),
     ("ordered", "is_blocked", ("key",), "due_at, null, 0"),  # last, because the others have the first of each lane
 )
-"""Each table of waiting messages with its condition, its primary key, and the due time, reason and time of burial."""
+"""The arguments with which `messages` reads each table of waiting messages.
+
+They are the table, the condition, the primary key, and three columns: the due time, and the reason and time of the
+burial. Only a parked message, which waits for a worker that knows its task, has the last two.
+"""
 _BACKEND_TABLES = frozenset(("result", "kv", "chord", "chord_header", "chord_part", "task_history"))
 _KEPT_TABLES = frozenset(("meta", "queue", "subscription"))
 """They hold no data of tasks, and the senders and listeners that have the file open rely on their rows."""
@@ -52,7 +56,11 @@ class SqliteTransfer(BrokerTransfer, BackendTransfer):
         self._handle = handle
 
     def _rows(self, columns: str, source: str, where: str, order: Sequence[str]) -> Iterator[Any]:
-        """Yield rows by pages. `order` is unique, and the expressions may use the parameters of `kv.ALIVE`."""
+        """Yield rows, reading one page per transaction.
+
+        The columns in `order` must identify a row, because each page starts after the last row of the one before. The
+        expressions may use the parameters of `kv.ALIVE`, such as ``:wall`` for the current time.
+        """
         ordered = ", ".join(order)
         is_later = f"({ordered}) > ({', '.join(f':{name}' for name in order)})"
         last: dict[str, Any] = {}
@@ -121,7 +129,11 @@ class SqliteTransfer(BrokerTransfer, BackendTransfer):
                 yield StoredMessage(str(key), message, attempt, crashes, history, burial, buried_at)
 
     def load_messages(self, messages: Mapping[str, StoredMessage], keep_s: float) -> None:
-        """Store the messages whose keys are absent, and those keys, in one transaction."""
+        """Store the messages that have not been copied before, in one transaction.
+
+        Each message comes with a key of the table ``kv``, which is set for `keep_s` seconds to record that the message
+        has been copied. A migration that is repeated therefore does not store it twice.
+        """
         store = self._handle.checked_store()
 
         def load(conn: ClockedConnection) -> None:
@@ -139,6 +151,7 @@ class SqliteTransfer(BrokerTransfer, BackendTransfer):
         yield from self._rows("id, until_at-:wall", "cancellation", "until_at>:wall", ["id"])
         # An expired cancellation is kept for as long as any older message, and does not apply to a later call with its
         # id. It is therefore yielded, with no time left, only if a stored message that it covers has that id.
+        # `last_key` is an expression for the largest message key that an expired cancellation covers.
         last_key = "(select max(max(last_key, until_at*1e6)) from cancellation where until_at<=:wall {})"
 
         def is_covered(conn: ClockedConnection, key: int, task_id: str) -> bool:

@@ -64,6 +64,7 @@ def _run(invocation: Invocation, command: Command, arguments: dict[str, Any], re
     else:
         received = broadcast_command(app, command.name, arguments, remote)
 
+    # `terminate_and_keep` stops a running task without revoking it, and keeps the task for a later retry.
     keeps = command.name == "terminate_and_keep"
     if keeps and not received.exit_code:
         missed = not_terminated(arguments["task_id"], received.answers.values())
@@ -100,6 +101,7 @@ def _reply_text(answer: Any) -> Any:
 
 
 def _effect_of_revocation(app: Celeriac) -> str:
+    """Return a sentence that says whether the revocation is stored. The broker's fact `cancels` is true if it is."""
     if app._celeriac.operations.servers.broker_facts().cancels:
         return "The revocation is stored, so the task will not start."
     return "The revocation is not stored, so the task may still run."
@@ -108,7 +110,11 @@ def _effect_of_revocation(app: Celeriac) -> str:
 def _revoke(
     app: Celeriac, terminate: bool, arguments: dict[str, Any], remote: RemoteOptions
 ) -> tuple[NodeReplies, Sequence[str]]:
-    """Revoke tasks, also if no node replies. Return the replies, and the ids that could not be terminated."""
+    """Revoke tasks. Return the replies, and the ids that could not be terminated.
+
+    Unlike with other remote commands, it is no error if no node replies, provided that the broker stores revocations.
+    A worker that takes the task later then learns that it is revoked.
+    """
     from celeriac.operations.tasks.running import not_terminated
 
     try:

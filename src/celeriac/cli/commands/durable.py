@@ -22,7 +22,10 @@ from celeriac.operations import DurableTask
 from celeriac.operations.state_words import QUEUED, RUNNING, state_word
 
 _STATES = {"waiting": SUSPENDED, "ready": QUEUED, "running": RUNNING}
-"""The state for each value of `DurableTask.state`."""
+"""The state to show for each value of `DurableTask.state`.
+
+The words differ: a task that is ``waiting`` there is shown as "suspended", and one that is ``ready`` as "waiting".
+"""
 _EPILOG = """
 \b
 Examples:

@@ -1,4 +1,9 @@
-"""Draw the bootsteps or the workers as a Graphviz graph."""
+"""Draw the bootsteps or the workers as a Graphviz graph.
+
+A *bootstep* is a class that an app adds to its workers, which start and stop it. As in Celery, each belongs to one of
+two groups called *blueprints*: ``worker`` and ``consumer``. A bootstep may require other bootsteps of the app, and
+built-in parts of the worker.
+"""
 
 from __future__ import annotations
 
@@ -74,6 +79,7 @@ def bootsteps(invocation: Invocation, /, blueprints: Sequence[str]) -> None:
                 for part in parts:
                     drawn.add(part, f"{part} (built in)")
 
+    # Add an arrow from the consumer blueprint to the worker blueprint. Both boxes exist, so the empty label is unused.
     for first, second in pairwise(shown):
         drawn.add(second, "", first)
     click.echo(drawn.dot("bootsteps"))

@@ -1,4 +1,9 @@
-"""Show and change the limits that hold for all workers."""
+"""Show and change the limits that hold for all workers.
+
+A limit may apply separately *by* some of a task's parameters, which `LimitStatus.by` names. A *key* is one value of
+those parameters, such as ``customer=acme``. A `LimitUse` has the allowance and the use of one key, or of the limit as a
+whole. A *hold* is a time for which a task has closed a limit.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +56,11 @@ def _limits(invocation: Invocation) -> Iterator[LimitOperations]:
 
 
 def _key(status: LimitStatus, values: Sequence[str]) -> object:
-    """Return the key that ``--key`` gives. Refuse one with a wrong name, which would be taken for a value."""
+    """Return the key that ``--key`` gives: None, one text, or a tuple of texts if the option is repeated.
+
+    A key may be written as ``acme`` or as ``customer=acme``. If the name before the ``=`` is not a parameter of the
+    limit, the whole text would be taken for the value and select another key. It is therefore refused.
+    """
     for value in values:
         named = _NAMED_VALUE.match(value)
         if named and status.by and named[1] not in status.by:
@@ -146,6 +155,11 @@ def reset(invocation: Invocation, /, name: str, values: Sequence[str]) -> None:
 
 
 def _key_text(status: LimitStatus, use: LimitUse) -> str:
+    """Return the text of the column "key".
+
+    `digest` is the stored form of a key, and is empty for the limit as a whole. It is shown in place of a key whose
+    value is hidden or encrypted.
+    """
     if use.digest:
         return use.key or f"(hidden: {use.digest[:_DIGEST_CHARS]})"
     return f"each {', '.join(status.by)}" if status.by else ""

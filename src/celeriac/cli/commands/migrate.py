@@ -1,4 +1,13 @@
-"""Move tasks, results and state to another store."""
+"""Move tasks, results and state to another store.
+
+The command has two modes. `_move` copies everything in a store, and writes a *mark* into the source: a record that
+makes workers, schedulers and senders refuse that store. ``--unmark`` removes the mark. `_move_messages` copies or moves
+only the waiting messages, as Celery's command does, and writes no mark.
+
+A `Survey` compares the two stores. It counts the records that are `missing` in the destination, those that have other
+contents there (`conflicts`), and those that the destination cannot hold (`unsupported`). Each count is a `Tally`, and
+is listed under the noun for its kind of record.
+"""
 
 from __future__ import annotations
 
@@ -125,13 +134,15 @@ def _unmark(app: Celeriac, url: str) -> int:
 def _move(move: StoreMove, *, dry_run: bool, yes: bool, is_quiet: bool) -> int:
     if not dry_run:
         move.require_unused()
-        move.recover_claims()
+        move.recover_claims()  # returns the messages that dead workers hold to their queues
 
     survey = move.survey()
     click.echo(f"From {move.source.name} to {move.destination.name}:")
     rows = [f"{tally.count:>12,}  {noun}" for noun, tally in survey.missing.items()]
     click.echo("\n".join(rows) or "  nothing to copy")
 
+    # Remind the user of the app's other stores, which this move leaves alone. `refuse_marked` raises for a store that
+    # has a mark from another move, and the text of that error is shown instead.
     for role, store in move.stores_elsewhere().items():
         try:
             with closing(store):
@@ -141,8 +152,8 @@ def _move(move: StoreMove, *, dry_run: bool, yes: bool, is_quiet: bool) -> int:
         else:
             click.echo(f"The app's {role} is {name_of(store)}. Go on using it, or move it separately.")
 
-    # `is_complete` means that workers may already use the destination. Records that differ there are then no reason to
-    # refuse, and a further run only copies what has been sent to the source since.
+    # `is_complete` means that an earlier run has finished the move, so workers may already use the destination. Records
+    # that differ there are then no reason to refuse, and this run only copies what has been sent to the source since.
     if survey.conflicts and not move.is_complete:
         hint = "Choose an empty destination, or delete these there."
         raise CommandError("The destination has other records of these names.", hint, details=_listed(survey.conflicts))
@@ -195,7 +206,8 @@ def _move_messages(
     app: Celeriac, source: str, destination: str, messages: _MessageOptions, *, timeout_s: float, is_quiet: bool
 ) -> int:
     is_selection = any(value is not None for value in (messages.queues, messages.tasks, messages.limit))
-    # Celery's tables are no broker of ours, so they have no state.
+    # When all messages leave the source, its state, such as pauses and schedules, has to follow them. The tables of
+    # Celery's SQLAlchemy transport (kombu's tables) are not a Celeriac broker, and have no such state.
     if messages.ack_messages and not is_selection and not has_kombu_tables(app.conf, source):
         _hand_over(app, source, destination)
 
@@ -237,6 +249,11 @@ def _report_missed(state: MigrationState) -> None:
 
 
 def _hand_over(app: Celeriac, source: str, destination: str) -> None:
+    """Let the destination use the source's state, or print a note if the destination has state of its own.
+
+    The state store keeps a broker's state under that broker's identity, so the destination is given the source's
+    identity. `hand_over_state` returns that identity only if the destination has kept its own instead.
+    """
     if identity := hand_over_state(app.conf, source, destination, is_whole=False):
         text = "The destination keeps its own state, such as periodic tasks and pauses. For that of the source, set state_namespace"
         click.echo(f"{text} to {identity!r}.", err=True)

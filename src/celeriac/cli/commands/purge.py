@@ -86,7 +86,9 @@ def purge(invocation: Invocation, /, options: _PurgeOptions) -> int:
         total = sum(waiting.get(name, 0) for name in names)
         confirm(f"Permanently delete {counted(total, 'message')} from {', '.join(names)}?", "-f")
 
-    # Count before and after, because a task may enter or leave the delay queues meanwhile, or be between two of them.
+    # On RabbitMQ, delayed tasks wait in delay queues that all queues share, and that a purge leaves alone. These tasks
+    # are counted both before and after the purge, because one count can miss a task that is just entering or leaving
+    # the delay queues, or is between two of them. On other brokers the count is 0.
     unreached = queues.count_shared_delayed()
     count = sum(queues.purge(name) for name in names)
     unreached = max(unreached, queues.count_shared_delayed())
@@ -129,6 +131,7 @@ def _contents(app: Celeriac, names: Sequence[str] = ()) -> str:
 
 def _purge_everything(app: Celeriac, confirmed: Collection[str], *, is_dry_run: bool) -> int:
     facts = open_operations(app).servers.broker_facts()
+    # `is_movable` means that ``celeriac migrate`` can copy the whole store. The same interface also empties a store.
     if not facts.is_movable:
         raise CommandError(
             f"--everything needs SQLite, Redis, PostgreSQL or MySQL as the broker, not {facts.name}.",
@@ -157,6 +160,11 @@ def _purge_everything(app: Celeriac, confirmed: Collection[str], *, is_dry_run: 
 
 
 def _show(store: str, own: Mapping[str, int], uncertain: Sequence[str]) -> None:
+    """Print what would be deleted from one store, and what would be left.
+
+    `own` has the number of Celeriac's rows by table, or of its keys by name. `uncertain` names the tables or keys that
+    may belong to another program.
+    """
     click.echo(f"Rows or keys to delete in {store}, for every app that uses it:")
     for name, count in sorted(own.items()):
         if count:
@@ -168,7 +176,11 @@ def _show(store: str, own: Mapping[str, int], uncertain: Sequence[str]) -> None:
 
 
 def _confirm_stores(names: Collection[str], confirmed: Collection[str]) -> None:
-    """Require the name of each store, because a copy's settings may still name one of the original's."""
+    """Require the user to type or pass the name of each store that is to be emptied.
+
+    ``--everything`` is meant for a copy of a deployment. The settings of that copy may by mistake still name a store of
+    the original, which a plain yes would delete too.
+    """
     if not confirmed and sys.stdin.isatty():
         confirmed = [click.prompt(f"This cannot be undone. To go on, type {name}").strip() for name in names]
     if set(confirmed) != set(names):

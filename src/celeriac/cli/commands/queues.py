@@ -1,4 +1,10 @@
-"""Show and manage queues and dead letters."""
+"""Show and manage queues and dead letters.
+
+The subcommands parse their options, call `Operations` and print the answer. A *key* is the value of the argument by
+which a task is served in turn, ordered or limited, such as ``tenant=acme``. A *depth* is the `QueueCounts` of one
+queue. Methods such as `moving` and `deleting` change nothing yet: they return an action, which `run_bulk` previews,
+confirms and runs.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +35,7 @@ if TYPE_CHECKING:
 _SHOWN = 20
 """Default number of messages or dead letters listed: about one screen."""
 _STATE_CHOICE = cli_params.StateChoice({"waiting": "ready", "delayed": "delayed"})
+"""The words that ``--state`` accepts, each with the value that a `WaitingFilter` has for that state."""
 
 _EPILOG = """
 \b
@@ -498,7 +505,8 @@ def revive(
     """Retry dead letters and parked messages. Use - to read ids from standard input."""
     selection = read_selection(ids, wanted, "--queue, --task, --match", everything=everything)
     action = open_operations(load_app(invocation)).dead_letters.retrying(selection)
-    must_confirm = not ids and sys.stdin.isatty()  # scripts have always called it without a flag
+    # Unlike the other actions, this one needs no --yes without a terminal, because existing scripts call it so.
+    must_confirm = not ids and sys.stdin.isatty()
     return run_bulk(action, BulkWords("Retry", "Retried", "dead letter"), bulk, must_confirm=must_confirm)
 
 
@@ -537,6 +545,7 @@ def pause(
 
     for name in names:
         pauses = _pauses_of(operations, name)
+        # `pause` returns the names of the tasks that the pause of a key does not stop.
         for task in operations.queues.pause(name, key=key):
             click.echo(
                 f"Warning: the task {task} is not paused, because its calls do not wait by this key. "
@@ -596,6 +605,11 @@ def _set_tasks_paused(
     is_paused: bool,
     wants_json: bool,
 ) -> int:
+    """Pause or resume tasks by name, for ``--task``.
+
+    The pause of a task applies to all queues, so the queues in `names` are only mentioned in the output. The commands
+    also come here if they are given neither a queue nor a task, which is refused.
+    """
     if not tasks or key is not None:
         raise click.UsageError("give QUEUE, with or without --key, or else --task NAME")
 
@@ -636,7 +650,7 @@ def _dump_pauses(names: Sequence[str], key: str | None, *, is_paused: bool) -> N
 
 
 def _warn_if_unknown(operations: Operations, queue: str) -> bool:
-    """Warn about a queue that has never been used, which is probably a typo, and return whether it is one."""
+    """Warn if a queue has never been used, because its name is then probably a typo. Return True if it has warned."""
     try:
         operations.queues.get(queue)
     except NotFound:

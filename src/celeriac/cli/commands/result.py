@@ -90,7 +90,9 @@ def _require_stored_results(app: Celeriac) -> None:
 
 
 def _count_members(handle: AsyncResult[Any]) -> Progress | None:
-    with suppress(BackendUnavailable):  # a wait for the result outlasts an outage
+    """Return how many members of a group or chord have ended, if the task waits for one and reports no own progress."""
+    # A wait for the result continues during an outage of the result store, so this count must not end it with an error.
+    with suppress(BackendUnavailable):
         return handle.app._celeriac.operations.results.status(handle.id).members
     return None
 
@@ -104,7 +106,7 @@ def _follow(handle: AsyncResult[Any], wait_s: float | None, wants_json: bool) ->
     has_bar = False  # whether the last line is a progress bar without a line break, which the next line overwrites
     last_state = handle.state
     last_members: Progress | None = None
-    count_at = 0.0
+    count_at = 0.0  # the monotonic time at which the members are next counted
 
     def print_update(state: str, value: Any, traceback: str | None) -> None:
         nonlocal has_bar

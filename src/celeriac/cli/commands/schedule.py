@@ -1,4 +1,8 @@
-"""List and change periodic tasks."""
+"""List and change periodic tasks.
+
+An *entry* is one periodic task with its schedule. It is defined in the app's code, in the store, or in the code with
+changes in the store, which `EntryInfo.source` calls ``edited``. `EntryInfo.entry` is None if the entry is invalid.
+"""
 
 from __future__ import annotations
 
@@ -99,7 +103,12 @@ def _entry_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _fields(described: _EntryOptions, options: Any = None) -> dict[str, Any]:
-    """Return the fields that the options give. `options` are the entry's current call options."""
+    """Convert the command-line options in `described` to the fields of an entry.
+
+    ``--queue``, ``--priority`` and ``--expires`` are options of `apply_async`, which an entry keeps together in its
+    field ``options``. They are merged into ``--options`` if that is given, and otherwise into the argument `options`,
+    which is the current value of that field.
+    """
     fields = without_none(asdict(described))
     given = [fields.pop(name) for name in ("every", "cron", "at", "solar") if name in fields]
     if len(given) > 1:
@@ -240,6 +249,7 @@ def sign(invocation: Invocation, /, names: Sequence[str]) -> None:
     """Show stored periodic tasks, and sign or encrypt those that you confirm."""
 
     def approve(name: str, fields: str, refusal: str | None) -> bool:
+        """Ask whether to sign a stored entry. `refusal` says why its present signature is refused, if it is."""
         if names and name not in names:
             return False
         # Quoted, because control characters could hide a part of a forged entry.
@@ -270,6 +280,7 @@ def next_runs(invocation: Invocation, /, name: str | None, count: int) -> None:
         runs = [(at.timestamp(), each, at) for each in names for at in schedules.next(each, count)]
 
     for _, each, at in sorted(runs)[:count]:
+        # If the entry's own time zone differs from the local one, the time is also shown in that zone.
         own = "" if at.utcoffset() == moment_at(at.timestamp(), None).utcoffset() else f"  ({at:{_TIME_FORMAT}})"
         click.echo(f"{_local(at)}  {each}{own}")
     if not runs:
@@ -304,6 +315,8 @@ def _as_dict(app: Celeriac, info: EntryInfo) -> dict[str, Any]:
             "timezone": entry.timezone and str(entry.timezone),
         }
 
+        # Secret arguments are not printed. `hidden` masks those that the app hides, and `with_reprs` shows the entry's
+        # `argsrepr` and `kwargsrepr`, if it has them, in place of the arguments.
         hidden = app._celeriac.operations.tasks.hidden_arguments(entry.task)
         args, kwargs = hidden.in_values(entry.args, entry.kwargs) if hidden else (entry.args, entry.kwargs)
         data |= with_reprs(_plain({"args": args, "kwargs": kwargs, "options": entry.options}))

@@ -126,7 +126,11 @@ def _send_test_warning(app: Celeriac) -> int:
 
 
 def _warn(invocation: Invocation, app: Celeriac, remote: RemoteOptions) -> None:
-    """Print the warnings, except for a probe of single nodes, which must stay fast."""
+    """Print the warnings about the cluster to standard error.
+
+    They are left out with ``-q`` and with ``--destination``. A call that names its nodes is typically a health probe,
+    which must stay fast.
+    """
     if invocation.quiet or remote.destination is not None:
         return
     servers = app._celeriac.operations.servers

@@ -1,4 +1,8 @@
-"""Explain why a task has not finished."""
+"""Explain why a task has not finished.
+
+The answer is a `Reason`, which has a kind and a sentence. For a task that is running or has ended, the command also
+reads its `Timeline`, the record of its runs, to show the current run or the failure.
+"""
 
 from __future__ import annotations
 
@@ -99,19 +103,25 @@ def _echo_details(timeline: Timeline) -> None:
 
 
 def _suggest_remedy(task_id: str, reason: Reason, timeline: Timeline | None) -> None:
+    """Print the command that would help the task on, or that tells more about it, if there is one."""
+    # This is the task's own message. For the kind ``earlier_step``, it is that of the step for which the task waits.
     message = reason.message
 
     if timeline is not None and timeline.task.running is not None:
         suggest_stack(task_id)
     elif timeline is not None and task_id in timeline.kept_ids:
+        # The task has failed, and is kept for a retry.
         suggest_action(timeline)
     elif reason.failed_id or reason.kind == "group":
+        # `failed_id` is a failed step of the workflow, on which the task depends.
         suggest_workflow(task_id)
     elif message is not None and reason.paused_lane:
+        # `paused_lane` is the task's key as it was paused, such as ``tenant=acme``.
         command = f"queues resume {quote(message.queue)} --key {quote(reason.paused_lane)}"
         click.echo(f"Resume the key with: {suggest_command(command)}", err=True)
     elif message is not None and reason.kind in _REMEDIES:
         introduction, command = _REMEDIES[reason.kind]
+        # `first_id` is set if the task waits its turn behind another with the same key. That is the task to look at.
         named_id = reason.first_id or message.id
         task = min(reason.paused_tasks, default="")
         command = command.format(queue=quote(message.queue), id=quote(named_id), task=quote(task))

@@ -100,6 +100,7 @@ def _show_workflow(invocation: Invocation, task_id: str, *, wants_json: bool) ->
         click.echo(as_data.dump(msgspec.to_builtins(found)))
     if not found.has_history:
         print_history_hint()
+    # An unknown id gives a graph of one pending task without a name. `states` counts the tasks by state.
     if found.states == {PENDING: 1} and not found.name:
         raise CommandError(
             f"No workflow was found for {task_id}.", f"`{suggest_command('why ID')}` searches more of the queues."
@@ -138,6 +139,8 @@ def _show_graph(invocation: Invocation, graph: WorkflowGraph) -> None:
 
     rows = table(("step", True), ("id", False), ("task", False), ("state", False))
     failed = {step.id for step in graph.failed}
+    # A node of the graph is one task, or is *folded* and stands for several equal ones. `folded` then has their number
+    # by state. `column` is the node's distance from the start of the workflow.
     for node in graph.nodes:
         word = count_states(node.folded) or state_word(node.state)
         state = Text(f"{word} <- failed here", style="red") if node.id in failed and not node.folded else Text(word)

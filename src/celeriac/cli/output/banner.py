@@ -113,11 +113,14 @@ def _lines(row: _Row) -> list[str]:
 
 
 def _concurrency(pools: Sequence[PoolPolicy]) -> str:
+    """Describe the pools, as in ``8 (prefork) + 100 (asyncio, started when needed)``."""
     parts: list[str] = []
     for pool in (pool for pool in pools if not pool.is_for_batches):
         asked = ", started when needed" if pool.on_demand else ""
         size = f"{pool.size:,}" if pool.size_min is None else f"{pool.size_min:,} to {pool.size:,}"
         parts.append(f"{size} ({pool.name}{asked})")
+    # Each batch task has a pool of its own, and these pools are only counted. Such a pool starts when it is first
+    # needed, unless its task has a `preload` function, which has to run when the worker starts.
     for on_demand, asked in ((False, " with a preload"), (True, ", started when needed")):
         if batched := sum(pool.is_for_batches and pool.on_demand == on_demand for pool in pools):
             parts.append(f"{batched} (one for each batch task{asked})")

@@ -1,4 +1,7 @@
-"""Fitting of tables into a terminal. The next command needs an id whole, so no id is cut or broken at any width."""
+"""Fitting of tables into a terminal.
+
+Users copy an id from a table into their next command. No id is therefore cut or wrapped, however narrow the terminal.
+"""
 
 from __future__ import annotations
 

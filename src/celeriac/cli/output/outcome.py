@@ -63,12 +63,13 @@ def read_result(result: AsyncResult[Any], wait_s: float | None = None) -> Result
 
 def reason_for_delay(result: AsyncResult[Any]) -> str:
     """Return a sentence that says why the task has no result yet, or an empty string if that is not known."""
+    # Calling a `Diagnosis` waits at most the given time for the reason, which is a clause such as "it is delayed".
     reason = Diagnosis(result.app, (result.id,), destination=result.destination)(_DIAGNOSIS_WAIT_S)
     return reason and without_controls(f"{reason[0].upper()}{reason[1:]}.")
 
 
 def print_result(answer: ResultSnapshot, with_traceback: bool) -> None:
-    """Print the result as text: a value to standard output, everything else to standard error."""
+    """Print the result as text: a value or a traceback to standard output, everything else to standard error."""
     if answer.state == SUCCESS:
         click.echo(without_controls(answer.value if isinstance(answer.value, str) else repr(answer.value)))
         return

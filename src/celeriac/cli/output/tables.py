@@ -60,7 +60,10 @@ def count(number: int, style: str = "") -> Text:
 
 
 def show_depths(display: Display, depths: Sequence[QueueCounts], stats: Sequence[QueueStats] = ()) -> None:
-    """Print the message counts, one row per queue, with the figures in `stats` if there is one for each."""
+    """Print the message counts (the *depth*) of each queue, one row per queue. A ``~`` marks an estimated count.
+
+    `stats` is either empty, or has one entry for each of `depths` in the same order. It adds the age and the rates.
+    """
     has_parked = any(depth.parked for depth in depths)  # rare, and the table should fit 80 columns
     has_blocked = any(depth.blocked for depth in depths)
     rows = table(
@@ -143,7 +146,7 @@ def show_waiting(display: Display, waiting: Sequence[WaitingTask]) -> None:
 
 
 def show_keys(display: Display, keys: Iterable[QueueKey]) -> None:
-    """Print keys, each with its first task."""
+    """Print the keys under which the tasks of a queue wait, such as ``tenant=acme``, each with its first task."""
     rows = table(("key", False), ("waiting", True), ("first task", False), ("state", False), ("id", False))
     for each in keys:
         cells = [Text(each.key), Text("~" * each.is_estimate) + count(each.waiting)]

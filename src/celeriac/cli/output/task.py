@@ -1,4 +1,16 @@
-"""One task as text and as plain data: its timeline, its log lines and its stack."""
+"""One task as text and as plain data: its timeline, its log lines and its stack.
+
+A *timeline* shows what a task has done, as rows in the order of time. The `kind` of a row says what it stands for:
+
+- ``attempt`` is one run of an ordinary task.
+- ``job`` is a whole durable task. It is followed by a row for each of its durable calls, such as ``step``, ``loop``,
+  ``sleep`` or ``call``.
+- ``task`` is another task: a failed step of a workflow, or one of the *members* that a ``call`` has sent.
+- ``folded`` stands for rows that are left out.
+
+A *mark* on a row is a run that has ended in a retry, a crash or a failure, after which the task went on. The `attempts`
+of a row are the numbers of the runs that have ended the row or left a mark on it.
+"""
 
 from __future__ import annotations
 
@@ -125,6 +137,7 @@ def task_lines(timeline: Timeline, arguments: str, now: float) -> Iterator[str]:
     """
     task = timeline.task
     state = state_word(task.state)
+    # The reason is left out if the failure is shown below, or if it only repeats the state, as "it has succeeded" does.
     adds_reason = timeline.failure is None and task.why.text != END_TEXTS.get(task.state)
     # The error of a task is shown with its failure.
     has_result = timeline.failure is None and task.result is not None and task.result.state != PENDING
@@ -138,7 +151,8 @@ def task_lines(timeline: Timeline, arguments: str, now: float) -> Iterator[str]:
         ("Queue", task.queue),
         ("Arguments", arguments),
         ("Sent", _date_time(task.sent_at)),
-        ("Sent by", task.parent_id != task.id and task.parent_id),  # a replacement has the id of its sender
+        # A task that has replaced another takes over its id, and so would seem to have been sent by itself.
+        ("Sent by", task.parent_id != task.id and task.parent_id),
         ("Started", _date_time(timeline.started_at)),
         ("Ended", _date_time(timeline.ended_at)),
         ("Duration", _duration_between(timeline.started_at, timeline.ended_at or now)),
@@ -182,6 +196,7 @@ class _RowPrinter:
         self._now = now
         self._runs = {attempt.number: attempt.run for attempt in timeline.task.attempts}
         self._printed_runs: set[int] = set()
+        """The numbers of the runs whose log has been printed. Several rows may name a run, and the first shows it."""
 
     def lines(self) -> Iterator[str]:
         for row in self._timeline.rows:
@@ -208,6 +223,7 @@ class _RowPrinter:
             label = "Cursor" if row.kind == "loop" and row.ended_at is None else "Value"
             yield f"{label}: {on_one_line(row.value)}"
 
+        # The error is not repeated if it has been printed above the timeline, or if the row's mark shows it below.
         is_told_elsewhere = self._is_the_failure(row) or (row.kind == "attempt" and bool(row.marks))
         if row.error is not None and not is_told_elsewhere:
             yield f"Error: {on_one_line(row.error)}"
@@ -227,6 +243,8 @@ class _RowPrinter:
             return False
         if row.kind == "task":
             return row.task_id == failure.task_id
+        # An ordinary task has failed in its last run. A durable task has failed in the durable call that `steps` names
+        # first; any further names are calls inside that one.
         return row is self._timeline.rows[-1] if row.kind == "attempt" else row.name in failure.steps[:1]
 
 
@@ -245,7 +263,10 @@ def _title_of(row: TimelineRow) -> str:
 
 
 def _run_lines(run: TaskRun, *, is_attempt: bool) -> Iterator[str]:
-    """Yield the log of a run and, unless it is one of the many of a durable task, its process and what it has used."""
+    """Yield the log of a run, preceded by its process and its use of resources if `is_attempt` is set.
+
+    `is_attempt` is False for a run of a durable task. Such a task has many runs, so only their logs are shown.
+    """
     if is_attempt:
         facts = (
             run.pid is not None and f"process {run.pid}",

@@ -1,4 +1,9 @@
-"""Queues and the tasks that wait in them."""
+"""Queues and the tasks that wait in them.
+
+`query` and `action` make a function the GET or POST endpoint at ``/api/PATH``. Its arguments after `cluster` are the
+parameters of the request. An action on many tasks may take several requests, each of which changes one batch. Its
+parameter `step` then says where to continue, and whether only to count the tasks.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +33,8 @@ _Ids = tuple[Name, ...] | dict[Name, tuple[Name, ...]]
 
 
 class _Match(Struct, frozen=True, forbid_unknown_fields=True):
+    """The filter in the parameter `match`, which selects the waiting tasks of an action."""
+
     state: WaitingState | None = None
     task: Name | None = None
     search: Name | None = None
@@ -36,7 +43,9 @@ class _Match(Struct, frozen=True, forbid_unknown_fields=True):
 @query("queues")
 def queues(cluster: Cluster) -> dict[str, Any]:
     """Return the message counts of each queue."""
-    cluster.sample_depths()  # a mounted console has no lifespan, so it samples while a page is open
+    # A sample records the counts for the charts. A console that is mounted in another application gets no lifespan
+    # events, and so takes no samples in the background. It relies on these requests of an open page.
+    cluster.sample_depths()
     return {"queues": cluster.depths.get(), "now": time.time()}
 
 
@@ -119,16 +128,22 @@ def _selected(
     *,
     except_in: str | None = None,
 ) -> BulkAction:
-    """Return an action on the selection of a request. A `match` without a queue holds for all but `except_in`."""
+    """Return an action on the tasks that a request selects, either by `ids` or by `match`.
+
+    `make_action` builds the action for one queue. Without `queue`, the action covers several queues, but never the
+    queue `except_in`, which is the destination of a move.
+    """
     if bool(ids) == (match is not None):
         raise InvalidArgument("ids", "give either a list of task ids, or `match`, which may be {} for all")
 
     # Selected by a filter, in one queue or in all.
     if match is not None:
+        # `DelayedFilter` leaves out the timers of durable tasks, which the console lists as suspended, not as delayed.
         kind = DelayedFilter if match.state == "delayed" else WaitingFilter
         selection = kind(**asdict(match))
         if queue is not None:
             return make_action(queue, selection)
+        # `DELETING_QUEUE` is an internal queue that holds deleted tasks until their states are stored.
         names = [
             each.queue for each in cluster.operations.queues.list() if each.queue not in {except_in, DELETING_QUEUE}
         ]
@@ -153,7 +168,9 @@ def pause(cluster: Cluster, queue: Name, key: Name | None = None) -> dict[str, A
 @action("queues/resume")
 def resume(cluster: Cluster, queue: Name, key: Name | None = None) -> None:
     """Resume deliveries from a queue, or of one of its keys."""
-    if key is None:  # a queue whose only trace is a paused key may not be listed
+    # `get` refuses an unknown queue. That check is skipped for a key, because a queue of which nothing but a paused key
+    # is left may count as unknown.
+    if key is None:
         cluster.operations.queues.get(queue)
     cluster.operations.queues.resume(queue, key=key)
 

@@ -27,6 +27,7 @@ def schedules(
     infos = cluster.app._celeriac.schedules.list()
     rest = [info for info in infos if after is None or str(info.name) > after]
 
+    # A `Search` is false if it has no words. `unreadable` counts the entries for which it cannot decide on a match.
     unreadable = 0
     if words := Search(search, cluster.app._celeriac.load_tasks, hidden_of=cluster.operations.tasks.hidden_arguments):
         compared = [(info, _compare(cluster, words, info)) for info in rest]
@@ -61,6 +62,7 @@ def trigger(cluster: Cluster, name: Name) -> dict[str, Any]:
 
 
 def _compare(cluster: Cluster, words: Search, info: EntryInfo) -> Match:
+    """Return whether a periodic task matches a search. An invalid one has no `entry`, so only its name is searched."""
     entry = info.entry
     if entry is None:
         return words.compare("", "()", "{}", [str(info.name)])
@@ -70,7 +72,11 @@ def _compare(cluster: Cluster, words: Search, info: EntryInfo) -> Match:
 
 
 def _shown_reprs(cluster: Cluster, entry: PeriodicEntry) -> tuple[str, str]:
-    """Return the `argsrepr` and `kwargsrepr` of an entry's calls."""
+    """Return the positional and the keyword arguments of a periodic task, as the two texts that may be shown.
+
+    The values of hidden arguments are masked. If the entry's options have an `argsrepr` or a `kwargsrepr`, `with_reprs`
+    puts that text in place of the arguments.
+    """
     reprs = saferepr(tuple(entry.args)), saferepr(dict(entry.kwargs))
     hidden = cluster.operations.tasks.hidden_arguments(entry.task)
     arguments = dict(zip(("args", "kwargs"), hidden.in_reprs(*reprs) if hidden else reprs, strict=True))

@@ -1,4 +1,9 @@
-"""The list of tasks. Its other actions are those of queues and failures."""
+"""The endpoints of the console's list of tasks.
+
+The list has a *tab* for each state of a task, such as ``waiting``, ``running`` or ``failed``. The further tab ``runs``
+has every run in the history, however it ended. Of the list's actions, only revoking is in this module. Moving, deleting
+and retrying are among the endpoints for queues and for failures.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +28,8 @@ _Outcome = Literal["SUCCESS", "FAILURE", "RETRY", "REVOKED", "IGNORED", "INTERRU
 
 
 class _Match(Struct, frozen=True, forbid_unknown_fields=True):
+    """The filter in the parameter `match`, which selects the tasks to revoke."""
+
     tab: RevocableTab
     task: Name | None = None
     queue: Name | None = None
@@ -64,6 +71,7 @@ def tasks(
     answer = {**asdict(page), "tasks": [task_to_dict(cluster, each) for each in page.tasks]}
 
     if tab in {"waiting", "delayed"}:
+        # Waiting tasks can be moved, deleted or run now only on a broker that can search its queues.
         answer["can_change"] = cluster.operations.queues.can_search()
     if tab in {"succeeded", "runs"}:
         answer["has_history"] = bool(page.tasks) or cluster.app._celeriac.history.has_runs()
@@ -84,7 +92,8 @@ def _count(cluster: Cluster, tab: Tab, selection: TaskFilter) -> dict[str, Any]:
         return asdict(cluster.operations.task_list.count(tab, selection))
     except InvalidArgument:
         raise
-    except (CeleriacError, NotImplementedError) as error:  # the other tabs may be in other stores
+    except (CeleriacError, NotImplementedError) as error:
+        # Only this tab gets the error. The other tabs may be read from other stores, which may still work.
         return {"error": str(error)}
 
 
@@ -104,7 +113,10 @@ def values(
     outcome: _Outcome | None = None,
     by: Name | None = None,
 ) -> dict[str, Any]:
-    """Return the most frequent values of the argument `by` in a tab, or else those of its tasks' key."""
+    """Return the most frequent values of the task argument `by` among the matching tasks of a tab.
+
+    Without `by`, an argument is chosen among those that the tasks name in `fair_by`, `ordered_by` or a limit.
+    """
     selection = TaskFilter(
         task=task,
         queue=queue,

@@ -1,4 +1,9 @@
-"""The page of a task. Task data leaves this module only as bounded text."""
+"""The endpoints of the console's page for one task.
+
+The page shows the task's *timeline*, which has a row for each run or, for a durable task, for each step and wait. An
+*attempt* is one finished run, and a row refers to its attempts by their numbers. Arguments, results and errors are
+returned only as text of a limited length.
+"""
 
 from __future__ import annotations
 
@@ -28,12 +33,18 @@ _RUN_FIELDS = (
 def task(
     cluster: Cluster, id: Name, rows_from: _RowIndex | None = None, members_max: Limit = MEMBERS_DEFAULT
 ) -> dict[str, Any]:
-    """Return the timeline of a task, and the runs that its rows name."""
+    """Return the timeline of a task, and the runs that its rows name.
+
+    A long timeline leaves out some rows, and `rows_from` also shows those from that position on. `members_max` limits
+    how many of the tasks that one `durable.call` has sent are listed.
+    """
     timeline = cluster.operations.timelines.read(id, rows_from=rows_from, members_max=members_max)
     found = timeline.task
 
     arguments = cluster.operations.tasks.named_arguments(found.name or "", found.args or "", found.kwargs or "")
     why = found.why
+    # The task that the reason is about: a failed step of the workflow, a task ahead of this one with the same key, or
+    # else the task whose message was found, which is this task or the earlier step for which it waits.
     other_id = why.failed_id or why.first_id or (why.message and why.message.id)
     shown_numbers = {number for row in timeline.rows for number in row.attempts}
 
@@ -86,7 +97,11 @@ def terminate_and_keep(cluster: Cluster, id: Name) -> None:
 
 @action("task/notify")
 def notify(cluster: Cluster, id: Name, name: Name, value: Any = None, key: Name | None = None) -> dict[str, bool]:
-    """Send an event to a durable task. A repeated `key` is not accepted."""
+    """Send an event to a durable task.
+
+    `key` is an idempotency key. The event is not accepted if one with the same name and key was sent before, or if the
+    task has ended.
+    """
     return {"accepted": cluster.operations.tasks.notify(id, name, value, key=key)}
 
 
@@ -100,7 +115,7 @@ def _durable_to_dict(task: TaskDetails) -> dict[str, Any] | None:
     return {
         "step_count": len(journal.steps),
         "awaited_events": () if journal.wait is None else journal.wait.events,
-        "has_begun": journal.owner is not None,
+        "has_begun": journal.owner is not None,  # `owner` names the message that has run the task last
         "end": journal.end,
         "is_in_workflow": journal.has_later_steps or is_in_group or task.parent_id is not None,
     }

@@ -1,7 +1,9 @@
 """A backend for Django's task API, `django.tasks`, or before Django 6 for the package django-tasks.
 
-Each Django task is also a Celeriac task, named by its module path. Its outcome is an ordinary result. The other fields of a
-`TaskResult` are sent in a header, and stored under a key of the result backend.
+Each Django task is also a Celeriac task, named by its module path. Its outcome is an ordinary result. Django's
+`TaskResult` has further data, such as the queue, the start time and the workers that have run the task. The code keeps
+that data in a dictionary called `fields`, which is stored under a key of the result backend. The sender also puts its
+part of the fields into a message header, so that the worker has them even if the backend stores no keys.
 """
 
 from __future__ import annotations
@@ -41,7 +43,7 @@ _exceptions = importlib.import_module(f"{_PACKAGE}.exceptions")
 _normalize = import_string(f"{'django.utils.json' if django.VERSION[0] >= 6 else 'django_tasks.utils'}.normalize_json")
 _HEADER = "django_task"
 _registered: dict[str, Any] = {}
-"""Each task as it was defined, by its name."""
+"""Each Django task by its name, with the options of its definition. A copy from ``task.using()`` may have others."""
 
 
 class CeleriacBackend(_backends.BaseTaskBackend):  # type: ignore[misc,name-defined]
@@ -78,8 +80,10 @@ class CeleriacBackend(_backends.BaseTaskBackend):  # type: ignore[misc,name-defi
         if task.run_after:
             options["eta"] = task.run_after.astimezone()
         app = get_current_app()
+        # The call asks for the default queue, but the task was defined with another. None would select that other
+        # queue, so the default queue is named.
         if options["queue"] is None and _registered[task.module_path].queue_name != "default":
-            options["queue"] = app.conf["task_default_queue"]  # None would select the queue of the definition
+            options["queue"] = app.conf["task_default_queue"]
 
         _save(app, task_id, fields)  # first, because the worker updates it
         headers = {_HEADER: JSON.dumps(header).decode()}
@@ -129,7 +133,11 @@ def _routing(task: Any) -> dict[str, Any]:
 
 
 def _body(task: Any) -> Callable[..., Any]:
-    """Return `_run` with the parameters of a task's function, to which options such as `ordered_by` refer."""
+    """Return the function of the Celeriac task for a Django task.
+
+    It only calls `_run`. But it declares the parameters of the Django task's function, because options such as
+    `ordered_by` refer to them by name.
+    """
 
     def run(self: Task[Any, Any], /, *args: Any, **kwargs: Any) -> Any:
         return _run(self, *args, **kwargs)
@@ -185,7 +193,11 @@ def _run(self: Task[Any, Any], /, *args: Any, **kwargs: Any) -> Any:
 
 
 def _save(app: AppLike, task_id: str, fields: Mapping[str, Any]) -> None:
-    """Store the fields of a `TaskResult`, if the backend stores keys. A delay is added to their lifetime."""
+    """Store the fields of a `TaskResult`, if the backend stores keys.
+
+    They expire after `result_expires`, counted from the task's `run_after` if that is in the future. They include the
+    arguments, so `seal` encrypts them if the task is encrypted, and signs them if the app signs.
+    """
     if app._celeriac.result_consumer.keeps_keys():
         ttl_s = app.conf.seconds("result_expires")
         delay_s = max((fields["run_after"] or 0) - timezone.now().timestamp(), 0)

@@ -2,6 +2,10 @@
 
 Each message moves in one script, and no progress is recorded, so an interrupted run is completed by the next.
 Celery's workers may be consuming meanwhile, so a message enters a list only after it has been judged.
+
+A Celery worker sees only the Redis list of a queue. Celeriac keeps delayed, claimed and parked messages elsewhere, and
+also those in *lanes*, the parts of a queue for one key or limit. To *judge* a message is to decide its fate. It is
+handed back, or it is deleted because a worker of Celeriac would discard it, or it stays because of an `Obstacle`.
 """
 
 from __future__ import annotations
@@ -68,7 +72,11 @@ class HandBackPreview(Struct):
     counts: Counter[str] = field(default_factory=Counter[str])
     """The tasks to hand back, by queue."""
     obsolete: int = 0
-    """The revoked and superseded calls, and the spent timers of durable tasks."""
+    """The messages that are deleted instead.
+
+    They are revoked calls, debounced calls that a later call has superseded, and *spent* timers, which would wake a
+    durable task from a wait that has already ended.
+    """
     long_delays: int = 0
     """How many of the tasks to hand back are due after more than Celery's ``visibility_timeout``."""
     kept: list[KeptTask] = []
@@ -140,6 +148,7 @@ class HandBack:
         """
         self.require_no_workers()
         self._announce_revocations()
+        # This turns the claims of stopped workers into due messages, which the steps below can see.
         self._transfer.withdraw_claims()
         rules = self._read_rules()
         for queue in self._queues:
@@ -200,7 +209,8 @@ class HandBack:
         bus = self._connections.broker().bus
         ids = list(self._connections.admin().list_cancelled(REVOKED_MAX))
         if bus is not None and ids:
-            # Unlike `revoke`, this command does not make them write results.
+            # Celery's workers exchange their revoked ids with ``hello``. Unlike ``revoke``, it does not make them write
+            # results.
             request = Request("hello", {"from_node": "hand-back", "revoked": ids})
             send_request(make_control_channel(self._connections.app, bus), request)
 
@@ -229,6 +239,7 @@ class _Rules:
         return _Fate.ALREADY_THERE if view.is_in_list else _Fate.HAND_BACK
 
     def fate_of_parked(self, view: ScannedMessage) -> _Fate | Obstacle:
+        """Return the fate of a parked message, which stays unless the hand-back is forced and it is not obsolete."""
         if self._force and not self.is_obsolete(view):
             return _Fate.HAND_BACK
         return self._obstacle_of(view) or "parked"
@@ -284,11 +295,12 @@ class _Rules:
         # An unreadable or unstamped call shows no sign of waiting, and a retry belongs to a call that has run itself.
         if call is None or stamp is None or call.retries:
             return False
-        # A debounced call that waits for its burst needs the outcome of a later call only if something depends on it.
-        # Otherwise it is revoked when it is superseded.
+        # A debounced call that a worker has seen (`arrived_at`) waits in case an equal call follows and supersedes it.
+        # It needs the outcome of that later call only if a callback or a workflow depends on it. Otherwise it is just
+        # revoked.
         if stamp.arrived_at is not None and self._tasks[call.task]._celeriac.policy.debounce is not None:
             return has_dependents(call, stamp)
-        # A worker marks a unique call as skipped when it makes that call wait for its owner.
+        # A worker marks a unique call as skipped when it makes that call wait for the outcome of an equal one.
         (skipped,) = self._state.get_many([SKIPPED_KEY + call.id])
         return skipped is not None
 

@@ -1,4 +1,9 @@
-"""Whether this version of the code can run the work that is stored: `app.operations.release`."""
+"""Whether this version of the code can run the work that is stored: `app.operations.release`.
+
+A new release may have removed a task or changed its parameters, while the stores still hold calls that the old one has
+sent. Such a call is *stranded*. The check reads a sample of the messages, and compares each call and the later steps of
+its workflow with the app's tasks. A finding has a *doubt* if the call might run after all.
+"""
 
 from __future__ import annotations
 
@@ -185,17 +190,19 @@ class _Check:
 
         own = [task for name, task in self._tasks.items() if not name.startswith(_BUILT_IN)]
         self._queues = {task._celeriac.usual_queue() for task in own}
+        """The queues to which the app's own tasks are usually sent."""
         self._packages = {task.name.partition(".")[0] for task in own}
         """The first parts of the app's task names. With `_queues`, they tell a removed task from another app's."""
 
         self._steps: set[object] = set()
-        """The ids of later steps that were counted. Every member of a chord carries its body."""
+        """The task name and id of each later step that was counted, since every member of a chord carries its body."""
         self.stranded: dict[tuple[str, str], StrandedCalls] = {}
         """By the name of the task and the doubt."""
         self._chord_bodies: dict[str, tuple[Leaf, RequestFields]] = {}
         """By group id, each body whose header results can be checked, and a call that leads to it."""
 
         self.named_queues: set[str | None] = {*connections.configured_queues(), DELETING_QUEUE}
+        """The queues that a setting or a task of the app names. `add_schedules` adds those of the schedules."""
         self.used_queues: set[str] = set()
         """The queues in which calls of the app's tasks wait."""
 
@@ -241,7 +248,8 @@ class _Check:
         if not isinstance(body, Leaf) or body.immutable or body.task not in self._tasks:
             return
         models = self._tasks[body.task]._celeriac.models()
-        # Some results are still missing, so nothing can be said of a body that needs a certain number of them.
+        # The check will see only the results that are stored so far. A body that needs a certain number of results
+        # would fail it for that reason alone, so a body is checked only if it accepts an empty list.
         takes_models = models is not None and models.takes_models_first
         if takes_models and self._problem_of(_with_results(body, [])) is None:
             self._chord_bodies.setdefault(position.group_id, (body, request))
@@ -307,8 +315,10 @@ class _Check:
         return None
 
     def _unknown(self, name: str, queue: str | None) -> _Problem:
-        """Return the problem of an unknown task. It has a doubt if neither its queue nor its package is one of this
-        app's.
+        """Return the problem of an unknown task.
+
+        The task may belong to another app on the same broker. The problem therefore has a doubt if neither the queue
+        nor the package of the task is one of this app's.
         """
         if queue is None or queue in self._queues or name.partition(".")[0] in self._packages:
             return _Problem(_UNKNOWN)
@@ -326,6 +336,7 @@ def _problem_of_arguments(task: TaskLike, call: Leaf, *, builds_models: bool) ->
         return _Problem(str(error), doubt)
 
     models = task._celeriac.models()
+    # The arguments can be converted to their annotated types only if none is the still unknown result of a step.
     if models is not None and builds_models and all(argument is not _RESULT for argument in call.args):
         try:
             models.load_arguments(call.args, call.kwargs)

@@ -74,7 +74,11 @@ class ServerOperations:
         return file if Path(file).parent.is_dir() else None
 
     def check_broker(self) -> Sequence[str]:
-        """Test the broker, and return its lack of room and the warnings that a starting worker would log about it."""
+        """Test the broker, and return the warnings that a starting worker would log about it.
+
+        They include a warning if it is short of room. It raises if ``celeriac migrate`` has closed the broker to
+        workers.
+        """
         refuse_marked(self._connections.broker())
         return _notices(self._connections.broker())
 
@@ -133,6 +137,7 @@ class ServerOperations:
         of_tasks = [{key: getattr(task, key, None) for key in ADDRESS} for task in app.tasks.values()]
         entries = app._celeriac.load_schedule().values()
         of_entries = [entry.get("options") or {} for entry in entries if isinstance(entry, Mapping)]
+        # The empty options give the default destination.
         for options in ({}, *of_tasks, *of_entries):
             with suppress(QueueNotFound, NotImplementedError):  # a call reports it
                 yield router.address_of({key: value for key, value in options.items() if value})
@@ -168,5 +173,6 @@ class ServerOperations:
 
 
 def _notices(store: Broker | Backend) -> Sequence[str]:
+    """Return the warnings about a store, followed by one about its lack of room if a probe finds that."""
     shortage = store.probe()
     return store.notices() if shortage is None else [*store.notices(), f"it {shortage.text}"]

@@ -1,4 +1,12 @@
-"""Retrying and deleting of failures, dead letters and parked messages."""
+"""Retrying and deleting of failures, dead letters and parked messages.
+
+A *letter* is a kept message of any of these kinds. An action works in *steps* of bounded size, and all that one step
+passes to the next is in a cursor (`_Position`). A filter first goes through the store's index of failures, in which a
+*group* has the letters with the same task and error. The *ungrouped* letters, which are in no index, follow.
+
+A durable task fails if a task that it has called fails and it does not catch the error. The letters of such a *caller*
+and of its called tasks, its *members*, form a *job*, which is always retried as a whole (`called_tasks.py`).
+"""
 
 from __future__ import annotations
 
@@ -74,6 +82,7 @@ _ALL_GROUPS = "*"
 _UNGROUPED = "~"
 """The `_Position.group` once the groups are done, and the letters that are in no index follow."""
 _UNGROUPED_STEPS = 8
+"""The ungrouped letters are divided into about this many steps at most, because each step has to read them all."""
 
 _CHORDS_MAX = 10_000
 """The most chords in a cursor, which has to fit in a request of the console."""
@@ -85,7 +94,11 @@ _LOCK_WAIT_S = 60.0
 
 
 _Chords = dict[str, tuple[int, int]]
-"""By a digest of each chord's id: its failures that no step has selected yet, and the number of selected tasks."""
+"""The chords that still have failures which no step has selected, by a digest of their ids.
+
+The body of such a chord will not run, so the operator is warned. Each value has the number of those failures, and the
+number of the chord's tasks that were selected.
+"""
 
 log = logging.getLogger("celeriac.operations")
 
@@ -97,6 +110,8 @@ _MARKS_MAX = 20 * STEP_SIZE
 
 
 class _Position(Struct, frozen=True, array_like=True):
+    """The content of a cursor. `until_at` is the time of the newest letter that the action may change."""
+
     until_at: float
     group: str = ""
     """The id of the only group that can match, or `_ALL_GROUPS`; later `_UNGROUPED`. Empty before the first step."""
@@ -120,7 +135,10 @@ class _StepState(Struct):
     warnings: Counter[str] = field(default_factory=Counter[str])
     retried_ids: set[str] = field(default_factory=set[str])
     member_ids: set[str] = field(default_factory=set[str])
-    """The tasks that are retried with their caller. No failure of their chords is left out."""
+    """The tasks that are retried with their caller.
+
+    All failures of their chords are retried in the same job, so they are not counted in `chords`.
+    """
 
 
 class LetterAction(BulkAction):
@@ -182,6 +200,7 @@ class LetterAction(BulkAction):
         """Change the letters of one step, and update `state`."""
 
     def _done_from(self, following: _Position, done: frozenset[int], retried_ids: set[str]) -> frozenset[int]:
+        """Return the next step's `_Position.done`: the indexes of the later ids that are retried already."""
         later = range(following.offset or 0, len(self._ids))
         return frozenset(index for index in later if index in done or self._ids[index] in retried_ids)
 
@@ -193,7 +212,8 @@ class LetterAction(BulkAction):
         if not groups:
             return _next_ungrouped(query, at)
 
-        # Not group by group, because the failures of an ordered lane have to return to it in their order.
+        # Several groups are read as one sequence in the order of time, and not one after the other. Tasks with the same
+        # key of `ordered_by` may be in different groups, and have to return to their queue in their order.
         name = at.group
         if not name:
             name = groups[0].id if len(groups) == 1 else _ALL_GROUPS
@@ -272,6 +292,7 @@ class RetryLetters(LetterAction):
         warnings.update(MAY_BE_SENT for _ in self._marks().find(letters))
 
         planned = [letter for job in plan.jobs for letter in job]
+        # The last letter of a job is its outermost caller.
         state.member_ids.update(letter.message.id for job in plan.jobs for letter in job[:-1])
         unselected = self._unselected(_without(planned, map(key_of, letters)))
         if dry_run:
@@ -313,11 +334,13 @@ class RetryLetters(LetterAction):
             state.warnings.update(_warnings(some, preview_resume(self._connections, some), state))
 
     def _marks(self) -> RetryMarks:
+        """Return the marks for letters that are being sent. A broker that requeues a letter atomically needs none."""
         is_atomic = not self._connections.broker().needs_state
         store = None if is_atomic else _state_store(self._connections)
         return RetryMarks(store)
 
     def _may_be_superseded(self, letter: DeadLetter) -> bool:
+        """Return whether a letter is of a debounced task, and so old that a record of its superseding may be gone."""
         app = self._connections.app
         if app._celeriac.times.wall() - letter.buried_at < BACKLOG_S:
             return False
@@ -393,7 +416,11 @@ class RetryLetters(LetterAction):
             )
 
     def _mark_as_started(self, letters: Sequence[DeadLetter]) -> None:
-        """Make runs of periodic tasks wait for a run that they would overlap, instead of being skipped."""
+        """Record the runs of periodic tasks among the letters as started.
+
+        A worker skips a new run that would overlap an unfinished one. If the run is recorded as started, the worker
+        makes it wait for the other run instead.
+        """
         for letter in letters:
             mark = read_tick_headers(letter.message.headers).mark
             if mark is not None and mark.overlap_key:
@@ -488,12 +515,13 @@ def _exclusively(connections: Connections) -> Iterator[Callable[[], None]]:
 
 
 class RetryMarks:
-    """Marks on the letters that a retry is sending, for brokers on which it publishes a letter and then removes it.
+    """Marks on the letters that a retry is sending. A mark is a digest of a letter's id and time.
 
-    They are kept in the state store. Without one, nothing is marked.
+    On some brokers, a retry first publishes the message of a letter and then removes the letter. A retry that is killed
+    in between leaves letters whose tasks have been sent. The next retry finds their marks, and warns that these tasks
+    may run twice.
 
-    A retry that is killed in between leaves letters whose tasks have been sent. The next one finds their marks, and
-    says so.
+    The marks are kept in the state store. Without one, nothing is marked.
     """
 
     def __init__(self, store: AtomicKvStore | None) -> None:

@@ -9,6 +9,10 @@ has failed in turn. The outermost of these failures is the *root* of a *job*. A 
 its failures is selected, because a caller that finds an error would send that member again from its first task. For
 the same reason, a filter leaves out a job in which a called workflow has failed after its first task and cannot
 resume.
+
+A *letter* is the kept message of a failure, and a *filter* selects letters by their properties instead of their ids.
+Here a *call* is one use of `durable.call`. It sends one or more *members*, each of which is a task or a whole workflow,
+and each sending of a member is an *attempt*. The caller's *journal* records its calls.
 """
 
 from __future__ import annotations
@@ -122,10 +126,13 @@ class CalledTasks:
         self._find_refused = find_refused
 
         self._callers: dict[LetterKey, Caller | None] = {}
+        """The cache of `_caller_of`."""
         self._undecoded: set[LetterKey] = set()
         """The letters whose messages cannot be decoded here, so that their callers are unknown."""
         self._journals: dict[str, list[Journal]] = {}
+        """The journals that have been read, by task id. Tasks with different names can share an id."""
         self._unreadable_ids: set[str] = set()
+        """The tasks whose journals cannot be read here."""
         self._objections: dict[LetterKey, Objection | None] = {}
         self._failed_callers: dict[LetterKey, DeadLetter] = {}
         """For each called task, the letter of the caller that has failed with it."""
@@ -238,7 +245,8 @@ class CalledTasks:
         if sent is None or sent.attempts.get(caller.member, 0) != caller.attempt:
             return _CLOSED
 
-        # Clean-up does not run in the name of its caller, so it is still owed after a revocation.
+        # The *owners* of a message are the calls whose revocation also ends it. A task that the caller has sent to
+        # clean up does not have the caller as an owner, so it is still owed after the caller was revoked.
         is_cancelled = bool(journal.revocation) and caller.task_id in scope_of(letter.message).owners
         return _CLOSED if is_cancelled else None
 
@@ -254,7 +262,8 @@ class CalledTasks:
         if owners := scope_of(message).owners:
             return [owner for owner in owners if owner != message.id]
 
-        parent_id = head_of(message).parent_id  # clean-up has no owners
+        # A task that was sent to clean up has no owners. If its id is one of a workflow, its parent may be the caller.
+        parent_id = head_of(message).parent_id
         return [parent_id] if parent_id and is_derived(message.id) else []
 
     def _root_of(self, letter: DeadLetter) -> DeadLetter:
@@ -314,11 +323,12 @@ class CalledTasks:
         return [member for member in members if (member.sent.id, member.index) in self._errors]
 
     def _find_replacements(self, members: Sequence[_Member]) -> list[DeadLetter]:
-        """Search for the failures of tasks that these members have added themselves. No journal has their ids."""
+        """Search for the failures of the tasks that have replaced these members. No journal has their ids."""
         if not members:
             return []
 
         owners = {task_id for member in members for task_id in (member.caller_id, *member.task_ids)}
+        # The id of a call begins with a UUID, whose time limits how far back the failures are searched.
         sent_at = min(created_at(member.sent.id[:_UUID_CHARS]) or 0.0 for member in members)
         letters = failures_since(self._connections, sent_at or None)
         return [letter for letter in letters if not owners.isdisjoint(scope_of(letter.message).owners)]
@@ -360,8 +370,9 @@ class CalledTasks:
     def take_over(self, letters: Sequence[DeadLetter], renew: Callable[[], None]) -> dict[LetterKey, Objection]:
         """Keep unfinished callers from acting on the errors of planned letters. Return those for which it is too late.
 
-        Such a caller may run at any time. Its error is therefore deleted first, and its journal is read afterwards: if
-        it is still suspended at the call then, each later run finds no error and waits.
+        Such a caller may run at any time, and would then read the stored error of its member. That error is therefore
+        deleted first, and the caller's journal is read afterwards. If the caller is still suspended at the call then,
+        each later run finds no error and waits. Otherwise the error is restored, and the letter gets an objection.
 
         Args:
             letters: The letters that are about to be requeued.

@@ -1,4 +1,9 @@
-"""The tasks that have failed and are kept: `app.operations.failures`."""
+"""The tasks that have failed and are kept: `app.operations.failures`.
+
+A *letter* is the kept message of such a task. The failure store sorts letters into *groups*, each with one task,
+exception and raising line, and knows the size of each. A filter that selects only a part of a group has to read its
+letters.
+"""
 
 from __future__ import annotations
 
@@ -79,6 +84,7 @@ class FailureOperations:
         store = self._store()
         await_commits(self._connections)
 
+        # If the failures are kept in the state store, the dead letters are in the broker, and in none of the groups.
         found = [] if store.is_in_broker else group_by_task(query.ungrouped())
         partial: list[str] = []
         groups = query.groups(store)[::-1]  # the smallest first, so that a large one cannot hide a rare error
@@ -98,6 +104,7 @@ class FailureOperations:
                 if not query.matches(letter):
                     continue
                 if not counted.count:
+                    # The letters come newest first, so the first match gives `last_at`, and the last one `first_at`.
                     example = {"example_id": letter.message.id, "error": letter.error or group.error}
                     counted = replace(counted, task=letter.message.task, last_at=letter.buried_at, **example)
                 counted = replace(counted, count=counted.count + 1, first_at=letter.buried_at)
@@ -128,7 +135,9 @@ class FailureOperations:
         await_commits(self._connections)
 
         is_by_group = (selection.task, selection.error, selection.group) != (None, None, None)
+        # None stands for the letters of all groups.
         names = [group.id for group in query.groups(store)] if is_by_group else [None]
+        # With search words (`query.calls`), many letters may not match, so a single stream is read in full pages.
         page_size = PAGE_MAX if query.calls and len(names) == 1 else limit + 1
         streams = [query.read(store, name, page_size) for name in names]
         if not store.is_in_broker:

@@ -2,6 +2,10 @@
 
 A failure is propagated to the later steps of its chain, and counted in its chords, which then fail their bodies. This
 module follows the same paths and takes that back. Every change can be repeated, and none replaces a success.
+
+A *letter* is the kept message of a failed task. To *withdraw* a failure is to remove it from the count of a chord, so
+that the chord waits for that task again. A chord is *reopened* once all its failures are withdrawn. A result that the
+chord has counted as final, or *for good*, cannot be withdrawn.
 """
 
 from __future__ import annotations
@@ -73,7 +77,10 @@ class Resumption(Struct, frozen=True):
     chords: Mapping[str, tuple[int, int]] = {}
     """For each chord that has counted this failure: how many of its failures are due to this task, and their total."""
     withdrawn: Sequence[tuple[str, str, int]] = ()
-    """The failures that the retry takes back, also in outer chords: the chord, the task, and the chord's total."""
+    """The failures that the retry takes back, also in outer chords.
+
+    Each has the group id of the chord, the id of the task, and the number of all failures of that chord.
+    """
 
 
 def preview_resume(connections: Connections, letters: Sequence[DeadLetter]) -> list[Resumption]:
@@ -86,6 +93,7 @@ def workflow_goes_on(resumptions: Sequence[Resumption]) -> bool:
     withdrawn = {failure for each in resumptions for failure in each.withdrawn}
     counts = Counter(group_id for group_id, _, _ in withdrawn)
     reopens_chords = all(counts[group_id] >= total for group_id, _, total in withdrawn)
+    # With `_REPLIES`, the later steps keep their old results for now, but they still run.
     return reopens_chords and all(each.obstacle in (None, _REPLIES) for each in resumptions)
 
 
@@ -114,7 +122,10 @@ def prepare_resume(
 
 
 def _withdraw_output(connections: Connections, letters: Sequence[DeadLetter]) -> None:
-    """Withdraw what the failed attempts have emitted. A requeued message does not tell its run that it is a repetition."""
+    """Withdraw what the failed attempts have emitted to their own streams and to those of their durable callers.
+
+    The new run cannot do that, because a requeued message does not tell it that it is a repetition.
+    """
     accept = connections.message_formats()
     scopes: list[tuple[str, bytes]] = []
     for letter in letters:
@@ -148,6 +159,8 @@ class _Steps(Struct):
 
 
 class _Chord(Struct):
+    """A chord that a failure has reached. `failures` is None if the store cannot make it wait for a task again."""
+
     body: _Steps
     failures: ChordFailures | None
 
@@ -204,6 +217,7 @@ class _Batch:
             return _Steps(obstacle=_ARGUMENTS_GONE if message.content_type == BLOB else _UNREADABLE)
 
         errbacks: Sequence[object] = fields.errbacks or ()
+        # `NOTIFY_TASK` only reports the error to a durable caller, so it does not count as an error callback.
         steps.has_errbacks = any(not isinstance(each, Mapping) or each.get("task") != NOTIFY_TASK for each in errbacks)
         return steps
 
@@ -235,6 +249,10 @@ class _Batch:
         return store if store.is_resumable else None
 
     def _withdraw(self, positions: Sequence[ChordPosition], *, dry_run: bool) -> ChordFailures | None:
+        """Withdraw the failures at some positions of one chord, and return the chord's state from before.
+
+        With `dry_run`, this only reads that state. It is None if the store does not have the chord or cannot resume it.
+        """
         store = self._store()
         found = None
         if store is not None:
@@ -346,6 +364,7 @@ class _Batch:
         return ids
 
     def _resume_calls(self, level: Iterable[_Steps]) -> None:
+        """Delete the errors that these steps have left for their durable callers, so that the callers wait again."""
         for caller in {caller for steps in level for caller in steps.callers}:
             self._keep_lock()
             resume_member(self._connections.app, caller)
@@ -361,11 +380,16 @@ class _Batch:
         return [letter for letter in letters if letter.message.id in kept]
 
     def _may_have_records(self, letters: Sequence[DeadLetter]) -> bool:
+        """Return whether a letter is so recent that the results of its workflow cannot have expired."""
         expires_s = self._connections.app.conf.seconds("result_expires")
         return not expires_s or any(letter.buried_at > time.time() - expires_s for letter in letters)
 
     def _await_failure(self, ids: Sequence[str], ends_at: float) -> None:
-        """Wait for a worker that has just failed a chord to commit that, as it would undo the reset."""
+        """Wait until FAILURE is stored for the body of a failed chord, or until the monotonic time `ends_at`.
+
+        A worker fails the chord first, and commits the failure of the body afterwards. If that commit came after the
+        reset, it would replace the body's PENDING.
+        """
         while ids and time.monotonic() < ends_at and not self._failed(ids):
             time.sleep(_POLL_S)
 

@@ -1,4 +1,8 @@
-"""The retry of a failed durable task from one of its steps."""
+"""The retry of a failed durable task from one of its steps.
+
+A durable task records the outcome of each step in its *journal*, and a plain retry replays those outcomes. To run a
+recorded step again, the journal has to *forget* it and all later ones before the task is requeued.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +58,11 @@ class RetryFromStep(RetryLetters):
         return super()._plan_retry(called, letters)
 
     def _before_requeue(self, letters: Sequence[DeadLetter]) -> None:
-        """Forget the steps. Other retries are locked out, but a sender may resume the task at any time."""
+        """Remove the steps from the journal.
+
+        The lock of the retry keeps other retries out. But a sender may resume the task at any time by sending its id
+        again. The journal's `token` names the run that may write, so a changed token shows that this has happened.
+        """
         letters = [letter for letter in letters if letter.message.id == self._task_id]
         if not letters:
             return
@@ -65,7 +73,8 @@ class RetryFromStep(RetryLetters):
         token = new_id()
 
         def forget(journal: Journal) -> Journal | None:
-            if journal.token == token:  # a write whose reply was lost
+            # An earlier try has stored this change already, and only its reply was lost.
+            if journal.token == token:
                 return None
             if journal.token != failed.token or not journal.end:
                 raise InvalidArgument("task_id", f"task {self._task_id} was resumed meanwhile; no step was forgotten")
@@ -90,6 +99,7 @@ class RetryFromStep(RetryLetters):
         if self._key in journal.open_steps:
             return _Plan(stored, {})
 
+        # Keys with `CHECK_PREFIX` hold the answers of `durable.done` and `durable.changed`, and are no steps.
         names = [key for key in (*keys, *journal.open_steps) if not key.startswith(rules.CHECK_PREFIX)]
         if self._key not in names:
             known = f"its steps are {_listed(names)}" if names else "it has none, so retry it without naming one"
@@ -115,6 +125,7 @@ def _warnings(plan: _Plan) -> list[str]:
 
     entries: dict[str, RecordedStep | OpenStep] = {**plan.forgotten, **plan.stored.journal.open_steps}
     cleanups = [key for key in names if entries[key].is_cleanup]
+    # The retry begins before a clean-up step, which may have undone the work of the steps before it.
     if cleanups and cleanups[0] != names[0]:
         warnings.append(
             f"the steps keep their idempotency keys, so a provider will not repeat what {_listed(cleanups)} may have "

@@ -1,4 +1,9 @@
-"""Reading of the messages that are over and kept: failures, dead letters and parked messages. All are `DeadLetter`s."""
+"""Reading of the messages that are over and kept: failures, dead letters and parked messages. All are `DeadLetter`s.
+
+Each such message is called a *letter*. A failure store indexes its letters in *groups*, each with one task, exception
+and raising line. Parked messages, and the dead letters of a broker without such an index, are *ungrouped*. Where those
+have to be shown in groups, `group_by_task` makes one for each task.
+"""
 
 from __future__ import annotations
 
@@ -89,6 +94,7 @@ class LetterQuery:
 
         self._connections = connections
         self._has_failures = isinstance(selection, FailureFilter)
+        """True if the filter is for failures and dead letters, False if for dead letters and parked messages."""
         self._is_parked_only = isinstance(selection, ParkedFilter)
 
         if isinstance(selection, FailureFilter):
@@ -100,6 +106,7 @@ class LetterQuery:
         self.wanted = wanted
 
         self.calls = CallMatcher(connections, wanted.search, wanted.task)
+        """Compares messages with the task name and the search words. It is false if there are no words."""
         self.unreadable = 0
         """How often `matches` has returned False only because the search cannot tell."""
 
@@ -109,7 +116,11 @@ class LetterQuery:
             raise InvalidArgument("until", "it is before `since`; with ages, `since` takes the larger one")
 
     def matches(self, letter: DeadLetter) -> bool:
-        """Return whether a letter of one of `groups`, or of no group, is selected."""
+        """Return whether a letter is selected, and count it in `unreadable` if the search cannot tell.
+
+        The filter's `group` is not checked, so the letter must come from one of `groups` or from `ungrouped`. For any
+        other letter, use `selected_among`.
+        """
         message = letter.message
         wanted = self.wanted
         error = letter.error or ErrorSummary("", "")
@@ -138,12 +149,13 @@ class LetterQuery:
         if store is None or group.startswith(_UNINDEXED):
             return [letter for letter in matching if not letter.failed and _group_id(letter) == group]
 
-        # A letter does not name its group.
+        # A letter does not name its group, so the group is read to see which of the letters it has.
         times = [letter.buried_at for letter in matching]
         in_group = set(map(key_of, _read_between(store, group, min(times), max(times), PAGE_MAX)))
         return [letter for letter in matching if key_of(letter) in in_group]
 
     def _has_kind(self, task: str, error: ErrorSummary) -> bool:
+        """Return whether a task and an error fit the filter. A map or a chunk may call any task, so its name fits."""
         may_have_task = self.wanted.task in {None, task} or task in MAP_TASKS
         return may_have_task and self.wanted.error in {None, error.exception}
 
@@ -167,7 +179,8 @@ class LetterQuery:
             return False
         if group.is_mixed and (wanted.task or wanted.error):
             return False
-        if wanted.task not in {None, group.task}:  # these are maps, which may call it
+        # The group has maps or chunks, of which only some may call the wanted task.
+        if wanted.task not in {None, group.task}:
             return False
         return self.since_at <= group.first_at and group.last_at <= self.until_at
 
@@ -185,6 +198,7 @@ class LetterQuery:
             letters = [letter for letter in letters if _group_id(letter) == group]
         has_groups = self._connections.broker().failures is not None
         if has_groups:
+            # A letter with a summary of its error is in a group.
             letters = [letter for letter in letters if not letter.error]
         return [letter for letter in letters if self.matches(letter)]
 
@@ -237,7 +251,11 @@ def find_letters(connections: Connections, ids: Sequence[str]) -> Sequence[DeadL
 
 
 def newest_at(connections: Connections) -> float:
-    """Return the time of the newest letter. Unlike the time of this machine, it is before every later burial."""
+    """Return the time of the newest letter, or 0 if there is none.
+
+    An action uses it to leave out the letters that are added later. The current time would not do, because the clock of
+    this machine may differ from the one that dates the letters.
+    """
     store = connections.broker().failures
     times = [group.last_at for group in store.groups()] if store is not None else []
     return max(times + [letter.buried_at for letter in connections.admin().dead(None, 1)], default=0.0)

@@ -39,7 +39,8 @@ def await_commits(connections: Connections, is_wanted: Callable[[Message], bool]
         The messages that are still not committed after `COMMIT_WAIT_S`.
     """
     claimed = [message for message in _claimed(connections) if is_wanted is None or is_wanted(message)]
-    # A stored failure may be from an earlier call with the same id, which must not delay unrelated operations.
+    # Stored results are considered only if the caller has selected tasks. A stored failure may be from an earlier call
+    # with the same id as a running task, and waiting for that task must not delay unrelated operations.
     reads_results = is_wanted is not None
     uncommitted = _failed_among(connections, claimed, reads_results=reads_results)
     backoff = Backoff(0.002, 0.05)
@@ -52,7 +53,11 @@ def await_commits(connections: Connections, is_wanted: Callable[[Message], bool]
 
 
 def await_results(connections: Connections, letters: Sequence[DeadLetter]) -> None:
-    """Wait for the results of failures that the state store has just received. Written later, they would undo a retry's reset."""
+    """Wait until the results of recent failures are stored, if the failures are kept in the state store.
+
+    There a failure can be visible before its result is written. A retry resets the result to PENDING, and a result that
+    arrived after the reset would undo it.
+    """
     store = connections.broker().failures
     facts = connections.results().facts()
     is_in_state_store = store is not None and not store.is_in_broker
@@ -76,6 +81,7 @@ def _claimed(connections: Connections) -> Iterator[Message]:
     broker = connections.broker()
     if broker.admin is None or not broker.facts.admin_sees_all:
         return
+    # Counting up to 1 is enough to find the queues that have a claimed message.
     for depth in broker.admin.depth_up_to((), CountLimits(claimed=1)):
         if depth.claimed or depth.is_estimate:
             for view in broker.admin.peek(depth.queue, _CLAIMED_MAX, "claimed"):
@@ -112,6 +118,7 @@ def _counted_as_failed(connections: Connections, messages: Sequence[Message]) ->
     for group_id, of_chord in members.items():
         for some in batched(of_chord, _BATCH_SIZE):
             indexes = {position.task_id: position.index for position, _ in some}
+            # The dry run only reads which of these tasks the chord has counted as failures.
             counted = store.withdraw_failures(group_id, indexes, dry_run=True)
             if counted is not None:
                 failed_ids.update(task_id for position, task_id in some if position.task_id in counted.failed_ids)

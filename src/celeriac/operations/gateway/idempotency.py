@@ -32,6 +32,8 @@ LOCK_S = 10.0
 
 
 class _Record(msgspec.Struct, frozen=True):
+    """What is stored under a key. `fingerprint` is a digest of the task's name and the call, to detect another call."""
+
     fingerprint: str
     task_id: str
     is_sent: bool = False
@@ -69,7 +71,12 @@ class KeyedCall:
         return self._record.task_id
 
     def begin(self) -> Literal["unsent", "sent", "in_progress", "other_call"]:
-        """Return the state of the key. If it is "unsent", the caller must send the task with `options`, and then `end`.
+        """Return the state of the key, and lock the key if its task has yet to be sent.
+
+        Returns:
+            "unsent" if this attempt now has the lock. The caller must then send the task within `sending`, and call
+            `end`. Otherwise "sent" if an earlier request has sent the task, "in_progress" if another request has the
+            lock, or "other_call" if the key was used for a different call.
 
         Raises:
             ImproperlyConfigured: There is no state store.
@@ -90,15 +97,21 @@ class KeyedCall:
 
     def options(self) -> dict[str, Any]:
         """Return the further options of `apply_async`."""
-        if self._task._celeriac.policy.unique is not None:  # without a given id, equal calls get one id and one message
+        # A unique task needs no options: if no id is given, its equal calls get one id and one message anyway.
+        if self._task._celeriac.policy.unique is not None:
             return {}
+        # This is the header that schedulers use too. Of several messages with this task id, workers run only one.
         mark = msgspec.structs.asdict(TickMark(self.task_id, new_id(), int(self._ttl_s) + 1))
         own = self._task._celeriac.resolved().send.options.get("headers") or {}
         return {"task_id": self.task_id, "headers": {**own, TICK_HEADER: mark}}
 
     @contextmanager
     def sending(self) -> Iterator[dict[str, Any]]:
-        """Yield `options` for a send within the block, whose mark survives an override that replaces the headers."""
+        """Yield `options` for a send within the block.
+
+        The header that lets workers drop a second message is kept, even if the task's own sending code replaces the
+        headers.
+        """
         options = self.options()
         with keeping_own_headers(options):
             yield options
@@ -130,6 +143,7 @@ class KeyedCall:
         return self._task.app._celeriac.state_store.open("an idempotency key")
 
     def _read(self, store: AtomicKvStore) -> Literal["sent", "other_call"] | None:
+        """Load the key's record into `_record`. Return the state of the key, or None if its task has yet to be sent."""
         (value,) = store.get_many([self._name])
         self._record = self._fresh if value is None else msgspec.json.decode(value, type=_Record)
         if self._record.fingerprint != self._fresh.fingerprint:

@@ -1,4 +1,9 @@
-"""The kinds of things that a store holds, each with the way to list and to write it."""
+"""The kinds of things that a store holds, each with the way to list and to write it.
+
+``celeriac migrate`` copies a *source* store to a *destination*, one `Kind` after the other. For each `Item` that it has
+received, the destination keeps a *receipt*: a key with a digest of the item's content. `copying.py` compares the source
+with these receipts, and writes what is missing.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +30,7 @@ BATCH_ITEMS = 200
 RECEIPT_KEEP_S = 8 * 86400.0
 _CANCEL_S_MIN = 60.0
 _OF_PROCESSES = (MOVE_PREFIX, "workers:", "console:", "warnings:")
-"""The prefixes of keys that describe a store's processes, which write them anew."""
+"""The prefixes of the keys that are not copied. They describe the processes that use a store, which write them anew."""
 _ABOVE_SORTED_KEYS = b"\xff" * 500
 
 KindName = Literal[
@@ -53,10 +58,13 @@ class Item(NamedTuple):
     """What an operator knows it by."""
     value: Any
     content: bytes = b""
-    """What may change after it was copied. Empty if nothing does."""
+    """The part of the item that may change in the source after it was copied. Empty if nothing can change.
+
+    The receipt has its digest, so a changed item is copied again.
+    """
     size_bytes: int = 0
     replaces: bytes | None = None
-    """What `Kind.read` has found in its place."""
+    """The value that `Kind.read` has found under the item's key in the destination, or None if there was none."""
     obstacle: str = ""
     """Why it cannot be copied, if that is known in advance."""
 
@@ -75,10 +83,14 @@ class Kind(NamedTuple):
     write: Callable[[Batch], object] | None
     """Idempotent. None if the destination cannot hold this kind."""
     read: Callable[[Sequence[Any]], Sequence[bytes | None]] | None = None
-    """Returns what the destination has in place of these values. None if nothing can be in the way."""
+    """Given the `Item.value` of some items, returns what the destination has under their keys.
+
+    The result has None for each key that is absent. `read` itself is None if a copy cannot overwrite anything.
+    """
     is_verbatim: bool = True
     """Whether `read` returns `Item.content` for a copy. Otherwise it only tells whether there is something."""
     writes_receipts: bool = False
+    """Whether `write` stores each receipt itself, atomically with its item."""
 
 
 def _values(batch: Batch) -> list[Any]:
@@ -95,6 +107,7 @@ def key_kind(source: StateBackend, destination: StateBackend, *, are_blobs: bool
                 yield Item(entry.key, entry.key, entry, entry.value)
 
     def swap(batch: Batch) -> None:
+        """Write each key only if the destination still has the value that was read, so that no change is lost."""
         for item in batch.values():
             expected = (item.replaces, item.content)  # the second if this batch is being repeated
             if not any(
@@ -140,6 +153,7 @@ def result_kinds(source: StateBackend, destination: StateBackend, conf: Settings
     Neither is stored verbatim, so their `Kind.read` returns ``b""`` for one that exists, whatever its content.
     """
     target = destination.transfer()
+    # The chord store counts the finished header tasks of each chord.
     counter = destination.chords
     assert counter is not None
     accepts_pickles = not result_formats(conf).accepted.isdisjoint(("pickle", PickleSerializer.content_type))
@@ -161,6 +175,7 @@ def result_kinds(source: StateBackend, destination: StateBackend, conf: Settings
         return [None if each is None else b"" for each in destination.read([record.id for record in found])]
 
     def find_chords(found: Sequence[Any]) -> list[bytes | None]:
+        # A dry run without tasks changes nothing, and returns None unless the store has the chord.
         states = (counter.withdraw_failures(chord.header.group_id, {}, dry_run=True) for chord in found)
         return [None if state is None else b"" for state in states]
 
@@ -175,7 +190,7 @@ def result_kinds(source: StateBackend, destination: StateBackend, conf: Settings
 
 
 def load_chord(store: ChordStore, chord: StoredChord, limits: FailureLimits) -> None:
-    """Repeat the calls that have made a chord. Idempotent."""
+    """Rebuild a chord in a store, by repeating the requests that have made it in the source. Idempotent."""
     left_s = chord.header.expires_s
 
     store.register_chords([chord.header])
@@ -186,7 +201,8 @@ def load_chord(store: ChordStore, chord: StoredChord, limits: FailureLimits) -> 
     if chord.completed_by is not None and left_s is not None:
         parts = [replace(part, keep_s=min(part.keep_s, left_s)) for part in parts]
 
-    # The same task completes it again, because its message may still have to start the body.
+    # The task that has completed the chord in the source is added last, so that it completes the chord here too. Its
+    # message may still have to start the body.
     last = [part for part in parts if part.task_id == chord.completed_by]
     others = [part for part in parts if part.task_id != chord.completed_by]
 
@@ -240,6 +256,7 @@ def broker_kinds(source: Broker, destination: Broker, *, is_in_use: bool) -> lis
 
 
 def _pauses(broker: Broker) -> Iterator[Item]:
+    """Yield the paused queues and lanes, with the value ``(queue, lane, label)``. A whole queue has the lane ""."""
     assert broker.admin is not None
     assert broker.lanes is not None
     for depth in broker.admin.depth(broker.transfer().queues()):
@@ -250,6 +267,7 @@ def _pauses(broker: Broker) -> Iterator[Item]:
 
 
 def _letters(broker: Broker, *, are_archived: bool) -> Iterator[StoredMessage]:
+    """Yield the failures and dead letters of a broker: its own, or with `are_archived` those kept for other brokers."""
     assert broker.failures is not None
     cursor: int | None = 0
     while cursor is not None:
@@ -295,11 +313,16 @@ def _message_kind(
 
 
 def _converted(stored: StoredMessage, source: BrokerTransfer, destination: BrokerTransfer) -> StoredMessage:
-    """Return a message as it has to be stored to keep its place."""
+    """Return a message as the destination has to store it, so that it keeps its place in the order of delivery.
+
+    Brokers order priority numbers differently, so a priority is converted through its *level* of urgency.
+    """
     message = stored.message
     level = source.level_of(message.priority)
     if destination.level_of(message.priority) != level:
         stored = stored._replace(message=replace(message, priority=destination.priority_at(level)))
     if message.ordered and stored.burial is not None and stored.burial.parked:
-        return stored._replace(burial=None)  # it holds up its lane again once a worker has parked it
+        # A parked message cannot be loaded into an ordered lane, so it is loaded as a waiting one. It holds up the
+        # later messages of its key again once a worker has parked it.
+        return stored._replace(burial=None)
     return stored

@@ -1,4 +1,12 @@
-"""The copying of one kind of thing. The destination keeps a *receipt* for each item: a key with its content's digest."""
+"""The copying of one kind of item, such as results or waiting tasks, from a source store to a destination.
+
+A move may be interrupted and repeated. For each item that it has received, the destination therefore keeps a *receipt*:
+a key that holds a digest of the item's content. An item is *missing* if it has no receipt, or if its content has
+changed in the source since the receipt was written.
+
+The destination may already have a value under the key of a missing item. Unless that value is safe to overwrite
+(`_may_replace`), the item is a *conflict*, and is not copied.
+"""
 
 from __future__ import annotations
 
@@ -15,13 +23,20 @@ from celeriac.operations.migrate.contents import BATCH_ITEMS, RECEIPT_KEEP_S, Ba
 
 _BATCH_BYTES = 4 * 2**20
 _REJECTIONS_MAX = 100
-"""With more, the fault is probably the store's, and workers must not start without all these items."""
+"""The most items that the destination may reject before the move fails.
+
+With more, the fault is probably that of the store and not of the items, and workers must not start without them all.
+"""
 _REASON_CHARS_MAX = 200
 _EXAMPLES_MAX = 5
 _UNUSED_COUNTER = b"0"
-"""What reading an absent counter leaves, as a worker does that was only tried on the destination."""
+"""The value of a counter that has been read, but has never counted anything.
+
+A worker reads a counter by adding 0 to it, which creates an absent key with this value. So a worker that was started on
+the destination only as a trial leaves such keys behind. They hold no data, and may be overwritten.
+"""
 _BEGUN = b"begun"
-"""The receipt of an item that may have been written."""
+"""A provisional receipt, which is stored before its item is written. It says that the item may have been written."""
 
 
 @dataclass
@@ -42,9 +57,12 @@ class Difference(NamedTuple):
     """The items of one batch that the destination has not received as they are now."""
 
     missing: dict[str, Item]
-    """By the keys of their receipts."""
+    """The items that have to be copied, by the keys of their receipts."""
     conflicts: list[Item]
-    """Those in whose place it has something other than a copy."""
+    """The items that are not copied, because the destination has another value under their key.
+
+    That value is not a copy that this move has made, so overwriting it could destroy data.
+    """
 
 
 def _digest(content: bytes) -> bytes:
@@ -76,10 +94,14 @@ def differences(kind: Kind, move_id: str) -> Iterator[Difference]:
 
 
 def _may_replace(kind: Kind, item: Item, present: bytes, receipt: bytes | None) -> bool:
-    """Return whether what the destination has in an item's place may be overwritten.
+    """Return whether `present`, the value that the destination has under an item's key, may be overwritten.
 
-    A verbatim value may be if it equals the item, is an unused counter, or is an earlier copy according to its receipt.
-    Any other kind cannot be compared, so a receipt alone shows that this move has written it.
+    If the kind is *verbatim*, the destination returns values exactly as they were written, so they can be compared. A
+    value may then be overwritten if it equals the item, is an unused counter, or matches the receipt, which shows that
+    it is an earlier copy of the item.
+
+    For any other kind, `present` only shows that there is a value. It is taken to be a copy that this move has written
+    if the item has any receipt, including `_BEGUN`.
     """
     if kind.is_verbatim:
         return present in {item.content, _UNUSED_COUNTER} or _digest(present) == receipt
@@ -89,7 +111,7 @@ def _may_replace(kind: Kind, item: Item, present: bytes, receipt: bytes | None) 
 def copy_missing(kind: Kind, move_id: str, rejections: dict[str, str]) -> Iterator[int]:
     """Write what the destination lacks, and yield the number of items that each batch has stored.
 
-    The reasons why it has rejected others are added to `rejections`, by the keys of their receipts.
+    If the destination rejects an item, the reason is added to `rejections` under the key of the item's receipt.
     """
     if kind.write is None:
         return
@@ -99,8 +121,11 @@ def copy_missing(kind: Kind, move_id: str, rejections: dict[str, str]) -> Iterat
 
 
 def _copy(kind: Kind, batch: Batch, rejections: dict[str, str]) -> int:
+    """Write a batch and its receipts, and return the number of items that the destination has accepted."""
     assert kind.write is not None
-    if not kind.is_verbatim:  # after a kill, nothing else would tell the copies from conflicts
+    # This process may be killed after it has written the items and before it has written their receipts. Values of this
+    # kind cannot be compared, so without `_BEGUN` the next run would take those copies for conflicts.
+    if not kind.is_verbatim:
         kind.receipts.write_keys([StoredKey(key, _BEGUN, RECEIPT_KEEP_S) for key in batch])
 
     try:

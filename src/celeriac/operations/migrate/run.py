@@ -1,4 +1,15 @@
-"""The steps of a move: its checks, its marks, and the order in which it copies."""
+"""The steps of a move: its checks, its marks, and the order in which it copies.
+
+A *move* copies all contents of a source store to a destination. It may be interrupted, and can be repeated. It leaves
+three kinds of note in the stores:
+
+- A *mark* keeps workers and schedulers from using a store. That of the source stays, and also keeps senders away. That
+  of the destination is removed when the move is complete.
+- The *record* is the destination's lasting note of a move from this source, and says whether the move is complete.
+- A *receipt* says that the destination has received one item (`copying.py`).
+
+The command calls `require_unused`, `recover_claims`, `survey` and `run`, in that order.
+"""
 
 from __future__ import annotations
 
@@ -70,6 +81,7 @@ class StoreMove:
         self._check_marks(record)
 
         self._rejections: dict[str, str] = {}
+        """Why the destination has rejected items in `run`, by the keys of their receipts."""
         self._has_begun = record is not None
         self.is_complete = record is not None and record.is_complete
         """Whether workers may use the destination. A further run copies what has been sent to the source since."""
@@ -77,8 +89,7 @@ class StoreMove:
     def _check_marks(self, record: MoveMark | None) -> None:
         """Raise MoveRefused unless this move is new, or continues the one that has marked the stores.
 
-        A *mark* keeps workers from using a store. That of the source stays, and that of the destination is removed when
-        the move is complete. `record` is the destination's lasting note of a move from this source.
+        `record` is the destination's record of a move from this source, or None if it has none.
         """
         mark = self._mark
         name = self.destination.name
@@ -104,7 +115,9 @@ class StoreMove:
         source = self.source
         destination = self.destination
 
-        # If the app's options separate only the destination's stores, the keys go to its state store.
+        # Keys are copied from result store to result store, and from state store to state store. If these two are one
+        # store in the source, the later pair replaces the earlier one, so that its keys go only to the destination's
+        # state store.
         pairs = ((source.backends[0], destination.backends[0]), (source.state, destination.state))
         for old, new in {name_of(old): (old, new) for old, new in pairs}.values():
             yield contents.key_kind(old, new, are_blobs=False, is_in_use=self.is_complete)
@@ -205,7 +218,8 @@ class StoreMove:
             for count in copy_missing(kind, self._mark.id, self._rejections):
                 on_copied(kind.noun, count)
 
-        self.require_unused()  # one may have been starting when the marks were written
+        # A worker or a scheduler may have been starting when the marks were written, and so have missed them.
+        self.require_unused()
         left = self.survey()
 
         # Workers may use the destination only once nothing is left to copy. If the source has changed during the copy,
@@ -219,6 +233,7 @@ class StoreMove:
         return left
 
     def _hand_over_state(self) -> None:
+        """Let the new broker take over what a state store keeps for the old one, if that store is not a part of it."""
         if self.source.broker is None:
             return
         urls = (self.source.broker_url, self.destination.broker_url)
@@ -253,7 +268,9 @@ def _calls_in(stores: Stores) -> Iterator[str]:
 def _users_of(store: StateBackend) -> set[str]:
     since_at = time.time() - LOST_S
     users = {record.name for record in WorkerRegistry(store.kv).read_all() if record.is_alive(since_at)}
-    with suppress(NotImplementedError):  # such a store is not being moved, and what its scheduler sends is listed
+    # A store that cannot list its keys cannot show a scheduler. Such a store is not itself being moved, and any task
+    # that its scheduler sends to the source is reported as left over.
+    with suppress(NotImplementedError):
         if has_scheduler(store):
             users.add("a scheduler")
     return users

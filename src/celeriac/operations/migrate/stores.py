@@ -22,6 +22,7 @@ from celeriac.adapters.registry import find_kombu_tables
 from celeriac.adapters.table import backend_row, broker_row
 
 _RESULTS_SCHEME = re.compile(r"^(?:db|database)\+(?=postgres|mysql|mariadb)")
+"""The prefix of a result backend's URL, as in ``db+postgresql://``. Without it, the URL is that of a broker."""
 _MOVABLE = ("sqlite", "redis", "sql", "django")
 _PING_S = 1.0
 
@@ -92,16 +93,18 @@ class Stores:
                 raise ImproperlyConfigured(f"{mask_url(url)} cannot be moved as a whole; pass --messages-only")
             self.backends.append(backend)
 
+        # Without a `state_backend` of its own, an app keeps its state in the first store.
         state_index = -1 if conf["state_backend"] else 0
         self.state = self.backends[state_index]
         self.make_state = lambda: cast("StateBackend", make_stores_at(conf, url)[state_index])
-        """Returns another such store, unopened."""
+        """Returns a new, unopened instance of the store in `state`."""
         self.archive = None if self.state.make_broker is None else self.state.make_broker()
-        """Where `state` keeps the failures of other brokers."""
+        """The broker in which `state` keeps the failures of brokers that cannot keep their own, such as RabbitMQ."""
 
         self.name = name_of(self.backends[0])
         self.names: set[str] = set()
         self.transfers: list[Transfer] = []
+        """The ports that list and fill each of these stores: those of the broker, the backends and the archive."""
         stores: list[Broker | Backend | None] = [self.broker, *self.backends, self.archive]
         for store in filter(None, stores):
             stack.callback(store.close)

@@ -33,7 +33,7 @@ class ActivityPoint(Struct, frozen=True):
     runs: Mapping[str, int]
     """The number of runs by state."""
     waiting: int | None
-    """The number of ready tasks, or None if it was not recorded."""
+    """The number of ready and blocked tasks, or None if it was not recorded."""
 
 
 class TaskTotals(Struct, frozen=True):
@@ -69,12 +69,13 @@ class ActivityOperations:
         self._writer: HistoryWriter | None = None
         self._trim_at = 0.0
         self._flush_at = 0.0
+        """The monotonic time until which `record` holds back the samples of empty queues, which `report` writes."""
         self._has_unwritten = False
 
     def report(self, period: Period = "5m", *, queue: str | None = None) -> ActivityReport:
         """Return what happened in the last 5 minutes, hour, 24 hours or 7 days.
 
-        With `queue`, the points count only the ready tasks of that queue as `waiting`.
+        With `queue`, the points count only the ready and blocked tasks of that queue as `waiting`.
 
         Raises:
             InvalidArgument: `period` is not ``5m``, ``1h``, ``24h`` or ``7d``.
@@ -127,4 +128,5 @@ class ActivityOperations:
 
             if time.monotonic() >= self._trim_at:
                 self._trim_at = time.monotonic() + _TRIM_S
-                writer.trim(time.time(), None, None)  # only old activity; the limits of runs are the workers'
+                # Without limits, this deletes old activity but no runs. Workers delete those, by their own settings.
+                writer.trim(time.time(), None, None)

@@ -1,4 +1,10 @@
-"""What is wrong now: `app.operations.health`."""
+"""What is wrong now: `app.operations.health`.
+
+Each function whose name begins with ``of_`` or ``_of_`` is one check, and returns the warnings about its subject.
+
+A *storm* is a task whose recent runs nearly all raise, and many of which are retried. Storms and failing workers are
+found from the counts of recent runs in the workers' records (`celeriac._core.monitoring.recent_runs`).
+"""
 
 from __future__ import annotations
 
@@ -90,7 +96,7 @@ class HealthOperations:
         self._stats = StatsOperations(connections)
         self._lateness = Lateness(connections, queues)
         self._succeeded: set[str] = set()
-        """The last runs of schedules whose results, which may be large, need not be read again."""
+        """The ids of the schedules' last runs that have succeeded. Their results may be large, so are read once."""
 
     def warnings(self, *, timeout_s: float | None = None) -> Sequence[HealthWarning]:
         """Return what is wrong now, at most one warning of each kind. A check that fails is reported as ``not_checked``.
@@ -110,7 +116,9 @@ class HealthOperations:
         }
 
         found, are_usable = self._of_stores()
-        if not are_usable:  # each check would wait for the store, or take workers that cannot write for lost
+        # Each further check would wait for the failing store. Workers that cannot write their records to it would also
+        # be reported as lost.
+        if not are_usable:
             return [*found, HealthWarning("not_checked", "Nothing else is checked while a store fails.", list(checks))]
 
         for subject, check in checks.items():
@@ -148,7 +156,7 @@ class HealthOperations:
     def of_state(self) -> Sequence[HealthWarning]:
         """Return the warning about stored periodic tasks and pauses that a change of broker or store may have left behind.
 
-        It also restores the markers by which the broker is recognized.
+        It also restores the broker's *markers*, the tokens in the broker by which the state store recognizes it.
         """
         try:
             store = self._connections.app._celeriac.state_store.open("warnings")
@@ -204,7 +212,11 @@ class HealthOperations:
         return _warning("failing_schedule", "Schedules fail", reasons)
 
     def _failed_runs(self, tasks: Mapping[str, str]) -> set[str]:
-        """Given task names by id, return the ids that have failed, have expired, or are retried after others failed."""
+        """Return the ids of those runs of schedules that count as failed. `tasks` has the task name of each id.
+
+        A run counts if it has failed or expired. A run that is being retried counts if other recent runs of its task
+        have finally failed.
+        """
         connections = self._connections
         self._succeeded = self._succeeded.intersection(tasks)
         ids = [task_id for task_id in tasks if task_id not in self._succeeded]
@@ -220,7 +232,9 @@ class HealthOperations:
                 self._succeeded.add(record.id)
             elif record.state == REVOKED:
                 has_failed = b"expired" in record.payload
-            elif record.state == RETRY:  # its retries may outlast the interval, so that the last run never has failed
+            # The retries of a run may last longer than the interval of its schedule. The last run is then never one
+            # that has failed, so the other recent runs of the task decide.
+            elif record.state == RETRY:
                 counts = latest()[tasks[record.id]]
                 # An error that has not led to a retry is a final failure.
                 has_failed = counts.errors > counts.retries
@@ -243,7 +257,11 @@ class HealthOperations:
         ]
 
     def _is_lasting(self, storm: RunCounts, now: float) -> bool:
-        """Return whether a storm is more than a brief outage, and may have retries left."""
+        """Return whether a storm is more than a brief outage, and may have retries left.
+
+        A young storm counts only if it has very many retries. An older one counts while the task keeps running. If the
+        task has not run lately, its retries may be delayed, so the storm counts unless all queues are seen to be empty.
+        """
         if now - storm.first_error_at < _BRIEF_S:
             return storm.retries > _BRIEF_RETRIES_MAX
         broker = self._connections.broker()
@@ -277,6 +295,11 @@ class HealthOperations:
         return [*self._of_consumers(ready, timeout_s), *self._of_late_queues(running), *_of_parked(parked)]
 
     def _has_ready(self, depth: QueueCounts) -> bool:
+        """Return whether a queue has a task that is really ready.
+
+        The count of a long queue may be estimated from a part of it, and the tasks that were not read may be delayed
+        instead of ready. In that case, the age of the oldest ready task has to confirm that there is one.
+        """
         if depth.ready and depth.is_estimate and depth.delayed:  # the tasks that were not read may be delayed too
             age = self._queues.age(depth)
             return age is None or age.seconds > 0 or age.is_lower_bound
@@ -291,6 +314,8 @@ class HealthOperations:
         records = self._workers.records()
         served = {queue for each in records if each.seen_at > now - LOST_S for queue in each.queues}
         app = self._connections.app
+        # The broker may still expect an answer from one of these workers after it has died. `unconsumed` needs their
+        # names, because it otherwise gives up when an answer is missing.
         listening = [each.name for each in records if not each.has_stopped and each.seen_at > now - _LISTENS_MAX_S]
 
         names = unconsumed(
@@ -354,6 +379,7 @@ class HealthOperations:
             recent = Counter[str]()
             earlier = 0
             for at, part in self._connections.history().activity(60, int(now - _RECENT_S - _BASELINE_S)).items():
+                # The unary plus drops the tasks without a failure.
                 failed = +Counter({name: runs.get(FAILURE, 0) for name, runs in part.runs.items()})
                 if at >= now - _RECENT_S:
                     recent += failed

@@ -1,4 +1,8 @@
-"""Which queues are late and which runs take too long, by the ``warning_*`` settings."""
+"""Which queues are late and which runs take too long, by the ``warning_*`` settings.
+
+``warning_queue_age_s`` and ``warning_run_time_s`` each hold either one threshold, or a mapping whose keys are names or
+patterns such as ``mail.*``. The *entry* of a queue or a task is the key that applies to it.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +64,11 @@ class Lateness:
         self._occupied: Mapping[str, _Occupied] = {}
 
     def late_queues(self, running: Callable[[], Sequence[ActiveTask]]) -> list[LateQueue]:
-        """Return the late queues, the oldest first. `running` is called only for a queue that the broker cannot date."""
+        """Return the late queues, the oldest first.
+
+        `running` returns the running tasks. It is called only if the broker cannot tell the age of a queue's oldest
+        task, which is then estimated from those tasks.
+        """
         now = time.time()
         waiting = [each for each in self._queues.list(periodic=True) if each.ready and not each.paused]
         occupied = {each.queue: _Occupied(self._occupied_since(each.queue, now), now) for each in waiting}
@@ -104,8 +112,8 @@ class Lateness:
                 continue
 
             usual_s = None
-            # Without an entry of its own, a task is judged by its usual run time. That is read only for a run past the
-            # floor.
+            # Without an entry of its own, a task is judged by its usual run time. Reading that takes requests, so it is
+            # done only here, for a run that has exceeded ``warning_run_min_s`` (`floor_s`).
             if _entry_for(setting, task.name) is None:
                 usual_s = usual_run_s(task.name)
                 limit_s = _UNKNOWN_TASK_LIMIT_S if usual_s is None else usual_s * conf["warning_run_factor"]

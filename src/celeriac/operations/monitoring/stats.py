@@ -1,4 +1,8 @@
-"""What is slow, and what uses CPU time and memory: `app.operations.stats`."""
+"""What is slow, and what uses CPU time and memory: `app.operations.stats`.
+
+The runs of a task with `stats_by` or `fair_by` are also *split* by that argument. A *value* in this module is one value
+of the argument, such as one tenant.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +47,7 @@ _GROWTH_MIN_BYTES = 20 * 2**20
 _STEADY_SHARE = 0.5
 """A task grows steadily if this share of its runs do."""
 _DISPLACED_FACTOR = 3
-"""Other tasks may be charged with that many times the growth of a task that leaks."""
+"""A task that leaks can make other tasks appear to grow, by up to this many times its own growth (`_growing`)."""
 
 
 class RunStats(Struct, frozen=True, kw_only=True):
@@ -154,9 +158,12 @@ class StatsOperations:
     def outliers(self, period: Period = "1h") -> Sequence[Outlier]:
         """Find the slowest value of each task, and the tasks that keep growing their processes or block their loop.
 
-        A value is slow if the median of at least five runs is five times that of the other values, and 50 ms more. A
-        task grows if five runs have, and its runs have kept 20 MB, not counting the first in each process. One
-        that grows in less than half of its runs is left out if tasks that grow steadily can account for that.
+        A value is slow if it has at least five runs, and their median is five times that of the other values and at
+        least 50 ms longer.
+
+        A task grows if five of its runs have left their process larger, and its runs together have kept 20 MB. The
+        first run in each process does not count. A task that grows in less than half of its runs is left out if tasks
+        that grow steadily can account for that.
         """
         tasks = self._sum(period).rows
         split = [each.name for each in _sorted(tasks, "time") if each.split_by]
@@ -235,7 +242,9 @@ def _slow_value(task: str, total: Summary, values: SummaryTable) -> Outlier | No
 
 
 def _growing(tasks: Mapping[str, Summary]) -> dict[str, Summary]:
-    # A leak first fills the memory that other tasks have freed. Those then grow the process when they next need it.
+    # A leak first fills the memory that other tasks have freed. Those tasks then grow the process when they next need
+    # memory, although they keep none. So a task that grows in only a few of its runs is reported only if it has grown
+    # by more than the steadily growing tasks can explain.
     found = {name: each for name, each in tasks.items() if _keeps_growing(each)}
     steady = {name for name, each in found.items() if each.grown_runs >= _STEADY_SHARE * each.memory_runs}
     displaced_bytes = _DISPLACED_FACTOR * sum(found[name].growth_bytes for name in steady)

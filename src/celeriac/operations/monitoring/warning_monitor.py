@@ -3,6 +3,10 @@
 Each destination has a lease in the state store, and a record of what it has been told. Of all processes that monitor,
 only the holder of the lease checks and announces, and its successor continues from the record. While the store
 fails, the last holder goes on from memory, and records afterwards what it has announced.
+
+A *destination* is the mail addresses or the webhook. A warning has a *kind*, such as ``late_queue``, and *names*, such
+as those of the late queues. For most kinds, the beginning (``firing``) and the end (``resolved``) are tracked for each
+name.
 """
 
 from __future__ import annotations
@@ -51,6 +55,7 @@ class _Kind(NamedTuple):
     """The check that finds it."""
     end_text: str
     is_by_name: bool = True
+    """If False, the warning begins and ends as a whole, whatever its names are."""
 
 
 _KINDS: dict[WarningKind, _Kind] = {
@@ -81,7 +86,7 @@ class _Record(Struct):
     last_id: str
     """The id of the last announcement, from which the next one is derived."""
     firing: dict[str, set[str]] = {}
-    """The names by kind of warning."""
+    """By kind of warning, the names whose warning has been announced and has not been resolved since."""
 
     def add(self, sent: Announcement) -> None:
         """Note an announcement. Idempotent."""
@@ -118,6 +123,7 @@ class _Check:
     def has_cleared(self, kind: WarningKind, name: str) -> bool:
         """Return whether a warning was looked for and not found."""
         subject = _KINDS[kind].subject
+        # A store that fails cannot be probed, so it is not known whether it is still full or slow.
         if subject == "stores" and name in self.names("store_failing"):
             return False
         return name not in self.names(kind) and subject not in self.names("not_checked")
@@ -211,7 +217,11 @@ class _Announcer:
                 return
 
     def _update_record(self) -> None:
-        """Read the record, and add what it lacks. A new one is written too, which fixes the id of the first announcement."""
+        """Read the stored record, add the announcements that it lacks, and write it back.
+
+        If there is no stored record, this writes a new one. Its `last_id` determines the id of the first announcement,
+        which is then the same whichever process sends it.
+        """
         with suppress(CeleriacError):  # `hold` reports it
             store = self._state.open(_NEEDED_BY)
             (old,) = store.get_many([self._record_key])
@@ -220,7 +230,7 @@ class _Announcer:
             for announcement in self._unrecorded:
                 self._record.add(announcement)
             new = msgspec.json.encode(self._record, order="deterministic")
-            # A full Redis accepts only conditional writes.
+            # The write is conditional, and not a plain `set`, because a full Redis accepts only conditional writes.
             if new == old or store.compare_and_set(self._record_key, old, new, _RECORD_KEEP_S):
                 self._unrecorded.clear()
 
@@ -287,6 +297,7 @@ class WarningMonitor:
         """Check once and announce what has changed, unless other processes do that."""
         held = [announcer for announcer in self._announcers if announcer.hold()]
         if not held:
+            # Only consecutive checks may be compared, and this process now misses one.
             self._checks.clear()
             return
         self._checks.append(_Check(self._operations.health.warnings()))

@@ -184,7 +184,8 @@ class WorkerOperations:
             timeout_s: The longest wait for the workers' answers. One second by default.
         """
         silent = [each for each in self.records() if not each.has_stopped and each.seen_at < time.time() - LOST_S]
-        answers = self._ask("ping", {}, timeout_s) if silent else {}  # its clock may be wrong, or its store unavailable
+        # A live worker seems silent too if its clock is wrong or it cannot reach the state store, so it is also pinged.
+        answers = self._ask("ping", {}, timeout_s) if silent else {}
         return [each for each in silent if each.name not in answers]
 
     def dismiss(self, name: str) -> None:

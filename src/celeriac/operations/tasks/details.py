@@ -1,4 +1,11 @@
-"""Single tasks, wherever they are: `app.operations.tasks`."""
+"""Single tasks, wherever they are: `app.operations.tasks`.
+
+No store has everything about a task. `TaskOperations` combines its message in the broker, the answers of the workers,
+its result, its runs in the task history and, for a durable task, the *journal* in which it records its steps. A
+`Reason` says where the task was found, or why it has not finished.
+
+Tasks are also revoked here, because a revocation has to reach all these places.
+"""
 
 from __future__ import annotations
 
@@ -94,7 +101,7 @@ _STATES = {
     "dead_letter": "DEAD",
     "earlier_step": PENDING,
 }
-"""The state of a task whose message was found, by the kind of reason. The others are QUEUED."""
+"""The state of a task whose message was found, by `Reason.kind`. Any other kind means QUEUED."""
 END_TEXTS = {
     SUCCESS: "it has succeeded",
     FAILURE: "it has failed",
@@ -179,10 +186,13 @@ def _live_state(reason: Reason) -> str | None:
     """Return the state of a task that was found in the broker or on a worker, or None if it was not."""
     if reason.message is None and reason.kind not in {"running", "suspended"}:
         return None
-    if reason.first_id:  # the kind describes the task that holds up its lane
+    # The task waits behind an earlier one with the same ordered key, and `reason.kind` describes that other task.
+    if reason.first_id:
         return "QUEUED"
     if reason.kind == "not_due" and reason.message is not None and is_continuation(reason.message):
-        return SUSPENDED  # a durable task that waits for a retry of its whole body
+        # A *continuation* is the message with which a durable task goes on. This one waits for a retry of the whole
+        # body.
+        return SUSPENDED
     return _STATES.get(reason.kind, "QUEUED")
 
 
@@ -289,6 +299,7 @@ class TaskOperations:
             reason = Reason("running", f"it is running on {active.worker}", reason.message)
 
         last_run = runs[-1] if runs else None
+        # An internal task may have run under the same id to pass a result on. Its run does not show the user's call.
         own_run = next((run for run in reversed(runs) if run.name not in UNLISTED_TASKS), last_run)
         call = self._find_call(task_id, reason, record, known=own_run or active)
         if call is None:
@@ -407,6 +418,7 @@ class TaskOperations:
         terminate_and_keep(self._connections, active, answer_timeout_s)
 
     def _running(self, task_id: str, timeout_s: float | None, what_needs: str) -> ActiveTask:
+        """Return a task that a worker runs, or raise. `what_needs` begins an error, as in ``stacks need``."""
         broker = self._connections.broker()
         if broker.bus is None or not self._connections.app.conf["worker_enable_remote_control"]:
             cause = "is off" if broker.bus is not None else f"the {broker.facts.name} broker does not support"
@@ -455,7 +467,8 @@ class TaskOperations:
     ) -> None:
         """Revoke tasks: store the cancellations, notify the workers, and write REVOKED for those that are waiting.
 
-        If a worker holds a message in the name of a call, or a durable task has begun in it, a worker writes its outcome.
+        REVOKED is not written here if a worker holds a message that runs for the call, or if the call is a durable task
+        that has begun. A worker then writes the outcome.
         With the broker ``django://``, a revocation inside ``atomic()`` takes effect with the commit.
 
         Args:
@@ -502,6 +515,11 @@ class TaskOperations:
         signal: str | None,
         send: Callable[[Request], object] | None,
     ) -> None:
+        """Carry out a revocation: in the journals, in the broker, on the workers, and finally in the results.
+
+        `journals.begun` has the durable tasks that have started, which a worker has to end. `journals.sealed` has those
+        whose journals this process cannot change, because it lacks their signing or encryption key.
+        """
         app = self._connections.app
         if broker.admin is None:
             raise NotImplementedError(f"the {broker.facts.name} broker cannot store cancellations")
@@ -514,7 +532,8 @@ class TaskOperations:
             warn_of_unstored_revocation()
 
         journals = RevokedJournals(set(), {})
-        # First, so that a terminated task does not begin to clean up when its message arrives as cancelled.
+        # The journals come first. Otherwise the message of a terminated durable task could arrive as cancelled before
+        # its journal says that it is terminated, and the task would begin to clean up.
         with _warning_of_untold_journals():
             journals = revoke_durable_tasks(app, ids, terminate=terminate)
 
@@ -533,7 +552,8 @@ class TaskOperations:
             raise
         self._broadcast_revocation(broker, ids, options, send)
 
-        # Only now, so that a member of a chord wakes up knowing that its whole workflow is revoked.
+        # This wakes the durable tasks that run as a part of a revoked call, such as the members of a chord. It comes
+        # after the cancellations are stored, so that such a task finds that its whole workflow is revoked.
         with _warning_of_untold_journals():
             revoke_owned_tasks(app, ids, terminate=terminate)
         if journals.sealed:
@@ -629,7 +649,11 @@ def _wake_without_key(app: AppLike, broker: Broker, journals: RevokedJournals) -
 
 
 def _cancel(admin: BrokerAdmin, ids: Sequence[str]) -> None:
-    """Store cancellations. Only those of steps are kept long: a caller may use an id of its own again."""
+    """Store cancellations in the broker.
+
+    A derived id is that of a step of a workflow, which may be sent much later, so its cancellation is kept long. That
+    of any other id is not, because a caller may have chosen the id and may use it again.
+    """
     if calls := [task_id for task_id in ids if not is_derived(task_id)]:
         admin.cancel(calls)
     if steps := [task_id for task_id in ids if is_derived(task_id)]:

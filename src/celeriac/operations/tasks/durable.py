@@ -1,4 +1,10 @@
-"""The durable tasks that have not finished: `app.operations.durable`."""
+"""The durable tasks that have not finished: `app.operations.durable`.
+
+A durable task records its steps and its current wait in a *journal* in the state store. Once it has been suspended, it
+is also in an *index*, whose keys sort by the time at which the tasks began. A listing goes through that index, and its
+cursor is the last key that it has dealt with, in hexadecimal. A task that was never suspended is not in the index, so
+the workers are asked for it.
+"""
 
 from __future__ import annotations
 
@@ -135,6 +141,7 @@ class DurableOperations:
                 return Match.NO
             if awaits is not None and not _awaits(found.wait, awaits):
                 return Match.NO
+            # The first message of a wait is the one with which the task will go on, so it has the task's own arguments.
             return calls.compare(journal.wait.messages[0], found.wait.text, found.wait.step)
 
         return self._page(task, compare, limit, cursor, with_running=False)
@@ -270,7 +277,8 @@ def _describe(app: AppLike, stored: StoredJournal, now: float) -> DurableTask:
 
 
 def _describe_wait(journal: Journal, wait: Wait) -> DurableWait:
-    # A task may have been woken in vain, such as by an event that did not fit, and suspended again.
+    # A task may have been woken in vain, such as by an event that did not fit, and suspended again. `wait.since_at` is
+    # then the time of the last suspension, so the start of the step is shown instead.
     begun = None if wait.kind == "retry" else journal.open_steps.get(wait.key)
     since_at = wait.since_at if begun is None else begun.started_at
 
@@ -278,6 +286,7 @@ def _describe_wait(journal: Journal, wait: Wait) -> DurableWait:
     if begun is not None:
         waits_for_members = wait.kind == "call" and wait.until_at == begun.until_at
         if waits_for_members:
+            # The call of a group has a deadline even if the task has set no timeout. Such a deadline is not shown.
             until_at = rules.chosen_deadline(begun)
     return DurableWait(kind=wait.kind, step=wait.key, events=wait.events, since_at=since_at, until_at=until_at)
 

@@ -60,6 +60,7 @@ _TABS_OF_FIELDS: dict[str, tuple[Tab, ...]] = {
     "release": ("succeeded", "runs"),
     "outcome": ("runs",),
 }
+"""The fields of `TaskFilter` that only some tabs support, each with those tabs."""
 
 
 class TaskFilter(Struct, frozen=True, kw_only=True):
@@ -213,8 +214,8 @@ class TaskList:
     def count_by(self, tab: Tab, selection: TaskFilter, by: str | None = None) -> ValueCounts:
         """Count the first 1,000 matching tasks of a tab by the value of an argument.
 
-        By default that is the key of `fair_by`, `ordered_by` or a limit that most of them have as an argument, and
-        that the search leaves open.
+        `by` names the argument. By default, it is chosen among the parameters of `fair_by`, `ordered_by` and limits.
+        The one that most of the tasks have is taken, unless the search already fixes its value with ``name=value``.
         """
         page = self.page(tab, selection, limit=COUNTED_MAX)
         words = self._connections.search(selection.search)
@@ -275,7 +276,9 @@ class TaskList:
         tasks = self._connections.app._celeriac.load_tasks().values()
         may_have_timers = any(task._celeriac.policy.is_durable for task in tasks)
         delayed = sum(each.delayed for each in queues)
-        if may_have_timers or delayed <= COUNTED_MAX:  # the broker counts a suspended task as a delayed one
+        # The broker's count includes the timers of suspended durable tasks, which belong to another tab. So the
+        # messages are read if there may be timers, and also if they are few enough to be counted exactly.
+        if may_have_timers or delayed <= COUNTED_MAX:
             return None
         return TaskCount(delayed, "about")
 

@@ -56,6 +56,8 @@ def current_run(connections: Connections, task: ActiveTask) -> CurrentRun:
     # Celery's workers know this command too, so a page that repeats it puts no errors into their logs.
     answer = _ask(connections, task.worker, "query_task", {"ids": [task.id]}, _LOG_TIMEOUT_S)
     entry = answer.get(task.id) if isinstance(answer, dict) else None
+    # The answer is like ``{task_id: ["active", info]}``. The `info` of a Celery worker lacks the fields of
+    # `_LogAnswer`.
     state, info = entry or (None, None)
 
     log: Sequence[LogLine] = ()
@@ -112,10 +114,12 @@ def not_terminated(ids: Iterable[str], answers: Iterable[object]) -> list[str]:
     """
     texts = [str(answer.get("ok")).removeprefix("terminate: ") for answer in answers if isinstance(answer, dict)]
     named = {each for text in texts for each in text.split(", ")}
+    # An id may itself contain ", ". The answer was then split within that id, so all its parts are looked for.
     return [each for each in ids if not named.issuperset(each.split(", "))]
 
 
 def _ask(connections: Connections, worker: str, command: str, arguments: dict[str, Any], timeout_s: float) -> Any:
+    """Send a command to one worker. Return its answer, or `msgspec.UNSET` if none has come, since None is an answer."""
     answers, _ = ask_workers(
         connections.app, connections.broker(), command, arguments, timeout_s, destination=(worker,)
     )

@@ -1,5 +1,8 @@
 """Following a failure to the task that has raised it.
 
+Here a *job* is a durable task, a *call* is its use of `durable.call`, and the *members* are the tasks that the call has
+sent. The job's *journal* records its calls and its other steps.
+
 The error of a job is often not its own. A member of a call fails, the call raises that error or a `ChordError` that
 names only an id, and the job fails with it, perhaps after an undo. An operator needs the member: its name, its
 arguments and its traceback.
@@ -64,7 +67,9 @@ class CauseFinder:
             if step is None:
                 break
 
-            # The body has caught this error, so it is recorded for good, and a plain retry would only replay it.
+            # The body has caught this error, so it is recorded for good, and a plain retry would only replay it. The
+            # task has to be retried from this step. If it has run further steps, which may have undone its work, or is
+            # a called task, the job has to be sent again instead.
             if not step.has_failed:
                 later_steps += [later.name for later in journal.steps if later.started_at > step.started_at]
                 is_of_called_task = bool(step_names)
@@ -73,6 +78,7 @@ class CauseFinder:
 
             if call is None or not _has_passed_on(task, call):
                 break
+            # `call.first` begins with the member that has failed last.
             task = call.first[0]
             other_count += call.states[FAILURE] - 1
             journal = find_journal(self._app, task.id, with_texts=True)
@@ -95,7 +101,10 @@ class CauseFinder:
     def _failed_step(
         self, task: MemberTask, journal: JournalView, known_calls: dict[str, CallMembers]
     ) -> tuple[JournalEntry | None, CallMembers | None]:
-        """Return the durable call whose error has failed a task, and its members. It is None if the body is at fault."""
+        """Return the step whose error has failed a task and, if the step is a call, its members.
+
+        Both are None if the task's body has raised an error of its own.
+        """
         step = next((each for each in reversed(journal.steps) if each.has_failed), None)
         if step is not None:
             return step, self._members_of(task, journal, step, known_calls)

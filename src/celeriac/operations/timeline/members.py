@@ -3,6 +3,10 @@
 No single store lists the tasks of every call. The journal has their ids only until the call is recorded for good. After
 that, the task history has those that have run, and the broker has those that have failed and are kept. Neither names
 the call. But a task waits in one call at a time, so a called task belongs to the call during which it began.
+
+Here a *call* is one use of `durable.call`, and its *members* are the tasks that it has sent. The *journal* is the
+durable task's record of its steps. The tasks of one called workflow have *derived* ids, which share a prefix, their
+*block*.
 """
 
 from __future__ import annotations
@@ -41,7 +45,7 @@ _LETTERS_MAX = 100
 _COMMIT_DELAY_S = 60.0
 """A member's failure is kept after its caller has been told, and so possibly after the call has ended."""
 _ORDER = {FAILURE: 0, RUNNING: 1, SUCCESS: 3}
-"""Other states come between these."""
+"""The rank of a state in a list of members. Any other state has the rank 2."""
 
 
 class MemberTask(Struct):
@@ -61,6 +65,7 @@ class MemberTask(Struct):
     root_id: str | None = None
     run_count: int = 0
     is_kept: bool = False
+    """Whether its message is kept as a failure or a dead letter, so that it can be retried."""
 
     def add_run(self, run: TaskRun) -> None:
         """Take over what a run shows. Runs are added oldest first."""
@@ -86,8 +91,13 @@ class CallMembers(Struct, frozen=True):
     """The tasks of one call."""
 
     first: Sequence[MemberTask]
-    """Failed ones first, and of those the latest first, since a call that retries has left the earlier ones behind."""
+    """The first few members, which are described in full.
+
+    Failed ones come first. Of those the latest comes first, because an earlier failure may be of an attempt that the
+    call has repeated since.
+    """
     states: Mapping[str, int]
+    """The number of all members by state."""
 
 
 class MemberReader:
@@ -212,6 +222,7 @@ class MemberReader:
                 callers = successors_of(request).callers
                 return next((caller.key for caller in callers if caller.task_id == task_id), "")
 
+        # The message cannot be decoded, so the time of the failure has to tell the call.
         call = _call_at(calls, letter.buried_at, _COMMIT_DELAY_S) if is_sent_by_task else None
         return "" if call is None else call.name
 
@@ -221,6 +232,8 @@ class MemberReader:
         with suppress(JournalLost):  # the results still show the states
             outcomes = read_outcomes(self._app, sent)
 
+        # `sent.task_ids` has one tuple for each signature that the call has sent, with all tasks of that workflow.
+        # `outcomes` has one item for each tuple. Only a success tells the state of every task in it.
         undecided_ids = [
             task_id
             for task_ids, outcome in zip(sent.task_ids, outcomes, strict=True)
@@ -284,7 +297,11 @@ class MemberReader:
                     member.traceback = result.traceback or member.traceback
 
     def _add_sent_messages(self, members: Sequence[MemberTask], journal: Journal) -> None:
-        """Name the members that have not run from the wait of their caller, and find those that are suspended."""
+        """Complete the members that are waiting.
+
+        A member that has not run gets its name and arguments from its message, of which the caller's journal has a
+        copy. A member that is a durable task is shown as suspended if its own journal has a wait.
+        """
         messages = {} if journal.wait is None else {message.id: message for message in journal.wait.messages}
         for member in members:
             if not member.name and member.id in messages:
@@ -312,7 +329,11 @@ def _call_at(calls: Sequence[JournalEntry], at: float, grace_s: float = 0.0) -> 
 def _set_state(
     member: MemberTask, outcome: MemberOutcome | None, stored_state: str | None, *, is_only_task: bool
 ) -> None:
-    """Give a task of an open call its state, from the outcome of its member, its result and its last run."""
+    """Give a task of an open call its state, from the outcome of its member, its result and its last run.
+
+    In this function, the *member* of an outcome is the whole signature that the call has sent, which may be a workflow.
+    The argument `member` is one of its tasks, and `is_only_task` says whether it has no others.
+    """
     if outcome is not None and not outcome.is_error:
         # The whole member has succeeded, and so has each of its tasks.
         member.state = SUCCESS
@@ -336,7 +357,11 @@ def _set_state(
 
 
 def _set_aside_skipped(failed: Sequence[MemberTask]) -> None:
-    """Stop counting as failed the tasks that have not run, such as the body of a chord with a failed member."""
+    """Stop counting as failed the tasks that have not run, such as the body of a chord with a failed member.
+
+    Such a task has a stored failure but no end time. If no task has an end time, that only shows that the times are not
+    known, so nothing is changed.
+    """
     if any(member.ended_at is not None for member in failed):
         for member in failed:
             if member.ended_at is None:

@@ -1,4 +1,9 @@
-"""The values of a timeline. Times are POSIX seconds, by the clock of the worker that has recorded them."""
+"""The values of a timeline. Times are POSIX seconds, by the clock of the worker that has recorded them.
+
+A *timeline* shows an operator what a job has done, as rows in the order of time. A *job* is a task with all its runs
+and, if it is durable, the tasks that it has called. A durable task has a row for each *durable call*, such as a step, a
+sleep or a `durable.call`. The tasks that a `durable.call` has sent are its *members*.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The timeline of a task: `app.operations.timelines`."""
+"""The timeline of a task: `app.operations.timelines`.
+
+A timeline has a row for each run of an ordinary task. For a durable task, it has a row for each step in its *journal*,
+the record of its progress. If such a step is a *call* (`durable.call`), its row also has the tasks that it has sent,
+its *members*. A *mark* shows a retry or a crash on a row. A *letter* is the kept message of a failed task.
+"""
 
 from __future__ import annotations
 
@@ -98,6 +103,7 @@ class TimelineOperations:
             hidden_names = {step.name for step in journal.calls if step.is_hidden}
             own_rows = [self._with_details(row, task, calls, hidden_names) for row in own_rows]
             if journal.owner is not None:
+                # The journal has an owner once the task has begun to run.
                 own_rows.insert(0, rows.job_row(task, marks, started_at, ended_at))
 
         failed_steps = self._failed_steps(task)
@@ -214,7 +220,7 @@ class TimelineOperations:
             member.ended_at = member.ended_at or step.failed_at
         return members
 
-    # The head
+    # The suggested action and the notes
 
     def _action_for(self, task: TaskDetails, failure: Failure | None, kept_ids: Sequence[str]) -> Action | None:
         if kept_ids:
@@ -297,7 +303,8 @@ def _as_member(task: TaskDetails, letter: DeadTask | None, ended_at: float | Non
 def _has_ended_run(task: TaskDetails) -> bool:
     """Return whether a run of the task has certainly ended, so that a complete history would have it."""
     if task.journal is not None:
-        # An owner other than None and "" is a continuation, which only an earlier run can have sent.
+        # The owner identifies the message that has run the task last. It is None before the first run, and "" for the
+        # sender's message. Any other message was sent by an earlier run, so that the task could go on.
         return task.journal.owner not in {None, ""} or task.journal.wait is not None or task.journal.end is not None
     has_own_outcome = task.why.failed_id in {None, task.id} and not task.is_group
     return has_own_outcome and task.state in {SUCCESS, *_FAILED_STATES}

@@ -1,4 +1,9 @@
-"""The rows and marks of a timeline, made from a task's journal and runs. This module has no I/O."""
+"""The rows and marks of a timeline, made from a task's journal and runs. This module has no I/O.
+
+An ordinary task has a row for each run. A durable task has one for the whole *job*, and one for each *durable call* in
+its journal, such as a step, a sleep or a wait. A *mark* is a point on a row at which a run has ended in a retry, a
+crash or a failure, and after which the task has gone on.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +52,8 @@ def marks_of(attempts: Sequence[TaskAttempt], *, has_failed: bool) -> list[Mark]
         run = attempt.run
         text = run.outcome or ""
 
-        # A worker that is killed cannot record its runs, but the message counts them.
+        # A worker that is killed cannot record its runs, but the message counts them, so the next run shows the crash.
+        # If the history has the previous run as interrupted or failed, that run has a mark of its own.
         follows_lost_run = attempt.earlier_starts > 0 and previous_state not in {INTERRUPTED, FAILURE}
         if follows_lost_run:
             marks.append(Mark(run.started_at or run.ended_at, "crash", attempt.earlier_cause or "", attempt.number))
@@ -129,6 +135,7 @@ def step_rows(task: TaskDetails, journal: JournalView, marks: Sequence[Mark]) ->
     """Return a row for each durable call, without its members, followed by the step that is running, if one is."""
     rows = [_step_row(entry, journal, task) for entry in journal.steps]
 
+    # A plain step enters the journal only when it ends. So if the task runs and no row does, it is in such a step.
     is_in_unrecorded_step = task.running is not None and all(row.state != RUNNING for row in rows)
     if task.running is not None and is_in_unrecorded_step:
         ends = [task.running.task.started_at, *(row.ended_at for row in rows)]
@@ -206,7 +213,8 @@ def _with_marks(rows: Sequence[TimelineRow], marks: Sequence[Mark]) -> list[Time
         if index == len(by_end):
             continue
 
-        # A step that was lost in a crash has no record, so its row begins with the repetition.
+        # A mark belongs only on a row that had begun by then, unless it is a crash. A step that was lost in a crash has
+        # no record, so its row begins with the repetition, which may be after the mark.
         row = by_end[index]
         had_begun = row.started_at is not None and row.started_at <= mark.at
         if had_begun or mark.kind == "crash":

@@ -1,4 +1,13 @@
-"""The selection of waiting tasks, and the actions on them. `QueueOperations` is their entry point."""
+"""The selection of waiting tasks, and the actions on them. `QueueOperations` is their entry point.
+
+An action goes through a queue in *steps* of bounded size, and its cursor (`_Position`) is all that one step passes to
+the next. A *step of a workflow* is unrelated. These terms are used too:
+
+- A *lane* is the part of a queue for one key or limit. An *ordered* lane delivers one message at a time, so a delayed
+  message at its front holds up the others.
+- A *continuation* is a message with which a durable task goes on, and a *timer* is a delayed one. A timer is *spent* if
+  the wait that it was to end has ended earlier.
+"""
 
 from __future__ import annotations
 
@@ -92,15 +101,25 @@ class Matcher:
 
 
 class _Position(Struct, frozen=True, array_like=True):
+    """The content of an action's cursor. A filter leaves out the tasks that were sent after `until_at`."""
+
     until_at: float
     ids: list[str] | None = None
-    """Those that were not found yet, or None before the first step."""
+    """The named ids that were not found yet, which is empty for a filter. None means that this is the first step."""
     cursor: str | None = None
+    """The broker's own cursor within the queue, or None at the start of a pass."""
     passes: int = 1
     may_have_missed: bool = False
-    """Whether this pass has changed a task that was delayed, so that others like it may have been under way."""
+    """Whether this pass has selected a task that was delayed or had been delivered before.
+
+    Workers may then be delaying other such tasks, and putting them where the pass has already been.
+    """
     made_ready: list[str] = []
-    """Digests of the latest tasks that were run now. A retry of one has its id, and most brokers record no later time."""
+    """Digests of the ids of the latest tasks that `RunNow` has made ready, which later steps leave alone.
+
+    Such a task may run at once and send a delayed retry with the same id. Most brokers do not record that the retry was
+    sent after `until_at`, so it would be made ready too.
+    """
 
 
 class _Next(Enum):
@@ -139,6 +158,7 @@ class _WaitingAction(BulkAction):
     """
 
     makes_ready = False
+    """Whether the action makes delayed tasks due, as `RunNow` does."""
 
     def __init__(self, connections: Connections, queue: str, selection: str | Sequence[str] | WaitingFilter) -> None:
         self._connections = connections
@@ -225,7 +245,7 @@ class _WaitingAction(BulkAction):
         return step.cursor
 
     def _counted(self, views: Sequence[ScannedMessage]) -> Sequence[ScannedMessage]:
-        """Return the selected messages that stand for tasks. A spent timer is changed with them, but is none."""
+        """Return the selected messages that count as tasks. A spent timer is changed too, but is not counted."""
         return without_spent_timers(self._connections.app, views)
 
     def _warnings_about(self, message: Message) -> Iterator[str]:
@@ -359,7 +379,11 @@ class Move(_WaitingAction):
 
     @cached_property
     def _can_keep_order(self) -> bool:
-        """Whether ordered tasks can be moved. A worker would start the next task of a lane once the first has left."""
+        """Whether ordered tasks can be moved without losing their order.
+
+        Once the first task of a lane has left, a worker would start the next one before that is moved too. So the queue
+        has to be paused, unless only one task is moved.
+        """
         is_single = self._ids is not None and len(self._ids) == 1
         return is_single or any(
             depth.paused for depth in self._connections.admin().depth_up_to([self._queue], CountLimits.each(1))
@@ -434,7 +458,8 @@ class Delete(_WaitingAction):
         return super().step(cursor, dry_run=dry_run)
 
     def _goes_last(self, view: ScannedMessage) -> bool:
-        # Without a task that holds up its lane, workers would start the tasks behind it before they are deleted.
+        # A delayed task holds up the later tasks of its ordered lane. If it were deleted first, workers would start
+        # those tasks before they are deleted too.
         holds_up_lane = view.message.ordered and view.state == "delayed"
         return holds_up_lane and (self._ids is None or len(self._ids) > 1)
 

@@ -1,4 +1,11 @@
-"""Samples of queues and their rates of change, at a cost that long queues do not raise for each reader."""
+"""Samples of queues and their rates of change, at a cost that long queues do not raise for each reader.
+
+The two classes mean different things by *sample*. For `SampleCache`, it is some messages from all parts of a queue. For
+`RateMeter`, it is a measurement of a queue's length at one time.
+
+An action that changes a queue, such as a purge, calls `DepthCache.forget`. Both classes then discard their earlier
+samples.
+"""
 
 from __future__ import annotations
 
@@ -60,6 +67,8 @@ class Rates(NamedTuple):
 
 
 class _Sample(NamedTuple):
+    """A measurement of a queue at the monotonic time `at`. The next one is due at `next_at`."""
+
     at: float
     next_at: float
     measure: QueueMeasure
@@ -84,6 +93,7 @@ class RateMeter:
             if needs_sample:
                 measure = QueueMeasure(depth.ready + depth.delayed, None, None)
                 if backlog is not None and measure.waiting:
+                    # Given the mark of the previous measure, the broker also counts the tasks that have arrived since.
                     last_mark = samples[-1].measure.mark if samples else None
                     measure = backlog.measure(depth.queue, last_mark)
                 elif depth.is_estimate:
@@ -100,7 +110,8 @@ def _rates(samples: Sequence[_Sample]) -> Rates:
     if len(samples) < 2:
         return Rates()
 
-    # From the newest sample backwards, for as long as the broker has counted the arrivals.
+    # Each sample has the number of tasks that have arrived since the one before, or None if the broker could not count
+    # them. They are taken from the newest sample backwards, up to the first None.
     arrivals = [*takewhile(lambda count: count is not None, (each.measure.arrived for each in samples[:0:-1]))]
     first = samples[-len(arrivals) - 1] if arrivals else samples[0]
     last = samples[-1]
@@ -110,7 +121,8 @@ def _rates(samples: Sequence[_Sample]) -> Rates:
     arrived = sum(filter(None, arrivals))
     has_shrunk = last.measure.waiting < samples[-2].measure.waiting
 
-    # Tasks that were moved here or returned by a worker make a queue grow without being new.
+    # Tasks that were moved here or returned by a worker make a queue grow without counting as arrivals. If the arrivals
+    # explain too little of the growth, they cannot be relied on, and only the growth is reported.
     if not arrivals or arrived < grown * (1 - _UNEXPLAINED_MAX):
         return Rates(grown / span_s, None, None, has_shrunk)
     return Rates(grown / span_s, max(arrived, grown) / span_s, max(arrived - grown, 0) / span_s, has_shrunk)

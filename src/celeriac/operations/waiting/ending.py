@@ -1,4 +1,12 @@
-"""The end of a call whose message an operator removes: by deleting it, purging its queue, or dropping it while parked."""
+"""The end of a call whose message an operator removes: by deleting it, purging its queue, or dropping it while parked.
+
+No worker will see such a message, so this module does what is needed for those who wait for the call. The *links* of a
+message name them: the later steps of its workflow, and its *callers*, which are durable tasks that have sent it with
+`durable.call`. Each task or workflow that such a call has sent is a *member* of the call.
+
+The message may also be the one with which a durable task would go on. That task is then ended in its *journal*, the
+record of its progress. A message is *spent* if the journal shows that the task no longer needs it.
+"""
 
 from __future__ import annotations
 
@@ -66,7 +74,8 @@ class CallEnder:
     def end(self, messages: Sequence[Message], reason: str) -> None:
         """Store REVOKED for calls and their later steps, fail their durable callers, and free their keys.
 
-        It may be repeated after an interruption. Journals end last: their messages are then spent, and are skipped here.
+        It may be repeated after an interruption. The journals are therefore ended last: once a journal has ended, its
+        messages are spent, and a repetition would skip them.
 
         Args:
             messages: The messages of the calls. The caller removes them afterwards.
@@ -91,7 +100,8 @@ class CallEnder:
         update_state(app, partial(_end_periodic_runs, originals), "periodic runs count as unfinished for a while")
         self._store_states(originals, live, TaskRevokedError(reason))
 
-        # Before the callers are told, because they wait only for running tasks and must be sure that no others start.
+        # The other tasks of the members are revoked before the callers are told. A caller waits only for tasks that are
+        # running, so it must be sure that no others will start.
         callers = {caller for message in live for caller in self.successors(message).callers}
         called_ids = [task_id for stored in journals for task_id in called_task_ids(stored.journal)]
         with app._celeriac.producer.at_once():  # the rollback of a transaction would not bring the messages back
@@ -131,6 +141,7 @@ class CallEnder:
         return self._successors[key]
 
     def _read_successors(self, message: Message) -> Successors | None:
+        """Return what depends on a message, or None if a worker might decode it but this process may not."""
         if not head_of(message).linked and message.task != NOTIFY_TASK:
             return Successors([], [])
 
@@ -201,6 +212,10 @@ def _free_places(messages: Sequence[Message], store: AtomicKvStore) -> None:
 
 
 def links_key(message: Message) -> tuple[str, bytes]:
-    """Tell apart the messages of one id. Each call of a durable task may have another workflow and another caller."""
+    """Return a key that tells apart the messages of one id whose links may differ.
+
+    A durable task can be called several times with one id, each time in another workflow or by another caller. Its key
+    therefore includes the body.
+    """
     body = message.body if is_durable(message) else b""
     return message.id, body

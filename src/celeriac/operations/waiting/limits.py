@@ -1,4 +1,9 @@
-"""The cluster-wide limits: `app.operations.limits`."""
+"""The cluster-wide limits: `app.operations.limits`.
+
+A limit with `by` applies separately to each *key*, which is a value of that argument, such as one tenant. The state
+store knows a key by its *digest*, and records the use of each limit or key in a *bucket*. An *override* is a rate or a
+concurrency that an operator has set in place of the one in the code.
+"""
 
 from __future__ import annotations
 
@@ -135,7 +140,8 @@ class LimitOperations:
     def reset(self, name: str, *, key: object = None) -> bool:
         """Undo `set` for one key or, without `key`, what was set for all keys. Return whether anything changed.
 
-        It also ends a hold, and the wait that a cost has caused. For a limit with `by`, that takes the `key`.
+        It also ends two kinds of wait: a *hold*, with which a task has closed the limit for a time, and the wait after
+        a start whose cost has counted as many starts. For a limit with `by`, these end only for the given `key`.
         """
         limit = self._declared(name).limit
         found = self._key(limit, key)
@@ -149,6 +155,7 @@ class LimitOperations:
         limits: dict[str, SharedLimit] = {}
         tasks: defaultdict[str, list[str]] = defaultdict(list)
         for name, limit in self._limits_of_tasks():
+            # Several tasks may share a limit. If one of them hides the key, the limit is shown without its keys.
             if limit.hides_key or limit.name not in limits:
                 limits[limit.name] = limit
             if name not in tasks[limit.name]:
@@ -260,7 +267,7 @@ def _without_names(names: Sequence[str], key: object) -> object:
 
 
 def _checked_rate(rate: object) -> str | None:
-    """Return a rate as `Override` has it."""
+    """Return a rate as `Override` has it: "" for unlimited, and None if none is given."""
     if rate is None:
         return None
     if rate == UNLIMITED:
@@ -274,7 +281,7 @@ def _checked_rate(rate: object) -> str | None:
 
 
 def _checked_concurrency(concurrency: int | str | None) -> int | None:
-    """Return a concurrency as `Override` has it."""
+    """Return a concurrency as `Override` has it: 0 for unlimited, and None if none is given."""
     if concurrency is None:
         return None
     if concurrency == UNLIMITED:

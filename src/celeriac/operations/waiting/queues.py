@@ -1,4 +1,14 @@
-"""Queues and the tasks that wait in them: `app.operations.queues`."""
+"""Queues and the tasks that wait in them: `app.operations.queues`.
+
+A *key* is a value of the argument that `fair_by`, `ordered_by` or a limit names, such as ``tenant=acme``. A broker
+keeps the tasks of one key in a *lane*, a part of their queue.
+
+A *timer* is the delayed message that wakes a suspended durable task. If the wait ends early, the timer stays in the
+queue although it no longer stands for a task. It is then *spent*.
+
+A method whose name ends in ``-ing``, such as `QueueOperations.moving`, changes nothing itself. It returns an action
+that can be previewed and run.
+"""
 
 from __future__ import annotations
 
@@ -212,6 +222,7 @@ class QueueOperations:
         found = {depth.queue: depth for depth in count(queues)}
         if configured and (missing := sorted(self._connections.configured_queues() - found.keys())):
             found |= {depth.queue: depth for depth in admin.depth(missing)}
+        # The internal queue through which deleted tasks pass is listed only while it is not empty.
         if not names and found.get(DELETING_QUEUE) == Depth(DELETING_QUEUE):
             del found[DELETING_QUEUE]
         return [found[name] for name in sorted(found)]
@@ -257,7 +268,7 @@ class QueueOperations:
                 f"listing the tasks of queue {queue!r} would move them to its end; allow that with force=True"
             )
 
-        # Timers that are obsolete are left out, so more messages are read until enough tasks remain.
+        # Spent timers are left out, so more messages are read until enough tasks remain.
         size = wanted
         size_max = wanted + _SPENT_PASSED_MAX
         while True:
@@ -313,6 +324,7 @@ class QueueOperations:
         return [] if lanes is None else sorted(set(lanes.paused_lanes(queue).values()))
 
     def _lanes(self, done: str) -> Lanes:
+        """Return the broker's lanes, or raise. `done` completes the error, as in ``keys cannot be paused``."""
         broker = self._connections.broker()
         if broker.lanes is None:
             raise NotImplementedError(f"keys cannot be {done} on the {broker.facts.name} broker")
@@ -432,6 +444,8 @@ class QueueOperations:
                 unreadable += match is Match.UNKNOWN
                 if match is Match.YES:
                     if len(tasks) == wanted:
+                        # The page is full, and there is a further match. `cursor` is still that of the message before
+                        # it.
                         return page(cursor)
                     tasks.append(_describe(self._connections, view))
                 examined = examined + 1
@@ -526,9 +540,9 @@ class QueueOperations:
         return {state: sizes[state]} if state else sizes
 
     def _steps(self, queue: str, state: WaitingState | None, cursor: str | None, first_size: int) -> Iterator[ScanStep]:
-        """Scan a queue from `cursor` on, without spent timers and repeated tasks.
+        """Scan a queue from `cursor` on, and yield it in parts, without spent timers and repeated tasks.
 
-        The steps have `first_size` until one finds anything, so that a short page usually costs one small read.
+        A part has `first_size` messages until one has found any, so that a short page usually costs one small read.
         """
         backlog = self._connections.backlog()
         size = first_size
@@ -673,7 +687,10 @@ class QueueOperations:
         return sorted(known_pauses(self._connections.app._celeriac.state_store.open))
 
     def needs_worker(self, views: Sequence[PeekedMessage]) -> bool:
-        """Return whether one of some waiting messages is neither of a paused task nor a spent timer."""
+        """Return whether some waiting messages need a worker. A broker asks this before it shows work to autoscalers.
+
+        The messages of paused tasks need none, and neither do spent timers that are still delayed.
+        """
         paused_tasks = self.paused_tasks()
         unpaused = [view for view in views if view.message.task not in paused_tasks]
         has_ready = any(view.state == "ready" for view in unpaused)  # even a spent timer holds up its lane
@@ -720,8 +737,10 @@ class QueueOperations:
         return self._connections.admin().count_shared_delayed()
 
     def _purge_and_end(self, queue: str) -> int:
-        """Purge a queue message by message if something may depend on its tasks, and otherwise with the broker's own
-        purge.
+        """Purge a queue, and return the number of deleted tasks.
+
+        If a workflow or a durable task may depend on its tasks, they are deleted message by message, so that those are
+        ended too. Otherwise the broker's own purge is used.
         """
         action = Purge(self._connections, self._tasks, queue)
         if may_have_waiting_tasks(self._connections.app):

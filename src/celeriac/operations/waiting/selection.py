@@ -2,6 +2,12 @@
 
 An operator thinks of a *key*, such as ``tenant=acme``. A broker knows only *lanes*, whose names hold a digest of the
 key. This module translates between the two. Where the value of a key is hidden, the name of its lane stands in for it.
+
+The tasks with one key can be in several lanes. They are sent to a *fair* lane (`fair_by`) or an *ordered* lane
+(`ordered_by`). Tasks that wait for a limit or for the end of a pause are in a *limit* lane, and each fair lane gets a
+limit lane of its own. `celeriac._core.limits.lanes` has examples of the names.
+
+A *map* is a message of `map`, `starmap` or `chunks`, which calls another task for each of its items.
 """
 
 from __future__ import annotations
@@ -59,6 +65,7 @@ class LaneSelection:
         for task in connections.app._celeriac.load_tasks().values():
             self._add_lanes_of_limits(task._celeriac.policy, key, fair_lanes)
         self._kinds = {_kind_of(name) for name in self._names}
+        """The selected names without their digests. Another lane of such a kind has another value of the same key."""
         self._endings = tuple(lane_within("", name) for name in fair_lanes)
         """How the name of a limit's lane ends if it holds the tasks of one of the selected fair lanes."""
 
@@ -118,6 +125,7 @@ def select_lanes(connections: Connections, text: str) -> LaneSelection:
         return LaneSelection(connections, [text], key={}, label=text)
     words = Search(text, field="key")
     key = dict(words.values)
+    # A key has only words of the form ``name=value``, and no name twice.
     is_key = not words.has_plain_words and key and len(key) == len(words.values)
     if not is_key:
         raise InvalidArgument("key", f"{_EXPECTED}, not {text[:100]!r}")
@@ -131,6 +139,7 @@ def _lanes_of_key(connections: Connections, key: Mapping[str, str], text: str) -
     hidden = HiddenArguments.of(conf["task_hidden_arguments"] or ())
     names = [part for name in key for part in name.split(".")]
     is_secret = has_key_secret(conf) or (hidden is not None and any(map(hidden.has_name, names)))
+    # The label of a pause is stored and shown, so a secret key is labeled with the name of its lane instead.
     return LaneSelection(connections, [fair, keyed_lane(ORDER, key, secret)], key, label=fair if is_secret else text)
 
 
@@ -148,7 +157,10 @@ def _lane_key_names(policy: TaskPolicy) -> Sequence[str]:
 
 
 def tasks_outside(connections: Connections, queue: str, key: Mapping[str, str]) -> list[str]:
-    """Return the tasks of a queue that a search for a key can find, but that do not wait in its lanes."""
+    """Return the names of the tasks that a pause of this key does not stop, although they take its parameters.
+
+    A search for the key can find their calls. But these calls wait in lanes by other parameters, or in none.
+    """
     found = []
     for name, task in connections.app._celeriac.load_tasks().items():
         policy = task._celeriac.policy
@@ -188,6 +200,7 @@ class CallMatcher:
         self._task = task
         self._connections = connections
         self._named = [select_lanes(connections, word) for word in (search or "").split() if _LANE_NAME.fullmatch(word)]
+        """The lanes of each search word that is the name of a lane. A message has to be in those of every such word."""
         self._lanes_by_key: dict[tuple[tuple[str, str], ...], LaneSelection] = {}
 
     def __bool__(self) -> bool:
@@ -225,7 +238,11 @@ class CallMatcher:
         return Match.of_all([has_task, has_words])
 
     def _compare_task(self, call: ShownCall) -> Match:
-        """Return whether a call has the task. A map of that task has another name, so it is only counted."""
+        """Return whether a call is of the wanted task.
+
+        A map has a name of its own, and is not selected by that of the task that it calls. If it may call the wanted
+        task, the answer is UNKNOWN, so that the operator is told how many such maps there are.
+        """
         if self._task in {None, call.task}:
             return Match.YES
 
@@ -233,7 +250,11 @@ class CallMatcher:
         return Match.UNKNOWN if may_call_task else Match.NO
 
     def _checked(self, shown: ShownCall, message: Message) -> ShownCall:
-        """Return a call without the values that its sender's own `argsrepr` or `kwargsrepr` only pretends."""
+        """Return a call in which the values are masked that contradict the real arguments in its message.
+
+        A sender can set `argsrepr` and `kwargsrepr` to any text, and ``name=value`` must not match a false value. If
+        there is nothing to check, `shown` itself is returned.
+        """
         if not self.words.values:
             return shown
 
@@ -257,7 +278,10 @@ class CallMatcher:
 
 
 def _with_all_items(shown: ShownCall, message: Message) -> ShownCall:
-    """Return the call of a map with a text that is not cut off. A text of the sender's own hides the items, and stays."""
+    """Return the call of a map with a text that shows all its items, made from the body of its message.
+
+    If the sender has chosen a text of its own, that text hides the items, and the call is returned unchanged.
+    """
     is_usual_text = shown.kwargs.startswith(("{'task': {", "{'it': "))
     request = request_of(message, DATA_FORMATS) if is_usual_text else None
     if request is None:

@@ -1,4 +1,12 @@
-"""The failed steps of a workflow according to the broker, which knows them before the task history does."""
+"""The failed steps of a workflow according to the broker, which knows them before the task history does.
+
+The broker keeps the message of a failed task as a *letter*, but cannot look letters up by workflow. So this module
+reads a bounded number of failures, and tests each for membership.
+
+The ids that Celeriac generates for one workflow are *sequential*, and share a prefix, their *block*. A step with such
+an id is recognized by that alone. For any other step, the message is decoded to find the *end* of its workflow, which
+is the id of the last task or group.
+"""
 
 from __future__ import annotations
 
@@ -90,12 +98,13 @@ class _Membership:
     def __init__(self, connections: Connections, task_id: str, end_id: str) -> None:
         self._task_id = task_id
         self._formats = data_formats(connections.app)
+        # If the end is not known, the task's own kept message may name it.
         own = None if end_id else connections.letters([task_id]).get(task_id)
         if own is not None:
             place = place_of(head_of(own.message), request_of(own.message, self._formats))
             end_id = "" if place is None else place.end_id
         self._blocks = {block_of(task_id), block_of(end_id or task_id)}
-        """As in the index of workflows, the sequential ids of one workflow count as the same end."""
+        """The blocks of the task's id and of its workflow's end. An id that is not sequential is its own block."""
 
     def contains(self, message: Message) -> bool:
         head = head_of(message)

@@ -1,4 +1,12 @@
-"""The workflow of a task as a graph, from the task history and the messages in the broker."""
+"""The workflow of a task as a graph, from the task history and the messages in the broker.
+
+A workflow is not stored as a whole. Each run and each message only names some related tasks: its *root*, which is the
+first task of its workflow, its *parent*, which has sent it, its group, and the steps that follow it. `_Collector`
+follows these ids to find the tasks. A *letter* is the kept message of a failed or parked task.
+
+`build_graph` then derives the edges, and puts each task into a column. *Siblings* are tasks with the same name and the
+same edges, such as the members of a group. Many siblings are *folded* into one node.
+"""
 
 from __future__ import annotations
 
@@ -146,6 +154,7 @@ def build_graph(
             tasks[step.id].failure = step
 
     members = [task for task in tasks.values() if task.group_id == task_id]
+    # A group has no run and no message, so its id has got no name. Its first member takes its place in the graph.
     is_group = not tasks[task_id].name and bool(members)
     if is_group:
         del tasks[task_id]
@@ -158,7 +167,8 @@ def build_graph(
     tasks = {task.id: task for task in nearest[:_TASKS_MAX]}
 
     _resolve_edges(tasks)
-    # A task that has replaced itself can get its result without a further run.
+    # Results are read for the tasks without a state, and for those whose last run is IGNORED. Such a run may have
+    # replaced its task, which can then get its result without a further run.
     _read_stored_states(connections, [task for task in tasks.values() if task.state in {"", IGNORED}])
 
     folded = _fold_siblings(tasks, task_id)
@@ -273,7 +283,8 @@ class _Collector:
 
     def _add_message(self, found: _FoundMessage) -> None:
         head = found.head
-        # All members of a large group name the same steps.
+        # All members of a large group name the same later steps, so messages are no longer decoded once many tasks are
+        # known.
         steps = steps_after(self._connections.app, found.message) if len(self._tasks) < _SHOWN_MAX else ()
         self._add(
             head.id, head.shadow or head.task, root_id=head.root_id, parent_id=head.parent_id, group_id=head.group
@@ -283,6 +294,7 @@ class _Collector:
     def _set_live_states(self, messages: Sequence[_FoundMessage]) -> None:
         """Replace the states of earlier runs by what the broker and the workers have now."""
         live = {found.head.id: found.state for found in messages if found.head.id in self._tasks}
+        # The workers are asked only if a task may be running: its message is claimed, or its state is unknown.
         if "RESERVED" in live.values() or not all(task.state for task in self._tasks.values()):
             live |= {task.id: "RUNNING" for task in self._workers.running()}
         for task in self._tasks.values():
@@ -343,6 +355,7 @@ class _Collector:
         if parent_id:
             self._task(parent_id)
         self._keys.update(filter(None, (root_id, parent_id, group_id)))
+        # A task without a root is itself the root that the later tasks name.
         if not root_id:
             self._keys.add(task_id)
         return task
@@ -377,7 +390,11 @@ def _run_step(run: TaskRun) -> FailedStep:
 
 
 def _resolve_edges(tasks: dict[str, _Task]) -> None:
-    """Make `after` hold only tasks of the graph: the members of its groups, or else the task that sent it."""
+    """Change each task's `after` so that it has only the ids of tasks in the graph.
+
+    The id of a group is replaced by those of its members. A task that is left without any follows the task that sent
+    it.
+    """
     members: defaultdict[str | None, set[str]] = defaultdict(set)
     followers: defaultdict[str | None, list[str]] = defaultdict(list)
     for task in tasks.values():

@@ -1,4 +1,12 @@
-"""Open and failed workflows, and the workflow of a task: `app.operations.workflows`."""
+"""Open and failed workflows, and the workflow of a task: `app.operations.workflows`.
+
+Workers with the task history record an *event* for each run in a workflow. An index merges these events into one
+`WorkflowRecord` for each workflow (`celeriac._core.monitoring.history.workflows`). A record is known by its `end_id`,
+the id of the last task or of the *final group*, which is the id that the sender gets.
+
+A record may lack runs, for example those of a killed worker. This module therefore also reads the failures that the
+broker keeps, and the result store. An event that it derives from a stored result is called *concluded*.
+"""
 
 from __future__ import annotations
 
@@ -129,6 +137,7 @@ class WorkflowOperations:
         found.sort(key=lambda record: record.started_at, reverse=True)
         records = found[:limit]
 
+        # `_catch_up` also changes the records, so some of them may no longer be in a wanted state.
         index.add(self._catch_up(records))
         listed = [record for record in records if record.state in wanted]
 
@@ -169,7 +178,9 @@ class WorkflowOperations:
 
         if graph.is_group or task_id not in record.group_ids:
             return graph
-        return replace(self.graph(record.last_id), name=graph.name, is_group=True)  # none of its members was sent
+        # The id is that of the final group, but none of its members has been sent. So the graph is built from the task
+        # of the latest event instead.
+        return replace(self.graph(record.last_id), name=graph.name, is_group=True)
 
     def explain(self, task_id: str, reason: Reason) -> Explanation:
         """Add what its workflow knows to the reason why a task or a group has no result. Use `tasks.why` instead.
@@ -243,7 +254,8 @@ class WorkflowOperations:
         """Return whether a task or a group depends on every failed step of a workflow."""
         if record.end_id or task_id in record.steps:
             return record.end_id == task_id
-        # Its messages cannot be decoded, but a task that has failed without a run can only follow a failed step.
+        # The record has no end, because the workflow's messages could not be decoded. The task is not among its failed
+        # steps either. If a failure is stored for the task all the same, it has not run, and so follows a failed step.
         (result,) = self._connections.records([task_id])
         return result is not None and result.state == FAILURE
 
@@ -295,7 +307,11 @@ class WorkflowOperations:
         return sorted(steps.values(), key=lambda step: step.failed_at)
 
     def _record_of_later_step(self, task_id: str) -> WorkflowRecord | None:
-        """Return the record for a task with a random id in the middle of a failed workflow, which has none itself."""
+        """Return the record of the failed workflow in whose middle a task lies, or None.
+
+        An id that Celeriac has not generated for the workflow leads to a record only if it is the `end_id`. But the run
+        of a failed step names all later steps, and the last of those leads to the record.
+        """
         failed_runs = (run for run in self._connections.related_runs({task_id}) if run.state in PROPAGATE_STATES)
         end_ids = {run.steps[-1].id for run in failed_runs if run.steps} - {task_id}
         return next(filter(None, map(self._record, end_ids)), None)
@@ -330,7 +346,8 @@ class WorkflowOperations:
         if not is_last and task_id not in record.steps:
             return None
         place = WorkflowPlace(record.end_id, role="last" if is_last else "step")
-        # Not at the current time, so that a later failure of a task with the same id still counts.
+        # The event gets the time of the record and not the current time, so that a later failure of a task with the
+        # same id still replaces it.
         return StepEvent(at=record.updated_at, id=task_id, name="", state=SUCCESS, place=place)
 
     def _concluded_revocation(self, record: WorkflowRecord, result: Record) -> StepEvent | None:
@@ -408,6 +425,7 @@ def _awaited_ids(record: WorkflowRecord) -> list[str]:
     unfinished = [event for event in record.steps.values() if event.state != SUCCESS and not event.is_cancelled]
     ids = [event.id for event in unfinished[:_DECODED_MAX]]
     if not record.is_ended and record.end_id in record.group_ids:
+        # A group has no result of its own, so its last member is watched. That has the id just before the group's.
         ids += ids_before(record.end_id, record.seed, 1)
     elif not record.is_ended and record.end_id:
         ids.append(record.end_id)

@@ -1,4 +1,10 @@
-"""Bootsteps, and the blueprint that orders, starts and stops them. Users import these from `celeriac.bootsteps`."""
+"""Bootsteps, and the blueprint that orders, starts and stops them. Users import these from `celeriac.bootsteps`.
+
+A *bootstep*, here just *step*, is Celery's way for an application to add a component of its own to a worker. A worker
+has two sets of steps, each in a *blueprint*: ``app.steps["worker"]`` and ``app.steps["consumer"]``. The methods of a
+step get the *parent* of their set, which is the worker or the consumer object of
+`celeriac.worker.bootsteps.controller`.
+"""
 
 from __future__ import annotations
 
@@ -147,7 +153,8 @@ def requirements_of(step: type[Step]) -> list[Any]:
 def resolve_steps(given: Iterable[Any], where: str) -> dict[type[Step], list[type[Step]]]:
     """Return the given steps and all that they require in starting order, each with its direct requirements.
 
-    Built-in steps are left out. Independent steps are ordered by name.
+    Built-in steps are left out. Independent steps are ordered by name. `where` names the source of the steps in error
+    messages, such as ``app.steps["worker"]``.
 
     Raises:
         ImproperlyConfigured: An entry is not a step, or steps require each other.

@@ -1,4 +1,10 @@
-"""The worker and consumer objects that bootsteps, custom commands and signal receivers are given."""
+"""The worker and consumer objects that bootsteps, custom commands and signal receivers are given.
+
+Code that is written for Celery expects its objects ``worker`` and ``consumer``, with attributes such as ``qos``,
+``heart`` and ``gossip``. The classes here offer those names, but claim and run no tasks themselves. They pass each
+request on to the running node, through `NodeAccess`. The *steps* in this module are bootsteps, the components that an
+application adds to a worker.
+"""
 
 from __future__ import annotations
 
@@ -115,7 +121,9 @@ class WorkController(MissingAttributeHints):
         for name, parent in (("worker", self), ("consumer", self.consumer)):
             parent.blueprint = Blueprint(self.app.steps[name], f'app.steps["{name}"]')
             parent.blueprint.apply(parent, **self.options)
-        self.notifier = TaskNotifier(config, tasks, self.consumer)  # after the steps, which may replace hooks
+        # The notifier is created after the steps, because a step may replace the hooks of the class `Request`.
+        self.notifier = TaskNotifier(config, tasks, self.consumer)
+        # A step that requires Celery's step `Gossip` makes the node listen to the events of other workers.
         if any(
             built_in_name(entry) == "Gossip" for step in self.consumer.steps for entry in requirements_of(type(step))
         ):
@@ -263,7 +271,8 @@ class WorkerConsumer(MissingAttributeHints):
 class Prefetch:
     """The type of ``consumer.qos``: how many messages the default pool may hold, including those of running tasks.
 
-    An adaptive prefetch counts as four for each slot, and is fixed from the first change on.
+    Unless the prefetch is configured, the node adapts it to the run time of the tasks, so there is no fixed number to
+    show. `value` then reports four messages for each slot. Setting or changing the number ends that adaptation.
     """
 
     def __init__(self, controller: WorkController) -> None:

@@ -2,6 +2,8 @@
 
 Bootsteps, timers, custom remote commands, message callbacks and the node's signals all run on this thread, one at a
 time. Code that blocks it delays only other user code: no other thread of the node waits for it while tasks are held.
+
+The event loop of this thread is called the *hub*, as in Celery. It is separate from the node's own loop.
 """
 
 from __future__ import annotations
@@ -174,6 +176,7 @@ class Hub:
 
         self._wakeup: Wakeup | None = None
         self._is_woken = False
+        """Whether `_wakeup` has been notified since the thread last drained it, so that `_wake` need not notify it."""
         self._is_stopping = False
         self._thread: threading.Thread | None = None
         self._on_exit: Callable[[], object] = lambda: None
@@ -287,7 +290,8 @@ class Hub:
                 selector.register(fd, mask)
             ready = selector.select(wait_s)
 
-        # In this order: a call that is added after the flag is cleared must find its notification still pending.
+        # The flag is cleared after the drain. In the other order, a call that was added in between would set the flag
+        # and have its notification drained, and `_wake` would then skip the notifications of later calls.
         wakeup.drain()
         self._is_woken = False
 
@@ -299,7 +303,10 @@ class Hub:
                     self._watched.pop((key.fd, event), None)
 
     def call(self, call: Callable[[], object]) -> bool:
-        """Run user code, log what it raises, and return whether it succeeded."""
+        """Run user code on the calling thread, and return False if it has raised an error, which is logged.
+
+        `SystemExit` is no error, and begins a shutdown. After `stop`, the code is not run.
+        """
         if self._is_stopping:
             return True
 

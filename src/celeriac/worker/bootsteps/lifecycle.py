@@ -1,5 +1,8 @@
 """Starting and stopping of a node's user components, and the signals about its life.
 
+The *user components* are an application's bootsteps (here just *steps*), custom remote commands and signal receivers.
+They all run on the node's thread for user code, whose event loop is the *hub*.
+
 Worker steps start first, then consumer steps; the node takes tasks after `worker_ready`. When a shutdown begins, the consumer
 steps stop. The worker steps stop after the last task, and `worker_shutdown` is sent last.
 """
@@ -44,7 +47,9 @@ class UserComponents(NodeObserver):
 
     Args:
         end_worker: Starts a warm shutdown of the whole worker.
-        notify_main: See `NodeHost.notify_main`.
+        notify_main: Given if the main process runs the tasks. That process then sends `worker_ready`,
+            `worker_shutting_down` and `worker_shutdown` in place of the node. The function passes it the arguments of
+            `worker_shutting_down`.
     """
 
     watches_tasks = False
@@ -118,7 +123,9 @@ class UserComponents(NodeObserver):
         """Run a built-in remote command on this node and return its reply."""
         checked = checked_arguments(COMMANDS[name], arguments)
         if (cancelled := cancelled_by(Request(name, arguments))) is not None:
-            self._mailbox.post(cancelled)  # as the listener does for a request from outside
+            # The handler expects the node's loop to have been told of this revocation. For a request from another
+            # process, `ControlListener` does that.
+            self._mailbox.post(cancelled)
         return self._commands.answer(name, checked, self.snapshot())
 
     def prefetch_count(self) -> int:
@@ -127,6 +134,7 @@ class UserComponents(NodeObserver):
 
     def set_prefetch_count(self, count: int) -> None:
         """Fix that number. 0 restores the configured prefetch."""
+        # The engine takes the difference from the configured prefetch, so that the number follows the pool's size.
         self._prefetch_extra = count - prefetch_count(self._state) if count else None
         self._mailbox.post(PrefetchChanged(self._prefetch_extra))
 
@@ -134,6 +142,7 @@ class UserComponents(NodeObserver):
         """Give the tasks these values of `rate_limit`, by name. Raises ValueError for an invalid one."""
         snapshot = self.snapshot()
         for name in rates.keys() & self._state.tasks.keys():
+            # A task without a rate needs the command only if it may have an earlier rate, which has to be removed.
             if rates[name] or name in self._rate_limited or self._state.tasks[name].limits is not None:
                 self._rate_limited.add(name)
                 reply = self._commands.answer("rate_limit", {"task_name": name, "rate_limit": rates[name]}, snapshot)

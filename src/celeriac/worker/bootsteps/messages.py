@@ -1,5 +1,8 @@
 """Consumers of messages that are not tasks.
 
+With the bootstep `ConsumerStep`, an application lets a worker read queues that hold messages of its own format. Celery
+does that through its messaging library kombu, whose interface the classes here imitate.
+
 Each consumer has a broker connection and a thread of its own, which claims messages and renews their lease. The
 callbacks run on the thread for user code. A message that is not acknowledged is delivered again when the worker ends.
 """
@@ -215,12 +218,13 @@ class _QueueReader(threading.Thread):
 
         self._broker: Broker = parent.app._celeriac.make_broker()
         self._unsettled: set[Receipt] = set()
-        """The claimed messages that have no verdict yet. Their leases are renewed."""
+        """The receipts (the broker's handles) of the claimed messages without a verdict. Their leases are renewed."""
         self._uncommitted: deque[Settlement] = deque()
         """The verdicts that the broker has failed to store, which this thread sends again."""
         self._is_idle = threading.Event()
         """Set while no claimed message waits for its callbacks."""
         self._has_settled = threading.Event()
+        """Set when a message gets its verdict, which ends the wait of a reader that is at its `prefetch_count`."""
         self._is_declared = False
         self._is_stopping = False
         self._report = LogOnce(log_server_error)
@@ -287,6 +291,7 @@ class _QueueReader(threading.Thread):
             self._is_idle.clear()
             for delivery in deliveries:
                 self._hub.call_soon(self._deliver, delivery)
+            # The thread for user code makes its calls in order, so this one follows the callbacks of the whole batch.
             self._hub.call_soon(self._is_idle.set)
 
     # On the thread for user code.

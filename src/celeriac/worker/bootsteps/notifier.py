@@ -1,7 +1,11 @@
 """The task signals that the node sends, and the hooks of `Task.Request`.
 
-`celeriac.worker.observers.signals` queues the calls. Messages are decoded and user code is called on the thread for user
-code.
+As in Celery, a `Request` object stands for one task message in the worker. A task *has hooks* if it names a subclass of
+`Request`, or if the program has replaced a method of `Request` itself. The hooks are methods such as `on_accepted` and
+`on_failure`, and all hooks for one message are called on the same object.
+
+`celeriac.worker.observers.signals` queues the calls of `TaskNotifier`. They run on the node's thread for user code, so
+that neither decoding a message nor user code delays the node's loop. A `head` holds the decoded headers of a message.
 """
 
 from __future__ import annotations
@@ -29,7 +33,10 @@ from celeriac.worker.control.snapshot import HeldTask
 from celeriac.worker.request import Request, has_replaced_hooks, safe_formats
 
 _REQUESTS_MAX = 10_000
-"""The most requests that are kept between their hooks. Those of tasks that went to another worker are never ended."""
+"""The most requests that are kept between their hooks.
+
+The limit is needed because a task may go on to another worker, and nothing then removes its request on this node.
+"""
 _DEFAULT_REQUEST = ("celery.worker.request:Request", "celery.worker.request.Request")
 
 
@@ -170,7 +177,11 @@ class TaskNotifier:
 
 
 def _key_of(head: Head) -> str:
-    """Return the key of a message. A retry or a replacement has the same id, and may arrive before a run is reported."""
+    """Return the key under which the request of a message is kept.
+
+    The task id alone is not enough. A retry or a replacement has the same id, and may arrive before the hook for the
+    end of the previous run has been called.
+    """
     return f"{head.id} {head.task} {head.retries}"
 
 

@@ -74,17 +74,21 @@ class ProcessEnv:
         self.counter: ChordCounter | None = None
         """The chord counter, or None to use the result store of the task's app."""
         self.deferred: DeferredParts | None = None
-        """The results of chord members that this child has left to its node to count, or None if it leaves none."""
+        """The results of chord members that this child has left to its node to count, or None if it leaves none.
+
+        A result is *counted* when the result store adds it to those of its chord. The node can do that in batches.
+        """
         self.header_values: dict[str, object] | None = None
         """In eager mode, the results of a chord's header tasks if they are passed on unserialized, and else None."""
 
         self.propagates: tuple[type[BaseException], ...] = ()
-        """`Run.propagates` of every run."""
+        """The exceptions that leave a run instead of becoming its outcome, such as the one that ends the process."""
         self.on_record: OnRecord | None = None
+        """In a sandbox, is called before and after a step of a durable task is recorded, to simulate a crash there."""
         self.dies_after_body: Callable[[], bool] | None = None
         """In a sandbox, returns whether the process is to be killed before it reports the outcome of its job."""
         self.preload: Callable[[], None] | None = None
-        """Calls the preloads of the process's pool, if it has any."""
+        """Calls the functions that the tasks of this process's pool name in their option `preload`, if any."""
 
         self.has_blocked_thread = False
         """Whether an interrupted task has left a blocked thread, so that the process must be replaced."""
@@ -95,7 +99,9 @@ class ProcessEnv:
         self.measures = False
         """Whether the CPU time and the memory of runs are measured."""
         self.inspector: Inspector | None = None
+        """Lets the node read the log lines and the stacks of running tasks. None if that is unavailable."""
         self._log_areas = itertools.count()
+        """Numbers the slots, each of which has its own area for log lines in the memory that the inspector shares."""
 
     def encrypting(self) -> ProcessEnv:
         """Return the state for the run of an encrypted task, whose results are encrypted whatever the settings say."""
@@ -125,7 +131,8 @@ class ExecutionSlot:
     Args:
         guard: The `Guard` that defers interrupts during this thread's critical sections, if other threads may
             interrupt it. It is unrelated to the `RunGuard` of a feature.
-        waiting: The value of `Run.waiting` for its runs.
+        waiting: Returns the context manager that a run enters while it waits for the result of another task, which
+            frees the slot meanwhile.
     """
 
     __slots__ = (
@@ -163,13 +170,13 @@ class ExecutionSlot:
         self.wants_summary = False
         """Whether the current job's outcome also needs a text summary, for task events."""
         self.is_cancelled = False
-        """See `JobFrame.is_cancelled`."""
+        """Whether the current job's task is revoked. A durable task still runs then, so that it can undo its steps."""
         self.revoked_owners: tuple[str, ...] = ()
-        """See `Delivery.revoked_owners`."""
+        """The ids of the revoked calls that the current job is part of, such as its workflow."""
         self.may_stay = False
-        """See `JobFrame.may_stay`."""
+        """Whether a durable task may spend short waits inside this run, instead of suspending itself."""
         self.is_store_down = False
-        """See `JobFrame.is_store_down`."""
+        """Whether the node sent the current job during an outage of the result store, which is also its state store."""
 
         self.run: Run | None = None
         """The run of the current job, from before its first hook until its outcome is encoded."""
@@ -193,7 +200,7 @@ class ExecutionSlot:
             # The error is raised when the body starts, and is not looked at again if the body has ended.
             run.broken_by = error
         elif delay_s := postponement_s(run, error):
-            # A step with a limit of its own is running.
+            # A step of a durable task is running under a time limit of its own, which postpones this interrupt.
             self._break_in_later(run, error, delay_s)
         else:
             # The body is running. A critical section raises the error at its end, a coroutine gets it through its
@@ -223,7 +230,9 @@ class ExecutionSlot:
         """
         run = self.run
         if run is not None and run.is_on_loop and not run.in_body:
-            run.broken_by = error  # it may be awaiting a receiver of `task_prerun`, and the loop does not ask again
+            # The run may be awaiting a receiver of `task_prerun`. A pool with an event loop does not try the interrupt
+            # again, so the error is kept here and raised when the body starts.
+            run.broken_by = error
         if run is None or not run.in_body or postponement_s(run, error):
             return False
         _record_interrupt(error, run)

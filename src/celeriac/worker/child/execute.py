@@ -11,7 +11,8 @@ requeued or made a dead letter. A job goes through these stages:
    workflow that follows the task, and reports the start.
 3. `_carry_out` sends the signals, and calls the body and its hooks through `celeriac._core.execution.body`.
 4. The builder encodes the outcome (`celeriac.worker.child.outcome`), and the guards are told of it.
-5. If the task ends a member of a `durable.call`, `_end_members` stores the outcome for the calling task.
+5. A durable task may be waiting in `durable.call` for this task, or for a workflow that ends with it. That task or
+   workflow is a *member* of the call, and `_end_members` stores its outcome for the waiting task.
 
 `perform` goes through these stages on the calling thread, and `perform_async` on an event loop. There are three
 variations:
@@ -24,6 +25,10 @@ variations:
   task (`celeriac._core.pools.prefork`), `JobSlot.plan_series` also reads the task's options only once.
 - The job of a periodic task is enclosed by the checks in `celeriac.worker.child.ticks`, which drop a run that was sent
   twice or would overlap with the previous one.
+
+Several functions take the `history` of a message: one integer that encodes how often its task was started before
+without an outcome, and why (`celeriac._core.model.marks.attempts`). It is 0 for a first run. A task is *linked* if its
+message may have callbacks, a chain or a chord, which make up its workflow.
 
 The following table shows what becomes of the message for each outcome. The options are Celery's. "Not counted" means
 that the run does not count towards the crash limit, and a *parked* message is kept out of its queue for a worker that
@@ -124,10 +129,13 @@ from celeriac.worker.child.outcome import ACK, OutcomeBuilder, reason_of
 from celeriac.worker.child.ticks import TICK_BYTES, TickGuard
 
 _HANDED_OVER = frozenset({states.IGNORED, states.SUSPENDED})
-"""The states in which other messages may carry the task on."""
+"""The states in which other messages may continue the task: its replacement, or those that resume a durable task."""
 
 RUN_WRAPPERS: list[Callable[[Run, Callable[[], JobResult]], JobResult]] = []
-"""The function that encloses each synchronous run, if ``celery.app.trace`` is imported. It calls its second argument once."""
+"""Empty, or one function that encloses each synchronous run, and performs it by calling its second argument once.
+
+The compatibility package installs the function when ``celery.app.trace`` is imported.
+"""
 
 
 class _AdmittedRun(Struct, frozen=True):
@@ -169,7 +177,8 @@ def _carry_out(
 ) -> JobResult:
     """Carry out a prepared run. `is_wrapped` is true when one of `RUN_WRAPPERS` calls back.
 
-    `ended` is what `execute` has returned or raised, if the body has already run without a builder.
+    `ended` is None unless `JobSlot._execute_quietly` has already run the body. It is then what `execute` has returned
+    or raised there, and only the rest of the run is left to do.
     """
     run = builder.run
     needs_wrapper = RUN_WRAPPERS and not is_wrapped and ended is None
@@ -177,7 +186,7 @@ def _carry_out(
         return RUN_WRAPPERS[0](run, partial(_carry_out, tasks, message, slot, builder, guards, is_wrapped=True))
 
     request = builder.source.request
-    run.guard = slot.guard
+    run.guard = slot.guard  # lets other threads interrupt this one; it is unrelated to `guards`
     slot.run = run
     # An interrupt that arrived before the job had a run is raised as soon as the body starts.
     if slot.early is not None:
@@ -269,7 +278,7 @@ def _warn_of_changed_arguments(message: Message, builder: OutcomeBuilder) -> Non
         changed = [
             key for key, value in builder.run.inherited_arguments if not is_same(sent_arguments.get(key, value), value)
         ]
-        # Some values never equal their own copy.
+        # Some values never equal their own copy, so a difference counts only if two fresh decodings are equal.
         if any(is_same(sent_arguments[key], as_sent()[key]) for key in changed):
             log_tasks.arguments_changed(builder.fields)
 
@@ -296,8 +305,10 @@ async def perform_async(
     # Use the blob store and the state store on a thread, so that other tasks on the loop are not blocked.
     task = tasks.get(message.task)
     has_blocking_guards = task is not None and cast("GuardSource", task._celeriac).has_blocking_guards()
+    # For a repeated delivery, a guard looks up whether the earlier run has stored its outcome for a durable caller.
     may_have_ended_member = history and _is_linked(message, slot.env)
 
+    # A *watched* message is part of a replacement whose end other calls wait for, and has a guard for that too.
     uses_store = message.content_type == BLOB or has_blocking_guards or is_watched(message) or may_have_ended_member
     if uses_store:
         admitted = await run_in_thread(begin, message)
@@ -389,12 +400,16 @@ async def _carry_out_async(
 
 
 async def _call_deferred(run: Run) -> None:
+    """Await the hooks and signal receivers that synchronous code has queued for a run on an event loop."""
     if run.hooks is not None and run.hooks.deferred:
         await run.hooks.call_deferred(run)
 
 
 def _after_thread_calls(env: ProcessEnv, run: Run, result: JobResult) -> JobResult:
-    """Stop what an interrupted coroutine has left on other threads. If a call stays, have the process replaced."""
+    """Stop the calls that an interrupted coroutine has left running on other threads.
+
+    If one of them remains blocked, the returned result asks the node to replace this process.
+    """
     from celeriac._core.execution.thread_calls import stop_thread_calls  # imported lazily: it loads asyncio
 
     if stop_thread_calls(run):
@@ -504,7 +519,7 @@ class JobSlot(ExecutionSlot):
 
         if task is None or policy is None:
             return self.perform
-        if policy is not task._celeriac.policy:  # its options have changed since they passed the allow-list
+        if policy is not task._celeriac.policy:  # its options have changed since `is_plain_task` accepted them
             return self.perform
 
         calls_user_code = task._celeriac.own_hooks or has_run_receivers()
@@ -683,7 +698,11 @@ def _begin(
 
 
 def _as_step_before_body(fields: RequestFields) -> RequestFields:
-    """Link the task that polls a chord to the body, which is among its arguments, so that both are revoked together."""
+    """Return the call of ``celery.chord_unlock`` as a chain whose next step is the body of its chord.
+
+    That task polls the header of a chord, and has the body only among its arguments. When it is revoked with its
+    workflow, the revocation would not reach the body. As the next step of a chain, the body is revoked with it.
+    """
     with suppress(AttributeError, TypeError, ValueError):  # it has no body that could run
         _, body = fields.args
         return replace(fields, chain=body_as_chain(body))
@@ -693,7 +712,7 @@ def _as_step_before_body(fields: RequestFields) -> RequestFields:
 def _new_builder(task: Runnable, fields: RequestFields, slot: ExecutionSlot, history: int) -> OutcomeBuilder:
     """Create the run of a decoded message, and the builder of its outcome. An encrypted run keeps no log lines."""
     policy = task._celeriac.policy
-    if policy.hidden is not None:  # its sender may not have hidden them
+    if policy.hidden is not None:  # the task hides some arguments from logs, and the sender may not have done that
         fields = policy.hidden.in_fields(fields)
 
     redelivered = history > 0
@@ -728,7 +747,8 @@ def _builder_of(
 def _attempt_number(policy: TaskPolicy, history: int) -> int:
     """Return which attempt, from 1, the run of a redelivered message is."""
     if policy.acks_late is False and cause_of(history) is Cause.HELD_BY_LOST_WORKER:
-        return 1  # it would have been acknowledged before its start
+        # Such a task is acknowledged before it starts. Its message is still there, so the lost worker did not start it.
+        return 1
     return attempt_of(history)
 
 
@@ -790,7 +810,9 @@ def _store_start(builder: OutcomeBuilder) -> None:
     policy = builder.policy
     tracks_start = builder.env.results.track_started if policy.track_started is None else policy.track_started
     durable = builder.run.durable
-    if durable is not None and durable.follows_retry:  # a suspension stores no state, so RETRY would outlast the retry
+    if durable is not None and durable.follows_retry:
+        # The stored state is RETRY. If this run suspends itself, it stores no state, and the task would show RETRY for
+        # the whole wait. The state is therefore overwritten even if starts are not tracked.
         state = states.STARTED if tracks_start else states.PENDING
         builder.report_start(state)
     elif tracks_start:
@@ -816,7 +838,9 @@ def _open_workflow(
 
     try:
         builder.workflow = read_workflow(env, tasks, builder.run, builder.fields)
-        # The members of a chord must agree on the ids in its body.
+        # The ids of callbacks are derived from a secret in the state store. While that store is down, a random secret
+        # takes its place. A member of a chord (which has a `position`) cannot use one, because all members must derive
+        # the same ids for the chord's body.
         if slot.is_store_down and builder.workflow.position is None:
             builder.workflow.own_id_secret = new_seed()
         elif can_postpone:

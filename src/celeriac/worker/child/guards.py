@@ -5,8 +5,12 @@ may hold the journal of a durable task, and an atomic task may have committed be
 features has a `RunGuard` in its module ``guard.py``. `celeriac.worker.child.execute` gets the guards of a delivery from
 its task, and calls them at the same points of every run without knowing which features they belong to.
 
-The plain jobs of `celeriac._core.engine.plain` have no guards. The checks of a periodic task (`TickGuard`) are no
-`RunGuard` either, because they begin before the message is decoded, and also enclose a job that has no run.
+A *job* is one delivery of a message to a child, and its `JobResult` is what the node commits for it. A *final state* is
+a state, such as FAILURE after a crash, that is recorded for a call without running its body.
+
+A *plain* job, which uses no special feature (`celeriac._core.engine.plain`), has no guards. The checks of a periodic
+task (`TickGuard`) are not a `RunGuard`, because they begin before the message is decoded, and also enclose a job that
+has no run.
 """
 
 from __future__ import annotations
@@ -55,7 +59,7 @@ class DeliveredCall(Struct, frozen=True):
     def result_without_body(self, state: str, summary: OutcomeSummary) -> JobResult:
         """Return the job's result, once a guard has given the builder an outcome in place of the body's."""
         builder = self.builder
-        if builder.requeue_after_s:
+        if builder.requeue_after_s:  # a store was unavailable, so nothing is committed and the message comes again
             return JobResult(states.SKIPPED, Release(builder.requeue_after_s))
         return JobResult(state, ACK, records=builder.records(), follow_ups=builder.messages(), summary=summary)
 
@@ -117,7 +121,7 @@ class GuardSource(Protocol):
         ...
 
     def end_members(self, workflow: Workflow, result: JobResult) -> JobResult:
-        """Pass the outcomes in `Workflow.member_ends` to their callers, and return what is left to commit."""
+        """Store the outcome for the durable tasks that wait for it in `durable.call`. Return what is left to commit."""
         ...
 
     def has_blocking_guards(self) -> bool:

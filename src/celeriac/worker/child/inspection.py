@@ -1,4 +1,12 @@
-"""Finding the stack of one job among the threads, greenlets and coroutines of a child, while they keep running."""
+"""Finding the stack of one job among the threads, greenlets and coroutines of a child, while they keep running.
+
+For the remote command ``stack``, the node asks a child where one of its jobs is. It names the job by its number, `seq`.
+The child finds the *slot*, the object that is running that job, and then has to find the Python frames that belong to
+the slot. A slot runs its job inside a method named ``perform``, so its frames are those from that method's frame on.
+
+A coroutine task may also have *thread calls*: functions that it runs on other threads, as with `asyncio.to_thread`.
+Each of them runs inside a method ``perform`` too, and is found in the same way.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +35,7 @@ def start_inspector(
     env: ProcessEnv, sockets: Sockets, slot_ref: SlotRef, node_pid: int = 0, *, owns_process: bool = True
 ) -> None:
     """Let the node read the log lines and stacks of this child's jobs. Call it before the child reports as ready."""
+    # The log lines are shared in one area of memory for each slot that this child can have.
     areas = len(slot_ref.slot_table.assigned(slot_ref.record))
     try:
         env.inspector = Inspector(sockets.control, node_pid, areas, partial(_stack_of, env), owns_process=owns_process)
@@ -108,7 +117,11 @@ def _suspended_frames(slot: ExecutionSlot) -> list[FrameType]:
 def _batch_stacks(
     run: Run | None, performing: dict[int, list[FrameType]], threads: list[list[FrameType]]
 ) -> list[Stack]:
-    """Return the stacks of the batch that is processing the item of a run, if any. The run itself only waits."""
+    """Return the stacks of the batch that is processing a run of a batch task, or none for any other run.
+
+    Such a run only adds its call to a batch and waits, so its own stack would show nothing of the task. The batch is
+    processed either by a thread call or by an asyncio task.
+    """
     buffer = None if run is None else run.task._celeriac.batch_buffer
     call = None if buffer is None else buffer.call_for(run)
     if id(call) in performing:
@@ -164,7 +177,7 @@ def _coroutine_stacks(title: str, task: Any, threads: list[list[FrameType]]) -> 
 
 
 def _attribute(awaitable: object, name: str) -> Any:
-    """Return an attribute of a coroutine, or its equivalent of a generator."""
+    """Return an attribute of a coroutine, such as ``cr_await``, or its equivalent of a generator (``gi_yieldfrom``)."""
     generator_name = name.replace("await", "yieldfrom")
     return getattr(awaitable, f"cr_{name}", None) or getattr(awaitable, f"gi_{generator_name}", None)
 

@@ -12,6 +12,9 @@ It depends on the pool: `PreforkHost` runs one job at a time, and the other host
 coroutines. The host passes each job to a *slot* (`celeriac.worker.child.execute.JobSlot`), which decodes the message,
 runs the task and encodes the outcome.
 
+The *slot table* is memory that the children share with the node. It has one *record* for each slot, in which the child
+notes the job that is running there. A `SlotRef` is that table together with the index of a child's first record.
+
 This module also installs the signal handlers through which the node interrupts a task in a child with one slot. Before
 the first job, it sends `worker_process_init` and calls the `preload` functions of the pool's tasks. After the last job,
 it sends `worker_process_shutdown`.
@@ -160,12 +163,12 @@ def run_child(
     policy = next(pool for pool in config.policy.pools if pool.name == position.pool)
     env.preload = preload_of(config, tasks, policy.name)
 
-    if facts_of(policy).by_signal:
+    if facts_of(policy).by_signal:  # the child runs one job at a time, and the node interrupts that with signals
         with _custom_pool(policy, tasks) as custom:
             _serve_prefork(sockets, slot_ref, tasks, env, limits=limits, custom=custom)
     else:
-        # Time limits and terminations arrive as control frames. Signals that a service manager sends to all
-        # processes are handled by the main process.
+        # This child needs no signals. Time limits and terminations arrive as messages on its control socket, and the
+        # main process handles the signals that a service manager sends to all processes.
         for signum in (*_ENDING_SIGNALS, SOFT_SIGNAL):
             set_handler(signum, ignore_signal)
         with restored_on_reset(_ENDING_SIGNALS):
@@ -203,7 +206,8 @@ def serve_in_main(
     host.plan_series = slot.plan_series
     env.on_started = host.keep
 
-    # The node sends the same signal for every interrupt, and leaves the one that it means in the slot table.
+    # A signal such as SIGTERM would shut the main process down. Every interrupt therefore arrives as `SOFT_SIGNAL`, and
+    # the slot table has the number of the signal that is meant.
     def on_signal(_signum: int, _frame: FrameType | None) -> None:
         signum = slot_ref.slot_table.take_signal(slot_ref.record)
         if not signum:
@@ -352,7 +356,9 @@ def _serve_prefork(
     slot.waiting = host.waiting
 
     has_one_app = len({id(getattr(task, "app", None)) for task in tasks.values()}) == 1
-    if has_one_app:  # so the node has the same result store
+    if has_one_app:
+        # The node then has the same result store as every task, so the child may leave it to the node to add the
+        # results of chord members to their chords.
         env.deferred = DeferredParts(host.defer_count)
 
     def on_end(signum: int, _frame: FrameType | None) -> None:
@@ -372,7 +378,8 @@ def _serve_prefork(
             capture_logs(lambda: slot.run)
             host.serve(measures=env.measures)
     except _Terminating as terminating:
-        # The node concludes the task when it learns of this death, and the main process kills the task's subprocesses.
+        # The node decides the task's final state when it learns of this death, and the supervisor kills the task's
+        # subprocesses.
         die_of(terminating.signum)
 
 

@@ -16,6 +16,10 @@ requeued or made a dead letter.
    in its chord.
 3. `OutcomeBuilder.performed` logs the outcome, chooses the verdict by the table in `celeriac.worker.child.execute`, and
    returns the `JobResult` that the child sends to the node.
+
+Two outcomes are Celeriac's own. A durable task is *suspended* if it ends its run in order to wait, and its follow-ups
+are then the messages that will resume it. A call is *unfit* if its arguments do not fit the task's signature in this
+worker, as during a deploy. Its message is then *parked*: kept out of its queue for a worker that can run it.
 """
 
 from __future__ import annotations
@@ -116,6 +120,7 @@ class OutcomeBuilder(Struct, eq=False):
     run: Run
     policy: TaskPolicy
     source: RequestSource
+    """The task's request. For a message that uses no special feature, it decodes the headers only when needed."""
     reply_to: str
     ignored: bool
     """Whether the result is ignored. Errors may still be stored."""
@@ -126,6 +131,7 @@ class OutcomeBuilder(Struct, eq=False):
     signals: RunSignals | None = None
     """None if no signal of a run has a receiver."""
     follow_ups: list[Message] = []
+    """The messages that retry, replace or resume this task. Those of the later steps are in `workflow`."""
     unsendable: BaseException | None = None
     """The error that prevented a retry from being encoded, if any."""
     requeue_after_s: float = 0.0
@@ -134,7 +140,7 @@ class OutcomeBuilder(Struct, eq=False):
 
     @property
     def fields(self) -> RequestFields:
-        """The decoded message. The success of a plain job does not read it."""
+        """The decoded message. The first read may have to decode it, so the code for a usual success avoids this."""
         return self.source.fields
 
     def finalize(self, outcome: Outcome) -> Outcome:
@@ -154,6 +160,8 @@ class OutcomeBuilder(Struct, eq=False):
 
         if run.retry_calls:
             outcome = self._encode_retries(outcome)
+        # The body may change the `chain`, `callbacks` or `errbacks` of its request. They appear in the request's
+        # `__dict__` only if it has used them.
         may_have_changed_links = not LINKS.isdisjoint(run.context.__dict__)
         if may_have_changed_links:
             outcome = self._relinked(outcome)
@@ -179,7 +187,9 @@ class OutcomeBuilder(Struct, eq=False):
     def _after_interrupt(self, outcome: Outcome) -> Outcome:
         """Replace the outcome of a body that has not succeeded, if a hard time limit or a termination has ended it."""
         run = self.run
-        if outcome.raised is not None and outcome.raised is run.broken_by:  # interrupted before its first line
+        # `broken_by` is an interrupt that arrived before the body's first line. `ended_by` is the interrupt that
+        # decides the outcome, which a soft time limit never does.
+        if outcome.raised is not None and outcome.raised is run.broken_by:
             if isinstance(outcome.raised, SoftTimeLimitExceeded):
                 run.ended_by = None
             else:
@@ -213,6 +223,8 @@ class OutcomeBuilder(Struct, eq=False):
             self.store_error(failure, states.FAILURE)
             return failure
 
+        # `may_write` only spares the usual task the call of `_is_writer`. A record that stays in `run.record` is
+        # committed by the node.
         may_write = env.results.written_by_task or self.policy.has_own_backend or self.run.hooks is not None
         writes = may_write and self._is_writer(states.SUCCESS)
         if writes and self._write(record):
@@ -241,7 +253,7 @@ class OutcomeBuilder(Struct, eq=False):
         if isinstance(outcome.raised, Replaced) and not self.run.retry_calls:  # a retry takes the workflow over
             return self._replace(outcome, outcome.raised)
         if outcome.state == states.SUSPENDED and isinstance(outcome.raised, Suspended):
-            self.follow_ups[:] = outcome.raised.messages  # the continuation takes the workflow over
+            self.follow_ups[:] = outcome.raised.messages  # the message that resumes the task takes the workflow over
             return outcome
 
         # Each retry that is already encoded has one message in `follow_ups`, so any further calls come from hooks.
@@ -258,7 +270,7 @@ class OutcomeBuilder(Struct, eq=False):
 
     def _replace(self, outcome: Outcome, replaced: Replaced) -> Outcome:
         """Hand the workflow over to the tasks that replace this one."""
-        if replaced.headers:
+        if replaced.headers:  # the replacement has chords, whose headers must be registered before their tasks are sent
             token = enter_run(self.run)
             try:
                 counter = self.env.counter or self.run.task._celeriac
@@ -381,20 +393,28 @@ class OutcomeBuilder(Struct, eq=False):
         now = self.env.clock.wall()
         record = failure_record(self._head(), error, outcome.traceback, now, state, bytes_max)
 
-        writes = self._is_writer(state) and self.run.ended_by is None  # otherwise the node decides
+        # After a hard time limit or a termination, the node decides the task's state, so the child must not write one.
+        writes = self._is_writer(state) and self.run.ended_by is None
         if writes and self._write(record):
             self.run.record = None
         else:
             self.run.record = record
 
     def _is_writer(self, state: str) -> bool:
-        """Return whether this process writes the record of a state, instead of leaving it to the node."""
+        """Return whether this process writes the record of a state, instead of leaving it to the node.
+
+        It does so for a result backend that is written for Celery and needs the task's request, and for a task with a
+        backend of its own. It also does so before hooks that are written for Celery, because they may change or forget
+        the stored result, and a later write by the node would undo that.
+        """
         if self.env.results.written_by_task or self.policy.has_own_backend:
             return True
         internals = self.run.task._celeriac
         if not internals.stores_before_hooks(state):
             return False
-        return not (self.fields.chord and internals.polls_chords())  # such a chord would wait for a forgotten result
+        # A chord that polls the results of its members would wait forever for one that a hook has forgotten. The node
+        # therefore writes such a member's record, after the hooks.
+        return not (self.fields.chord and internals.polls_chords())
 
     def _write(self, record: Record) -> bool:
         """Write a record from this process, as the current run, and return whether that succeeded."""
@@ -441,7 +461,8 @@ class OutcomeBuilder(Struct, eq=False):
             record = encode_state(self._head(), state, meta)
 
             if self._is_writer(states.STARTED):
-                call_with_queries(partial(self._write, record))  # through the node, it could overwrite the outcome
+                # This process will write the outcome too. If the node wrote this record, it could overwrite that one.
+                call_with_queries(partial(self._write, record))
             else:
                 self.run.started = DeferredStart(record, on_started)
                 on_started(record)
@@ -662,7 +683,9 @@ class OutcomeBuilder(Struct, eq=False):
     def failure_verdict(self, error: BaseException | None) -> Verdict:
         """Return the verdict that proposes to keep a failure, unless the error is expected or a retry follows.
 
-        The node decides whether it is kept. For a dead letter of its own making, it takes only the summary.
+        A kept failure is a message that stays in the broker, so that an operator can retry it. The node decides whether
+        it is kept. If the node has already decided on a dead letter, as after too many crashes, it takes only the
+        summary of the error from this verdict.
         """
         if self.run.retry_calls or self._is_expected(error):
             return ACK

@@ -1,4 +1,12 @@
-"""The worker's part in periodic tasks: it drops a run that was sent twice, and keeps runs from overlapping."""
+"""The worker's part in periodic tasks: it drops a run that was sent twice, and keeps runs from overlapping.
+
+In this module, a *run* or *tick* is all the work for one due time of a periodic task. It can consist of several *jobs*,
+each of which is one delivery of a message to a child: the first message, its retries, and for a durable task the
+*continuations*, which are the messages that resume it after a wait.
+
+The scheduler puts a *mark* (`celeriac._core.model.marks.ticks.TickMark`) into the headers of each run that it sends.
+The mark has the id of the run, a random value for this sending, and the key of a lock if runs must not overlap.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +51,8 @@ class OverlapLock(NamedTuple):
     value: bytes
     """The id of the run, and which attempt at it this is.
 
-    In ``b"<run id> <copy> 0 2 1"``, the numbers are the round, the retries and the delivery attempt.
+    In ``b"<run id> <copy> 0 2 1"``, the numbers are the round (how often an operator has retried the task), the retries
+    and the delivery attempt.
     """
 
 
@@ -78,6 +87,7 @@ class TickGuard:
         self._headers = read_tick_headers(job.message.headers)
         self._lock = overlap_lock(job)
         self._held_in: AtomicKvStore | None = None
+        """The store in which this job has taken the overlap lock, or None if it has not taken it."""
 
     def admit(self, final_state: FinalState | None) -> JobResult | FinalState | None:
         """Return None to run the task, a final state to record instead, or the result of a job that is already over.
@@ -89,9 +99,12 @@ class TickGuard:
         message = self._message
         if self._task is None or mark is None or not mark.belongs_to(message.id):
             return final_state
-        if COPY_BYTES in message.properties:  # a continuation; the journal decides, and `release` renews its mark
+        # Only a continuation has this property, which is unrelated to the copies of a run. The journal of the durable
+        # task decides whether it runs, and `release` renews the run's waiting key.
+        if COPY_BYTES in message.properties:
             return final_state
 
+        # To wait, the message has to return to the broker, which it cannot if it is already acknowledged.
         can_wait = self._task._celeriac.policy.acks_late is not False
         try:
             kv = self._task._celeriac.open_state_store("periodic tasks")
@@ -113,7 +126,9 @@ class TickGuard:
         has_begun = self._was_started or self._headers.retries or not is_first
         must_not_be_dropped = has_begun or mark.must_run
         if must_not_be_dropped and can_wait:
-            if message.ordered:  # the rest of the previous run may be behind it in its lane
+            # An ordered lane delivers one message at a time. The rest of the previous run may be behind this message,
+            # and could then never finish while this one waits. So this one runs now.
+            if message.ordered:
                 return None
             return JobResult(states.REJECTED, Release(_WAIT_S))
 
@@ -183,14 +198,19 @@ class TickGuard:
                 self._held_in.compare_and_set(lock.key, lock.value, None, None)
 
     def _wait_s(self, task: Runnable, result: JobResult) -> float:
-        """Return for how long the run counts from now although it has left this process, or 0."""
+        """Return for how many seconds the run must keep other runs out after this job, or 0 if it does not go on.
+
+        That is the lifetime of the waiting key. A suspended durable task gets a continuation at least once in
+        `TIMER_S_MAX`, which renews the key.
+        """
         if task._celeriac.policy.is_durable:  # its continuations run without the lock
             is_skipped = result.state == states.SKIPPED and COPY_BYTES in self._message.properties
             is_early = is_skipped and isinstance(result.verdict, Release)
             goes_on = is_early or result.state in (states.SUSPENDED, states.RETRY)
             return 2 * TIMER_S_MAX if goes_on else 0.0
 
-        # The state does not tell, because with `throw=False` a run that succeeds can have a retry too.
+        # A retry is a follow-up with the task's own id. The state RETRY is not a reliable sign, because a task that
+        # calls ``retry(throw=False)`` can succeed and have a retry too.
         now = self._clock.wall()
         own = (message for message in result.follow_ups if message.id == self._message.id)
         return max((_time_to_start_s(message, now) for message in own), default=0.0)

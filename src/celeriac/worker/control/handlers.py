@@ -1,6 +1,9 @@
 """The handlers of remote commands. They run on the responder thread, never on the node's own.
 
 Each handler takes validated arguments and returns a reply in Celery's format.
+
+A handler cannot use the engine directly from its thread. It reads a *snapshot*, which is a copy of the node's state
+from when the request arrived. It makes a change by *posting* an event to the node's loop, which applies it later.
 """
 
 from __future__ import annotations
@@ -68,7 +71,7 @@ from celeriac.worker.stacks import read_task_stack
 log = logging.getLogger("celeriac.worker")
 
 _LIST_CANCELLED_S = 0.5
-"""Half of the time for which a starting worker waits for replies."""
+"""How long ``hello`` reads revoked ids from the store: half of the time for which its sender waits for replies."""
 _QUEUE_CHARS_MAX = 255
 _QUEUES_MAX = 1000
 """The maximum number of queues that a node consumes from, since each adds to the cost of every poll."""
@@ -308,8 +311,9 @@ class CommandHandlers:
     def _revoke(self, arguments: Arguments, snapshot: NodeSnapshot) -> dict[str, str]:
         """Revoke tasks. How much is left to do depends on the sender.
 
-        With ``stored``, the sender has already recorded the revocation in the store, and the listener has passed it to
-        the engine (`celeriac.worker.node.threads.cancelled_by`). Without it, this node does both on its behalf.
+        The argument ``stored`` says that the sender has already recorded the revocation in the store. The thread that
+        received the request has then passed it to the engine (`celeriac.worker.node.threads.cancelled_by`). Without
+        ``stored``, as in a request from Celery, this method records the revocation and passes it to the engine.
         """
         ids: list[str] = arguments["task_id"]
         # The result is not needed. The call raises for an unknown signal, before anything is changed.
@@ -334,6 +338,10 @@ class CommandHandlers:
         return {"ok": f"terminate: {', '.join(here) or 'tasks unknown'}"}
 
     def _terminate_and_keep(self, arguments: Arguments, snapshot: NodeSnapshot) -> dict[str, str]:
+        """Terminate running tasks and keep their messages as dead letters, so that they can be retried.
+
+        A message that was acknowledged before its task started has left the broker, and has to be stored anew.
+        """
         wanted = set(arguments["task_id"])
         here = [held for held in snapshot.running if held.head.id in wanted]
         # All tasks are checked first, so that a refusal terminates none of them.
@@ -355,6 +363,9 @@ class CommandHandlers:
         """Exchange revoked ids with a node that is starting.
 
         The ids arrive as a list or, from Celery, as the keys of a mapping. The reply uses the same form.
+
+        The argument ``stored`` says that the starting node reads revocations from the store itself, so the reply need
+        not list the ids in the store. In the reply, ``stored`` says whether this node's broker stores revocations.
         """
         if arguments["from_node"] == self._config.hostname:
             return None
@@ -391,6 +402,7 @@ class CommandHandlers:
         return ids.copy()
 
     def _revoke_stamps(self, arguments: Arguments, snapshot: NodeSnapshot) -> dict[str, str]:
+        """Check and answer a revocation by stamped headers. The node's loop has applied it when the request arrived."""
         headers: dict[str, list[Any]] = arguments["headers"]
         signal_number(arguments["signal"])
         terminate: bool = arguments["terminate"]
@@ -541,7 +553,9 @@ class CommandHandlers:
         except CeleriacError as error:
             log_server_error("revocation_not_stored", f"could not store the ids that were revoked elsewhere: {error}")
             return False
-        finally:  # after the store, or else a task could be claimed in between
+        finally:
+            # The node's own tasks are revoked after the write. In the other order, a task could be claimed in between,
+            # and neither the store nor the node would stop it.
             self.adopt_revoked(ids)
         return True
 
@@ -554,10 +568,15 @@ class CommandHandlers:
     def _revoke_journals(
         self, untold: Sequence[str], revoked: Sequence[str], terminate: bool, snapshot: NodeSnapshot
     ) -> set[str]:
-        """Tell the journals that the sender of a revocation may have missed. Return the `untold` tasks that have begun.
+        """Record a revocation in those journals of durable tasks that its sender may have missed.
 
-        The sender finds a task that runs in the name of a revoked one only after its first suspension. So this node
-        tells those that it is running, and looks again for those that it has suspended in the meantime.
+        A durable task learns of its revocation from its *journal*, its record in the state store. It is also revoked if
+        it is part of a revoked call, such as a workflow, but the sender can find such a task only once it has been
+        suspended. This node therefore checks the tasks that it is running, and searches the suspended tasks again,
+        because one may have been suspended since the sender's search.
+
+        `untold` has the ids for which the sender has written no journal, and `revoked` has the calls whose parts are to
+        be found. Return the ids in `untold` whose durable work has begun and not ended.
         """
         running = [held.delivery.message for held in snapshot.running]
         try:

@@ -41,7 +41,10 @@ _LOG_INTERVAL_S = 10.0
 
 
 class ControlRequest(Struct, frozen=True):
-    """A mailbox event: a remote control request addressed to this node."""
+    """A remote control request addressed to this node, as the thread that has received it posts it to the node's loop.
+
+    The loop takes a snapshot of the node's state, and passes both to `ControlResponder.submit`.
+    """
 
     request: Request
     cancelled: TasksCancelled | StampsRevoked | None = None
@@ -96,6 +99,7 @@ class ControlResponder(threading.Thread):
         self._stopping = threading.Event()
         self._overflow_logged = False
         self._is_shut = False
+        """Whether this thread has begun a shutdown. The snapshot of a queued request may be too old to show that."""
         self._throttle = LogThrottle(_FAILURE_LOGS_MAX, _LOG_INTERVAL_S)
 
     def submit(self, asked: Sequence[ControlRequest], snapshot: NodeSnapshot) -> None:
@@ -172,7 +176,7 @@ class ControlResponder(threading.Thread):
         try:
             self._reply(request, answer)
         finally:
-            # A repeated request must not escalate a warm shutdown.
+            # The shutdown is requested only once, because a second request would interrupt the running tasks.
             if ends and not snapshot.stopping and not self._is_shut:
                 self._is_shut = True
                 log.info("Got shutdown from remote", extra={"action": "shutdown_remote"})

@@ -1,6 +1,10 @@
 """Node state that remote control changes: the queues to consume from and the revoked tasks.
 
 Both last only as long as the node. Revocations that must outlive it are kept in the store, if the store supports that.
+
+Tasks are revoked by id or by *stamp*. A stamp is a header with which Celery's stamping API labels calls, and
+``revoke_by_stamped_headers`` revokes all calls that have one of the given values there. A *mailbox event* is what
+another thread of the node posts to the node's loop.
 """
 
 from __future__ import annotations
@@ -64,7 +68,8 @@ class RevokedTasks:
 
     Args:
         keeps_ids: Whether to remember ids as well as stamps, because no store does.
-        store: The store that keeps the ids, if the node goes on during its outages.
+        store: The state store that keeps the revoked ids, if the node goes on claiming while that store is down. The
+            object is told of each revoked id, so that it knows the id during an outage too.
     """
 
     def __init__(self, keeps_ids: bool, store: OptionalState | None = None) -> None:
@@ -73,7 +78,7 @@ class RevokedTasks:
         self._keeps_ids = keeps_ids
         self._ids = RecentTimes(REVOKED_MAX)
         self.any = False
-        """Whether any revocation is remembered here."""
+        """Whether any revocation is remembered here. While it is False, the node does not call `apply_to`."""
 
     def note(self, event: TasksCancelled | StampsRevoked, state: EngineState) -> TasksCancelled:
         """Record a revocation and return the engine event for the tasks that the node holds."""

@@ -73,9 +73,12 @@ class ControlService:
     def mingle(self) -> None:
         """Learn the ids that running workers have revoked. Call it before `start`. Errors are only logged.
 
+        *Mingle* is Celery's name for this exchange at the start of a worker, which uses the command ``hello``.
+
         It takes a second if a worker does not reply, or if the broker cannot count its listeners.
         """
         arguments: dict[str, object] = {"from_node": self._context.config.hostname, "revoked": []}
+        # If the broker stores revocations, this node gets those with its claims, and the replies need not list them.
         if self._context.broker.facts.cancels:
             arguments["stored"] = True
 
@@ -87,8 +90,8 @@ class ControlService:
             return
 
         answers = [reply.answer for reply in replies if isinstance(reply.answer, dict)]
-        # A node that replies with "stored" has its ids in the store already, so they are only adopted. To store an id
-        # again at every start would keep it from ever expiring.
+        # A node that replies with "stored" has its ids in the store already, so they are only revoked on this node. To
+        # store an id again at every start would keep it from ever expiring.
         self._commands.adopt_revoked(_revoked_in([answer for answer in answers if answer.get("stored")]))
         unstored = _revoked_in([answer for answer in answers if not answer.get("stored")])
         self._commands.store_revoked(unstored)

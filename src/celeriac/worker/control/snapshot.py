@@ -34,9 +34,11 @@ class HeldTask(NamedTuple):
 
     delivery: Delivery
     head: Head
+    """The decoded headers of its message."""
     started_at: float | None
     """The monotonic start time, or None if the task has not started."""
     acked: bool
+    """Whether its message is already acknowledged, as that of a task with ``acks_late=False`` is before it starts."""
     pid: int | None
     child: int | None = None
     """The child that is running it."""
@@ -56,6 +58,7 @@ def pool_use(state: EngineState) -> list[PoolUse]:
     """Return the use of each pool. One that starts on demand has no slots before that. Any thread may call this."""
     found: list[PoolUse] = []
     for pool in list(state.pools.values()):
+        # A pool has ordinary children, surplus ones that only finish their jobs, and ones that run a job in isolation.
         children = [child for child in (*pool.hosts, *pool.spares, *pool.alone) if child.up]
         busy = sum(min(len(child.in_flight), child.slots) for child in children)
         found.append(PoolUse(pool.name, slots=sum(child.slots for child in children), busy=busy))
@@ -68,6 +71,7 @@ class NodeSnapshot(Struct, frozen=True):
     now: Now
     running: tuple[HeldTask, ...]
     waiting: tuple[HeldTask, ...]
+    """The tasks that are claimed and not known to have started, which Celery calls reserved."""
     running_count: int
     waiting_count: int
     pids: tuple[int, ...]
@@ -93,6 +97,7 @@ def take_snapshot(state: EngineState, pids: Mapping[int, int], totals: Mapping[s
     waiting_count = 0
     for child in state.children.values():
         pid = pids.get(child.id)
+        # `in_flight` has all jobs that the child was given, and `seen` counts those that are known to have started.
         running_count += child.seen
         waiting_count += len(child.in_flight) - child.seen
         if len(running) < SHOWN_MAX or len(waiting) < SHOWN_MAX:

@@ -29,7 +29,7 @@ log = logging.getLogger("celeriac.worker")
 WAITING_MAX = 20_000
 """The maximum number of buffered task events."""
 IMMEDIATE_MAX = 100
-"""The maximum number of buffered events that others have requested, since they control how many."""
+"""The most events from `send_now` that are buffered. Remote commands and user code can request any number of them."""
 _BATCH_MAX = 100
 """The maximum number of events in one broadcast message."""
 _GATHER_S = 0.02
@@ -94,7 +94,10 @@ class EventEmitter:
         self._notes: deque[PendingEvent] = deque()
         """The task events that the node has queued. The thread encodes them into `_outbox`."""
         self._outbox: deque[tuple[str, bytes, int]] = deque()
-        """The (topic, payload, event count) of messages that are not yet published."""
+        """The (topic, payload, event count) of messages that are not yet published.
+
+        The thread publishes them before it waits again, so any that it finds after a wait mean an outage of the broker.
+        """
         self._wakeup = threading.Event()
         self._immediate: deque[tuple[str, Mapping[str, Any]]] = deque(maxlen=IMMEDIATE_MAX)
         """The (type, fields) of events to send at once, each in its own message."""
@@ -177,7 +180,8 @@ class EventEmitter:
                 skipped = 0 if self._has_subscribers else (skipped + 1) % _IDLE_HEARTBEAT_STRIDE
                 if not self._outbox:
                     self._on_heartbeat()
-                if not self._outbox and not skipped:  # in an outage, only the next heartbeat matters
+                # Heartbeats are not buffered during an outage, because only the first one after it matters.
+                if not self._outbox and not skipped:
                     self._enqueue_worker_event("worker-heartbeat")
 
             if self._notes and not self._stopping.is_set():

@@ -1,6 +1,8 @@
 """Gossip: a node may listen to the events of other workers.
 
-Celeriac does not need that, because leases recover the work of dead nodes. It exists for fleets whose other workers do.
+Celery's workers do that to notice each other's arrival and loss, and to hold *elections*, in which they choose one
+worker to carry out an action. Celeriac needs neither, because leases recover the work of dead nodes. Gossip exists for
+fleets with other workers that rely on it, and for bootsteps that use ``consumer.gossip``.
 """
 
 from __future__ import annotations
@@ -56,7 +58,10 @@ class Gossip(NodeObserver):
         self._emitter = emitter
         self._check_at = time.monotonic() + _POLL_S
         self._missing: set[str] = set()
+        """The names of the workers that have been reported as lost, and have sent no event since."""
         handlers = {"*": self._on_event, "worker-elect": self._on_election}
+        # This object stands in for the receiver's app, which is why it has `bus`, `clock`, `exchange`, `accept` and
+        # `ask_for_heartbeats`.
         self._receiver = Receiver(handlers=handlers, routing_key="worker.#", app=self)
 
     def bus(self) -> Bus:

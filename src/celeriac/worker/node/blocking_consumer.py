@@ -2,8 +2,8 @@
 
 The node's loop must not block in a request to the broker while it waits for messages, because it also has to serve its
 children. It normally waits for a *wakeup*, a descriptor that the broker makes readable when a queue has messages. A
-broker that implements only the six basic methods has no `wakeups`. The only way to wait for one of its messages is to
-claim it with a blocking `take`.
+broker that implements only the required methods of `Broker` has no `wakeups`. The only way to wait for one of its
+messages is to claim it with a blocking `take`.
 
 For such a broker, `celeriac.worker.node.build` creates a `BlockingConsumer`, which makes that call on a background
 thread. While the node has *demand*, which means that it wants messages, the thread claims one message, puts it in a
@@ -217,7 +217,7 @@ class BlockingConsumer(BrokerConsumer):
         return events
 
     def _can_claim_in_commit(self) -> bool:
-        # That would overtake the messages that the thread has already buffered.
+        # A claim inside a commit bypasses the buffer, and would overtake any messages that the thread has put there.
         return super()._can_claim_in_commit() and not self._adapter.has_changed()
 
     def _take(self, claim: Claim) -> Sequence[Delivery]:

@@ -92,7 +92,10 @@ class NodeHost(Struct, frozen=True):
     on_pools_ready: Callable[[], object]
     """Called once, when each pool that starts with the node has a process that takes tasks."""
     notify_main: Callable[[str, str, int], object] | None = None
-    """If the main process sends the signals about the worker's life, passes it those of `worker_shutting_down`."""
+    """Passes the arguments of `worker_shutting_down` to the main process, if that runs the tasks, and is else None.
+
+    Such a main process sends `worker_ready`, `worker_shutting_down` and `worker_shutdown` in place of the node.
+    """
 
 
 @contextmanager
@@ -111,7 +114,9 @@ def build_node(worker: WorkController, tasks: Mapping[str, Runnable], host: Node
     attempt: Callable[[Callable[[], Any]], Any] = partial(retry_until_available, config.startup_outage_max_s)
 
     broker = make_broker_for(app, tasks)
-    CLIENT_BROKERS.pop(id(broker), None)  # the worker of a test session outlives the sandboxes of its tests
+    # A test's sandbox blocks the brokers in this registry. A worker that serves a whole test session outlives the
+    # sandboxes of its tests, so its broker must not be blocked.
+    CLIENT_BROKERS.pop(id(broker), None)
     backend = app._celeriac.make_backend()
     if not (broker.facts.shared or config.is_solo):
         raise ImproperlyConfigured(f"{UNREACHABLE}. {UNREACHABLE_HINT}")
@@ -122,6 +127,8 @@ def build_node(worker: WorkController, tasks: Mapping[str, Runnable], host: Node
         if backend is not None:
             stores.callback(backend.close)
         stores.callback(broker.close)
+        # An external autoscaler may read only the length of a queue, and so miss delayed messages. The broker shows it
+        # such work when this worker leaves.
         broker.advertise_work_at_close(app._celeriac.needs_worker)
 
         attempt(lambda: open_stores(broker, backend))
@@ -133,6 +140,7 @@ def build_node(worker: WorkController, tasks: Mapping[str, Runnable], host: Node
         log_store_notices(app, broker, backend, tasks)
         stores.enter_context(watching_scope(app._celeriac, broker))
         log_shared_queues(config.policy, broker.facts)
+        # Requeue the messages that other workers have parked because they lack a task that this worker has.
         with suppress(AccessDenied):  # the lease renewer tries again, and logs it
             attempt(lambda: revive_known(broker, tasks))
 
@@ -151,13 +159,15 @@ def make_observers(
     yield make_stats_recorder(context.config, worker.app, context.tasks)
     yield None if probes is None else probes.metrics
     yield SignalObserver(worker.notifier, worker.hub.notify, context.state, worker.notifier.hooked)
+    # A worker that a test has forked repeats the signals in the test's process.
     if relay := worker._relay_signal:  # noqa: SLF001 - public names belong to bootsteps
         yield SignalObserver(worker.notifier, relay, context.state, hooked=())
 
 
 def policy_for_broker(policy: EnginePolicy, facts: BrokerFacts) -> EnginePolicy:
     """Return the policy with the prefetch that suits a broker."""
-    # A fixed prefetch is never handed back, so a larger one would keep tasks from other workers.
+    # If the user has fixed the prefetch, the node never returns prefetched messages to the broker. Larger claims would
+    # then keep tasks from other workers, so they are not scaled.
     batch_scale = facts.batch_scale if policy.prefetch_multiplier is None else 1
     return replace(
         policy,
@@ -179,6 +189,8 @@ def _make_context(
     pool: HostedPool,
 ) -> NodeContext:
     facts = broker.facts
+    # To look ahead is to read which tasks come next in the queues, without claiming them. A node with several pools
+    # does that to find the tasks of an unused pool behind those of a full one.
     looks_ahead = facts.is_searchable and broker.backlog is not None
     state = new_state(replace(policy_for_broker(config.policy, facts), looks_ahead=looks_ahead), host.policies)
     configure_limits(state.limits, facts, config.results.accept)
@@ -204,6 +216,8 @@ def _assemble(
     broker = context.broker
     post = context.mailbox.post
 
+    # Claiming and committing. `refusals` fails a task whose outcome a store refuses, and `trimmer` deletes the oldest
+    # of the failed messages that are kept for a retry.
     refusals = RefusedOutcomes(context)
     trimmer = None
     if broker.failures is not None:
@@ -218,6 +232,7 @@ def _assemble(
     emitter, gossip, channel = _make_broadcasts(worker, context)
     events = None if emitter is None else EventObserver(context, emitter)
 
+    # Remote control. `state_file` keeps revoked ids for ``--statedb``, and `pauses` reads which tasks are paused.
     state_file = open_state_file(config)
     targets = ControlTargets(post, events, scaling, worker.reloader, state_file, context.pool.inspected.get)
     pauses = _make_pause_watch(worker, context, stores)
@@ -236,6 +251,7 @@ def _assemble(
         if config.events.mingle:
             control.mingle()
 
+    # The observers. `presence` renews this worker's entry in the list of workers.
     presence = None
     if broker.facts.shared:
         presence = make_presence(
@@ -249,6 +265,10 @@ def _assemble(
         stores.callback(observer.close)
         observers.append(observer)
 
+    # The background work of the loop. `permits` asks the state store whether cluster-wide limits let a job start, and
+    # `kept_places` lets a durable task keep its share of a concurrency limit between two runs. `overlaps` renews the
+    # locks of periodic tasks, `reporter` tells the broker which jobs are running, and `revoked_calls` stores REVOKED
+    # for a revoked call once the last of its work has ended.
     permits = PermitService(
         app._celeriac.make_state_store, config.lease_s, context.clock, post, is_stopping=lambda: context.state.stopping
     )

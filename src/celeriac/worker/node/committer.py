@@ -2,7 +2,10 @@
 
 The consumer (`celeriac.worker.node.consumer`) calls `Committer.commit` with a batch of settlements. A *settlement*
 holds what belongs to one message: its *verdict* (acknowledge, release or bury), its result *records*, and its
-*follow-ups*, which are new messages such as a retry or the next step of a chain.
+*follow-ups*, which are new messages such as a retry or the next step of a chain. Its *receipt* is the broker's handle
+for the claimed message, or None if the message was acknowledged before its task started. A receipt is *stale* if the
+node has lost the lease, so that another worker may have the message. A commit can also carry a *claim*, the request for
+the next messages.
 
 The worker can die at any point of a commit, and that must not lose a result or a follow-up. If the broker supports it
 and is also the result store, the whole batch is one transaction. Otherwise the acknowledgement is written last, so that
@@ -182,15 +185,20 @@ class Committer:
 
         facts = broker.facts
         self._one_step = facts.atomic_commit and not _is_separate(backend, broker)
+        """Whether verdicts, follow-ups and records are all written in one transaction of the broker."""
         self._sends_with_ack = facts.atomic_commit or facts.atomic_follow_ups
+        """Whether the broker can at least write the follow-ups in one transaction with the verdicts."""
 
         self.chords: PendingHeaderResults | None = None
-        """The header results that children leave to the node, if the store counts them in batches."""
+        """The results of chord members that children have left to the node to add to their chords.
+
+        It is None unless the result store can add them in batches. The consumer has that done before a commit.
+        """
         if backend is not None and backend.chords is not None and backend.chords.counts_in_batches:
             self.chords = PendingHeaderResults(backend.chords, report)
 
         self.tasks_with_backend: Mapping[str, Runnable] = {}
-        """By name, the tasks whose records go to a backend of their own before a commit."""
+        """By name, the tasks with a result backend of their own, to which the consumer writes before a commit."""
         self._published: dict[int, tuple[Settlement, list[Message]]] = {}
         """By the `id()` of an uncommitted settlement, that settlement and its follow-ups that are not yet published.
 
@@ -199,7 +207,7 @@ class Committer:
         """
 
     def commit(self, settlements: Sequence[Settlement], claim: Claim | None) -> Commit:
-        """Commit the settlements, then delete the failures that no longer fit.
+        """Commit the settlements. If that keeps failed messages for a retry, delete old ones that exceed the limits.
 
         A settlement that the store rejects even without its payload is returned in `Commit.left`, as is one that
         needs a full queue. One of `UNAVAILABLE_ERRORS` is raised if the store is unavailable, possibly after
@@ -493,8 +501,13 @@ class Committer:
         return _Refusal(failure, needs_child=True)
 
     def _keep_denied(self, settlement: Settlement, steps: Sequence[Message], reason: str) -> bool:
-        """Keep denied steps as failures, so that a retry does not repeat the task before them. Return whether they are."""
-        # Only in a state store. A broker's own store would have to register the denied queue, and then could not count.
+        """Store follow-ups that the worker has no right to publish as failures, and return whether all were stored.
+
+        An operator can then retry these steps themselves. Otherwise the task before them becomes a dead letter, and
+        retrying that repeats a task that has already run.
+        """
+        # This is done only if failures are kept in a state store. A broker that keeps them itself would have to
+        # register the denied queue, and could then no longer count its queues.
         failures = None if self._broker.facts.atomic_commit else self._broker.failures
         head = settlement.head
         if failures is None or head is None or self._refusals is None:
@@ -502,7 +515,8 @@ class Committer:
         if not isinstance(settlement.verdict, Ack):
             return False
 
-        # A failure returns directly to a queue, and a task's own retry is represented by its dead letter.
+        # A retried failure returns directly to a queue, so a step that is routed through an exchange cannot be kept. A
+        # follow-up with the task's own id is its retry, for which the task's dead letter already stands.
         can_be_kept = not any(step.exchange or step.id == head.id for step in steps)
         if not can_be_kept or not self._refusals.keeps_failures(settlement):
             return False

@@ -11,7 +11,8 @@ and its follow-up messages. A *wakeup* is the broker's notification that a queue
 *polls* for delayed messages that have become due and for messages that were sent without a wakeup (see `QueueState`).
 A broker that knows for how long nothing can change without a wakeup postpones the next poll (`Wakeups.idle_s`).
 
-A step follows these rules:
+A *receipt* is the broker's handle for a claimed message. A *take* is a claim in a request of its own. A *step* is one
+call of `BrokerConsumer.step`, and follows these rules:
 
 1. It commits all pending settlements as one batch, through `celeriac.worker.node.committer`. It never waits for more of
    them.
@@ -29,8 +30,9 @@ Failures are handled as follows:
   logged.
 - A settlement that the store rejects, or whose follow-ups need a full queue, is retried every second while the others
   go on.
-- Some brokers work without their state store (`Broker.optional_state`). While that store is down, only the settlements
-  that need it wait (`DeferredOutcomes`).
+- Some brokers, such as RabbitMQ, use the result store as their state store unless ``state_backend`` is set. They can
+  deliver messages while that store is down (`Broker.optional_state`). Only the settlements that need it then wait,
+  which is called *deferring* them (`DeferredOutcomes`).
 """
 
 from __future__ import annotations
@@ -85,7 +87,7 @@ class Arrived(Struct, frozen=True, gc=False):
 
     deliveries: tuple[Delivery, ...]
     refill_s: float = 0.0
-    """See `Delivered.refill_s`."""
+    """How long it takes at present to commit an outcome and get the next message. The prefetch has to cover that."""
 
 
 class Committed(Struct, frozen=True, gc=False):
@@ -169,6 +171,7 @@ class BrokerConsumer:
         assert wakeups is not None, "a broker without wakeups needs a BlockingConsumer"
         self.wakeups = wakeups
         self.chords = committer.chords
+        """The results of chord members that the node must add to their chords before it commits them, or None."""
         self.due_at = inf
         """The monotonic time before which `step` has nothing to do."""
         self._broker = broker
@@ -191,15 +194,20 @@ class BrokerConsumer:
         self._confirm: set[Receipt] = set()
         """Receipts of at-most-once tasks, which start only after their acknowledgement is committed."""
         self._commit_times_s = deque([0.0], maxlen=_TIMED_COMMITS)
-        """How long the latest steps with a commit took. The 0 stands for those that are still missing."""
+        """How long the latest steps with a commit took. The initial 0 is the minimum until enough are measured."""
         self.pending_start_records: list[Receipt] = []
-        """Receipts of jobs that wait in their slots for `record_pending_starts`."""
+        """Receipts of jobs that wait in their slots for `record_pending_starts`.
+
+        Such a message may have crashed a worker before. The broker is told of its start first, so that it can count
+        another crash.
+        """
 
         # Claiming.
         self._all_queues = queues
         self._queues = queues
         """Those of `_all_queues` that are claimed from at present."""
         self._blocked_queues: frozenset[str] = frozenset()
+        """The queues from which the engine wants nothing for now, because their next message is for a full pool."""
         self._state = QueueState.BUSY
         self._open_request = 0
         """The number of messages in the engine's unanswered request, or 0 if there is none."""
@@ -241,7 +249,10 @@ class BrokerConsumer:
 
     @property
     def is_store_down(self) -> bool:
-        """Whether the node goes on without its result store, and must not wait for a request to it."""
+        """Whether the node goes on during an outage of the result store, and must not wait for a request to it.
+
+        That happens only if the result store is also the state store, so both are down.
+        """
         return self._optional_state is not None and self._optional_state.is_down
 
     @property
@@ -515,7 +526,8 @@ class BrokerConsumer:
         """Keep the settlements that the store has rejected for a later retry."""
         if commit.left:
             self._rejected = (*self._rejected, *commit.left)
-            # From the end of the commit, or many rejections would leave no time for other messages.
+            # The delay counts from the end of the commit. A commit with many rejections is slow, and its retries would
+            # otherwise leave no time for other messages.
             self._rejected_retry_at = min(self._rejected_retry_at, self._clock.monotonic() + _REJECTED_RETRY_S)
         for text in map(str, (*commit.other_errors, commit.error)):
             if text not in self._logged_rejections:
@@ -530,11 +542,15 @@ class BrokerConsumer:
     # ---------------------------------------------------------------- claiming
 
     def _usable_queues(self) -> tuple[str, ...]:
-        """Return the queues to claim from."""
+        """Return the queues to claim from.
+
+        The node must not collect outcomes without limit. If too many wait for the result store, it claims nothing. If
+        too many wait for room in full queues, it claims only from those queues, which makes room there.
+        """
         if self._deferred.is_full:
             return ()
         queues = self._all_queues
-        if len(self._rejected) >= _WAITING_MAX:  # the node must not collect outcomes without limit
+        if len(self._rejected) >= _WAITING_MAX:
             full = self._committer.full_queues(self._rejected)
             if full:
                 queues = tuple(queue for queue in queues if queue in full)
@@ -604,7 +620,8 @@ class BrokerConsumer:
             self._state = QueueState.BUSY
             return
         if not isinstance(claim, _SelectiveClaim):  # a claim from all queues is as good as a poll
-            self._poll_at = self._clock.monotonic() + _POLL_S  # from its end, or a distant store is polled at once
+            # The interval counts from the end of the claim, which on a distant store can take longer than the interval.
+            self._poll_at = self._clock.monotonic() + _POLL_S
 
         if self._is_listening:
             self._state = QueueState.DRAINED
@@ -644,7 +661,7 @@ class BrokerConsumer:
         """Tell the other nodes that delayed messages are due, because this node has no room for them."""
         self._offer_at = inf
         self._offered_at = now
-        self._state = QueueState.BUSY  # no other node may have had room either
+        self._state = QueueState.BUSY  # the other nodes may be full too, so this one claims as soon as it has room
         self.wakeups.offer_due(self._queues)
         if self._retry_at:
             self._end_outage()
@@ -687,7 +704,7 @@ class BrokerConsumer:
             self._pending += self._deferred.release_withheld()
 
     def _has_store_gone_down(self) -> bool:
-        """Return whether a new outage of the result store explains the error of this step."""
+        """Probe the result store after a failed step, and return whether a new outage of it explains the error."""
         return self._optional_state is not None and not self._is_deferring and self._optional_state.confirm_outage()
 
     def _back_off(self, now: float, exc: Exception) -> None:

@@ -60,11 +60,13 @@ class NodeContext:
         self.clock = clock
 
         self.mailbox = EventQueue()
+        """The queue through which other threads pass events to the event loop, and wake it."""
         self.claimed_deliveries: dict[Receipt, Delivery] = {}
         """The deliveries whose leases the node renews."""
         self.totals = dict.fromkeys(tasks, 0)
         """The number of finished jobs, by task name."""
         self.runs = RunCounter(self.totals)
+        """The counts of recent runs, for this worker's entry in the list of workers."""
 
         self.turn_started_at = clock.monotonic()
         """The monotonic time at which the event loop last began a turn, which is when its wait ended."""
@@ -96,12 +98,19 @@ class NodeContext:
         )
 
     def _holdings(self) -> dict[str, Holding]:
-        """Return, by queue, the counts of the tasks that only this node knows of. `Holding` defines each count."""
+        """Return, by queue, the counts of the tasks that only this node knows of.
+
+        - `claimed`: The node holds them.
+        - `limited`: They are among the claimed ones, and wait for a rate limit or a concurrency limit.
+        - `deferred`: The node has returned them to the broker with a delay, because a limit keeps them from starting
+          soon.
+        - `skipped`: Their pool is full, and the node keeps claiming and returning them to find tasks for another pool.
+        """
         state = self.state
         now = self.clock.monotonic()
         claimed = Counter(delivery.message.queue for delivery in list(self.claimed_deliveries.values()))
 
-        # A task that was acknowledged before it started has no lease.
+        # A task that was acknowledged before it started has no lease, so it is missing from `claimed_deliveries`.
         jobs = [job for child in list(state.children.values()) for job in list(child.in_flight.values())]
         claimed.update(job.arrival.delivery.message.queue for job in jobs if job.acked)
 
@@ -139,5 +148,5 @@ class NodeContext:
         if not self.is_running:
             return self.take_snapshot()
         future: Future[NodeSnapshot] = Future()
-        self.mailbox.post(future)
+        self.mailbox.post(future)  # the event loop answers any `Future` in its mailbox with a snapshot
         return future.result(_SNAPSHOT_S)

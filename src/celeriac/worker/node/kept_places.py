@@ -1,8 +1,14 @@
 """A node's requests for the places that durable tasks keep between two runs (`_core/engine/kept_places.py`).
 
+A *place* is the share of a cluster-wide concurrency limit that one run takes. It is normally given back when the run
+ends. A durable task, however, may end a run only to go on in another, as when its worker is stopping. Users rely on the
+limit as a lock, so the task then *keeps* its places in the state store, where it is listed as their *holder*. The
+engine has three effects for that: `KeepPlaces` stores the places, `FindPlaces` looks them up when the task's next
+message arrives, and `FreePlaces` gives them back.
+
 The next run of a task may begin on another node as soon as its message is committed, and must find the places as this
 run has left them. The node's loop therefore waits for each change, though only for a bounded time. The requests have
-their own thread, because behind those for permits they could wait for longer than that.
+their own thread, because on the thread of `celeriac.worker.node.permits` they could wait for longer than that.
 """
 
 from __future__ import annotations
@@ -75,8 +81,9 @@ class KeptPlaceService:
             is_done = request.done.wait(_WRITE_WAIT_S)
             self._overdue = None if is_done else request
 
-        # The loop now goes on without the write, so the task's next run may begin before its places are stored. That
-        # run would then wait for its own places like any other call, so they are freed again right after the write.
+        # If a request is overdue, the loop goes on without this write, and the task's next run may look for its places
+        # before they are stored. That run would then wait for its own places like any other call. Places that pass to
+        # the task only now (`is_new`) are therefore freed again right after the write.
         if self._overdue is not None and isinstance(effect, KeepPlaces) and effect.is_new:
             self._overdue = self._queue(FreePlaces(effect.holder))
 
@@ -122,7 +129,7 @@ class KeptPlaceService:
                 "places_unavailable", f"durable tasks may lose their places, because the state store fails: {exc}"
             )
             if isinstance(effect, FindPlaces):
-                self._post(PlacesFound(effect.seq, buckets=None))
+                self._post(PlacesFound(effect.seq, buckets=None))  # None means unknown, and () means no places
             elif isinstance(effect, FreePlaces):
                 self._unfreed[effect.holder] = effect
             return False

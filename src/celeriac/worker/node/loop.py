@@ -18,6 +18,11 @@ One thread runs the loop, and one pass through it is a *turn*:
 4. It lets the consumer commit and claim. If that produces new events, such as claimed messages, it continues with step
    3, up to `_STEPS_MAX` times.
 
+The *head* of a message holds the decoded headers that the node needs, and its *receipt* is the broker's handle for it.
+A job is *plain* if neither its task nor its message uses a special feature (`celeriac._core.engine.plain`), and such
+jobs take a shorter path. The *slot table* is the shared memory in which children note which jobs they are running. The
+*spawner* is the node's connection to the supervisor, which starts the children and reports their exits.
+
 The loop also reports what happens to the *observers* (`celeriac.worker.observers.base`), which produce the log lines,
 task events, history and metrics. `celeriac.worker.node.build` assembles the node for every kind of worker.
 """
@@ -147,6 +152,7 @@ class Node:
         runs_during_pause = not context.config.policy.single_process
         working_pools = tuple(context.state.pools.values()) if runs_during_pause else ()
         self._gathering = Gathering(working_pools)
+        """Decides how long a busy node sleeps before a turn, while the children of `working_pools` go on."""
         self._gathered = 0
         """The number of frames that the last wait has brought."""
         self._busy_s = 0.0
@@ -171,6 +177,7 @@ class Node:
 
     def status(self) -> NodeStatus | None:
         """Return what the probes need, without waiting for the node's thread, or None if the node is not running."""
+        # A healthy loop begins a turn at least once in `_WAIT_MAX_S`, so any time beyond that means it is blocked.
         overdue_s = self._clock.monotonic() - self._context.turn_started_at - _WAIT_MAX_S
         if not self._context.is_running:
             return None
@@ -335,7 +342,8 @@ class Node:
 
         for result in results:
             if isinstance(result, Arrived):
-                # Without remote control, no command tells the node that a task has been paused.
+                # Without remote control, no command tells the node that a task has been paused, so it reads the pauses
+                # after a claim. The read posts them to the mailbox, and the engine must get them before the messages.
                 polled_pauses = self._services.pauses if self._services.control is None else None
                 if polled_pauses is not None and polled_pauses.read_if_stale():
                     self._from_mailbox(events)
@@ -374,7 +382,11 @@ class Node:
         return request
 
     def _poll_started(self, events: Sequence[ev.Event]) -> list[ev.Event]:
-        """Poll the slot table for starts, which children do not report, and for successes that wait behind a slow job."""
+        """Return the events for what only the slot table shows. `events` are those collected so far in this turn.
+
+        Children send no frame when a job starts. A child also holds the successes of short jobs back, to send them
+        together, so they can be stuck behind a slow job.
+        """
         starts = self._pool.newly_started()
 
         successes: list[ev.Event] = []
@@ -391,6 +403,7 @@ class Node:
         return [*successes, *(ev.JobStarted(child, seq, started_at) for child, seq, started_at in starts)]
 
     def _gather(self, ready: Sequence[tuple[selectors.SelectorKey, int]], events: list[ev.Event]) -> None:
+        """Read each ready descriptor, and add the resulting events to `events`."""
         # `uncommitted` keeps finished jobs in case a store refuses their outcomes. Once the consumer has none pending,
         # these jobs are no longer needed.
         uncommitted = self._services.refusals.uncommitted
@@ -529,11 +542,13 @@ class Node:
 
             if frame.state != SUCCESS:
                 self._context.runs.add_unsuccessful(job, frame)
-            if frame.state != SUCCESS or frame.summary is not None:  # a duplicate succeeds without a run
+            # A success may be a discarded call too: the duplicate of a unique task gets a result without running.
+            if frame.state != SUCCESS or frame.summary is not None:
                 self._observers.maybe_discarded(job, frame)
 
             if frame.header_result is not None and self._consumer.chords is not None:
                 self._consumer.chords.add(job.receipt, frame.header_result)
+            # The job was part of a revoked call, such as a workflow, whose state is stored when all its work has ended.
             if revoked_owners := job.arrival.delivery.revoked_owners:
                 self._services.revoked_calls.add(revoked_owners)
 
@@ -584,6 +599,7 @@ class Node:
 
     def _arrived(self, deliveries: Sequence[Delivery], refill_s: float) -> ev.Delivered:
         claimed_deliveries = self._claimed_deliveries
+        # A head that the broker has already decoded is used as it is, unless `_arrival_of` has something to apply.
         is_screened = self._config.hidden or self._revoked.any
         arrivals: list[ev.Arrival] = []
         for delivery in deliveries:
@@ -647,11 +663,12 @@ class Node:
         for job in effect.jobs:
             delivery = job.arrival.delivery
             receipt = delivery.receipt
-            key = receipt.key if type(receipt.key) is int else 0
+            key = receipt.key if type(receipt.key) is int else 0  # for the slot table, which holds only integers
 
             fits_plain_frame = job.is_plain
             if fits_plain_frame and job.head.retries:
-                # A retry may be the last one, and then has to know whether it can ask the state store for more.
+                # A task that has used up its retries asks the state store whether an operator has retried it by hand.
+                # It must not ask during an outage, and only the full frame has `is_store_down`.
                 fits_plain_frame = not self._consumer.is_store_down
 
             if fits_plain_frame:
@@ -665,16 +682,18 @@ class Node:
         self._pool.submit(effect.child, frames)
 
     def _frame_of(self, child: int, job: fx.Job, key: int) -> JobFrame:
-        """Return the frame of a job that is not plain. If it is a periodic task's, start to renew its key."""
+        """Return the full frame of a job. For a periodic task, also start to renew its lock against overlaps."""
         delivery = job.arrival.delivery
         head = job.head
         is_first_run = not (delivery.redelivered or delivery.history)
-        # A repeated run may be the one that has completed its chord, which only a child can find out.
+        # With `group`, the child may leave it to the node to add the task's result to its chord. A repeated run does
+        # not get that, because it may be the one that has completed its chord, which only a child can find out.
         may_defer_count = self._consumer.chords is not None and is_first_run
         deferred_group = head.group if may_defer_count and head.linked else None
 
         history = 0 if is_first_run else history_of(delivery)
         final_state = None if job.final_state is None else astuple(job.final_state)
+        # A durable task may spend short waits in its slot, unless it has a rate, concurrency or time limit.
         may_stay = job.task.is_durable and job.task.limits is None and not any(limits_of(self._state, job))
 
         frame = JobFrame(
@@ -764,7 +783,11 @@ class Node:
         return Settlement(item.receipt, verdict, records, item.follow_ups, item.head)
 
     def _burial(self, verdict: Bury, head: Head | None) -> Verdict:
-        """Return a verdict with this worker's name, or what replaces it on a broker that keeps no failures."""
+        """Return a verdict with this worker's name, or what replaces it on a broker that keeps no failures.
+
+        A `Bury` with `failed` is not a dead letter. It only keeps the message of a failed task, so that an operator can
+        retry it. If the broker cannot keep such messages, the message is acknowledged instead.
+        """
         if verdict.error is not None:
             verdict = replace(verdict, error=replace(verdict.error, worker=self._config.hostname))
 
@@ -773,7 +796,7 @@ class Node:
 
         policy = None if head is None else self._state.tasks.get(head.task)
         if policy is not None and policy.is_durable:
-            # A dead letter of our own, because it has to be resumed where it has failed.
+            # A durable task needs its message to be resumed where it has failed, so that becomes a dead letter.
             return replace(verdict, failed=False, by_task=False)
         return Ack()
 

@@ -57,7 +57,9 @@ def node_main(worker: WorkController, tasks: Mapping[str, Runnable], fd: int, pa
     set_gc_threshold(_GC_THRESHOLD)
 
     spawner = SupervisorSpawner(fd, parent_pid, lambda call_fd: worker.hub.call_soon(answer_call, worker.node, call_fd))
-    for signum in STOP_SIGNALS:  # receivers and steps run here, and take this process for the worker
+    # Bootsteps and signal receivers run in this process, and may signal their own process id to stop the worker. The
+    # node therefore passes stop signals on to the supervisor.
+    for signum in STOP_SIGNALS:
         set_handler(signum, spawner.forward_signal)
 
     host = NodeHost(
@@ -77,6 +79,7 @@ def node_main(worker: WorkController, tasks: Mapping[str, Runnable], fd: int, pa
         spawner.ready()
         code = node.run()
 
+    # User code that has raised `SystemExit` has chosen the exit code.
     if worker.hub.exit_code is None:
         return code
     spawner.exit_chosen()
@@ -101,11 +104,16 @@ def make_pool(config: WorkerConfig, spawner: Spawner, selector: selectors.BaseSe
 
 def _end_worker(supervisor_pid: int) -> None:
     """Begin a warm shutdown by signalling the supervisor, so that it does not start another node."""
-    if supervisor_pid == os.getppid():
+    if supervisor_pid == os.getppid():  # otherwise the supervisor has died
         request_warm_stop(supervisor_pid)
 
 
 def _share_slot_table(broker: Broker, spawner: Spawner, records: int) -> SlotTable:
+    """Create the *slot table*, the shared memory in which children note their running jobs, one in each record.
+
+    The SQLite broker offers a region of its own file for the table. If this node dies, other workers read there which
+    tasks were running, and count a crash only for those. With other brokers, the table is in an anonymous file.
+    """
     size = _TABLE_UNIT_BYTES * math.ceil(records * RECORD_BYTES / _TABLE_UNIT_BYTES)
     shared = broker.register_owner(size)
     if shared is None:

@@ -1,6 +1,9 @@
 """Renewal and removal of the keys that keep the runs of a periodic task from overlapping.
 
-A child takes such a key and gives it back (`celeriac.worker.child.ticks`), but it may be blocked or killed in between.
+Such a key is a lock in the state store. Its value names the job that owns it, and it expires unless it is renewed. A
+*job* is a message that the node has sent to a child, and `seq` is its number.
+
+A child takes the key and gives it back (`celeriac.worker.child.ticks`), but it may be blocked or killed in between.
 So the node renews the key while the job is in the child, and removes it when the job has left, in whatever way.
 """
 
@@ -82,7 +85,7 @@ class OverlapRenewer:
                 try:
                     if has_left:
                         del self._holds[lock]  # if the store fails now, the lease ends by itself
-                        self._kv().compare_and_set(*lock, None, None)
+                        self._kv().compare_and_set(*lock, None, None)  # deletes the key if this job still owns it
                     elif time.monotonic() >= hold.due_at:
                         hold.due_at = time.monotonic() + _RENEW_S
                         self._renew(*lock, hold)

@@ -1,7 +1,20 @@
 """A node's permits for cluster-wide limits.
 
-`_core/limits/buckets.py` decides what a bucket allows, and `_core/limits/table.py` stores it. A node's places count only while
-it renews its lease, so those of a killed node come back when that ends.
+A rate limit or concurrency limit that holds for all workers is counted in the state store. Before the engine starts a
+job with such limits, it requests a *permit*. `PermitService` makes these requests on a thread, through a `PermitStore`.
+
+- A *bucket* is the stored state of one limit or, if the limit applies to each key (such as a tenant), of one key. Keys
+  are stored as hashes, called *digests*. A permit is taken from all buckets of the job, or from none.
+- A *turn* is the right to one start under a rate limit. It is *rare* if the next one is seconds away or more. An unused
+  rare turn is given back.
+- A *place* is the right to one run under a concurrency limit, and is released when the run ends.
+- A *reserve* consists of places beyond those for the node's idle slots, with which it can prefetch short jobs.
+- An *override* is a change that an operator has made to a limit.
+
+A node's places count only while it renews a lease in the state store, which is separate from the leases of its
+messages. The places of a killed node therefore come back when that lease ends.
+
+`_core/limits/buckets.py` decides what a bucket allows, and `_core/limits/table.py` stores it.
 """
 
 from __future__ import annotations
@@ -38,12 +51,13 @@ _SWAPS_MAX = 16
 """Attempts at a compare-and-set. If all lose to other nodes, the request is refused and the engine asks again."""
 _AHEAD_MIN_S = 0.02
 _AHEAD_MAX_S = 1.0
-"""Bounds on `Asker.ahead_s`, which grows with the time that a request takes."""
+"""Bounds on how long before it is due a turn is granted. That time grows with the time that a request takes."""
 _CATCH_UP_S = 0.05
+"""A turn that is taken at most this late does not postpone the next one, so that latency does not lower the rate."""
 _WATCH_S = 1.0
 """How often a node looks for changed overrides while it waits for a distant turn."""
 _ANNOUNCE_S = 1.0
-"""How often at most it writes which keys it has used."""
+"""How often at most a node writes which keys it has used. Operators need that list, which the store cannot produce."""
 _GATHER_S = 0.1
 """After a reserve was granted, its releases wait this long for the next request, whose write then serves them all."""
 _RENEWALS_PER_LEASE = 3
@@ -80,13 +94,18 @@ class PermitStore:
         self._asked_at = -inf
         """The monotonic time at which the current attempt at a request began."""
         self._was_slow = False
+        """Whether the request was slow when `_leases_may_end` was last called."""
         self._latency_s = 0.0
         """The time that the last request took."""
 
         self._changes_seen: int | None = None
         """The store's count of changed overrides when it was last read, or None before the first request."""
         self._watch_until = -inf
-        """The monotonic time until which the engine may wait for a bucket without asking for it."""
+        """The monotonic time until which this node looks for changed overrides.
+
+        A bucket without room tells the engine when to ask again. Until then the engine makes no request, and so would
+        not notice that an operator has raised the limit.
+        """
 
         self._used_keys: defaultdict[str, dict[str, str]] = defaultdict(dict)
         """By limit, the texts of the keys that were requested since the last announcement, by digest."""
@@ -102,7 +121,8 @@ class PermitStore:
             self._changes_seen = self._table.changes().count
         self._note_keys(request.buckets)
 
-        # Other nodes are most likely to change a bucket without a key, and a conflict in the first costs no undo.
+        # The buckets are written one by one, and after a conflict those already written must be undone. A bucket
+        # without a key is the most likely to have a conflict with another node, so it comes first.
         bucket_requests = sorted(request.buckets, key=lambda bucket: bool(bucket.key.digest))
         for _ in range(_SWAPS_MAX):
             self._asked_at = self._clock.monotonic()
@@ -184,7 +204,11 @@ class PermitStore:
         return PermitsAnswered(request.limiter, tuple(answers), decision.starts, rare_turns)
 
     def _current_bucket(self, bucket: StoredBucket, request: RequestPermits) -> StoredBucket:
-        """Return a bucket with this node's places as they are now and, if places are short, without dead nodes."""
+        """Return a bucket with this node's places as they are now and, if places are short, without dead nodes.
+
+        A durable task can keep places between two of its runs. It is then listed in `running` as a node is, and has a
+        lease of its own. If the leases are read, `kept` has the places of such tasks.
+        """
         record = rules.with_places(bucket.record, self._node, self._places[bucket.id])
         other_nodes = record.running.keys() - {self._node}
         is_short = rules.free_places(bucket.limit, record) < request.count + len(record.waiters)
@@ -201,7 +225,8 @@ class PermitStore:
     def _should_check_nodes(self, bucket: str, request: RequestPermits) -> bool:
         """Return whether to look for dead nodes although places are free.
 
-        The places of a dead node could otherwise prevent a reserve for ever. Each bucket is checked once in `lease_s`.
+        The places of a dead node could otherwise prevent a reserve for ever. Each bucket is checked once in `lease_s`,
+        so this also notes the bucket as checked.
         """
         if not request.reserve:
             return False
@@ -287,7 +312,11 @@ class PermitStore:
         self._renew_at = now + self._lease_s / _RENEWALS_PER_LEASE
 
     def _leases_may_end(self) -> bool:
-        """Return whether a missing lease means that its node is gone. A slow request counts as an outage."""
+        """Return whether a missing lease means that its node is gone.
+
+        Shortly after an outage it does not, because live nodes could not renew their leases either. If the current
+        request is slow, this records it as an outage.
+        """
         now = self._clock.monotonic()
         is_slow = now - self._asked_at >= self._lease_s / 2
         if is_slow and not self._was_slow:  # only once, or no lease would ever end on a store that is always slow
@@ -297,7 +326,7 @@ class PermitStore:
 
 
 def _rare_turns(requests: Sequence[BucketRequest], records: Sequence[BucketRecord]) -> tuple[Turn, ...]:
-    """Return those turns of a grant that close their buckets for long. `records` are those after the grant."""
+    """Return the granted turns after which a bucket allows no start for long. `records` are those after the grant."""
     return tuple(
         Turn(request.limit, request.key.digest, record.last_at, record.cost)
         for request, record in zip(requests, records, strict=True)
@@ -370,7 +399,7 @@ class PermitService:
         """Carry out the effects, and flush whenever none is waiting.
 
         `wait_s` is the time until the next flush, or None if there is nothing to flush. While effects keep arriving,
-        a flush is put off for one of them at most: that sets `wait_s` to 0, which makes it due in the next turn.
+        a flush is put off for one of them at most: that sets `wait_s` to 0, which makes it due in the next iteration.
         """
         wait_s: float | None = None
         while True:
@@ -467,6 +496,7 @@ def require_state_store(app: WorkerApp, tasks: Mapping[str, Runnable]) -> None:
 def _option_with_state(policy: TaskPolicy) -> str | None:
     """Return an option of a task that needs the state store, if it has one."""
     limits = policy.limits or TaskLimits()
+    # `limits.shared` has all cluster-wide limits. One that the task's own options define has the task's name.
     used = {
         "rate_scope": limits.is_global,
         "limits": any(limit.name != policy.name for limit in limits.shared),

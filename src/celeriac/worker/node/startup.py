@@ -1,4 +1,8 @@
-"""Startup steps of a node: connecting, registering with the broker, logging its notices and reviving parked messages."""
+"""Startup steps of a node: connecting, checking the stores, logging their notices and reviving parked messages.
+
+A *notice* is a warning that a store has about its server or its configuration. A message is *parked* if a worker has
+set it aside because it cannot run it, for example because it lacks the task. To *revive* it is to requeue it.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +45,7 @@ _RETRY_MAX_S = 2.0
 def retry_until_available(timeout_s: float | None, act: Callable[[], T]) -> T:
     """Call `act`, retrying for up to `timeout_s` while it raises OperationalError. Other errors propagate at once.
 
-    The timeout may be None, because a shutdown kills the waiting process.
+    With a timeout of None, it retries without end. That cannot block a shutdown, which kills the waiting process.
     """
     started_at = time.monotonic()
     backoff = Backoff(_RETRY_FIRST_S, _RETRY_MAX_S)
@@ -168,6 +172,7 @@ def log_store_notices(app: WorkerApp, broker: Broker, backend: Backend | None, t
 
 def _log_unkept_failures(broker: Broker, tasks: Mapping[str, Runnable]) -> None:
     """Warn of a state store that cannot keep failures. Without any state store, the broker has a notice of its own."""
+    # A broker that depends on a state store can remember revocations (`cancels`) only if it has one.
     is_unsuitable = broker.needs_state and broker.facts.cancels and broker.failures is None
     policies = (task._celeriac.policy for name, task in tasks.items() if not name.startswith(("celery.", "celeriac.")))
     if is_unsuitable and any(policy.keep_failures and not policy.is_durable for policy in policies):

@@ -98,7 +98,7 @@ class LeaseOwner(Struct, frozen=True):
     """The functions through which `LeaseRenewer` reaches its node. `celeriac.worker.node.build` provides them."""
 
     receipts: Callable[[], Sequence[Receipt]]
-    """Returns the receipts that the node holds."""
+    """Returns the receipts, which are the broker's handles, of the messages that the node has claimed."""
     turn_started_at: Callable[[], float]
     """Returns the monotonic time at which the event loop last began a turn."""
     unpark: Callable[[], int]
@@ -106,8 +106,11 @@ class LeaseOwner(Struct, frozen=True):
     give_up: Callable[[], object]
     """Ends the node at once so that another takes over."""
     trimmer: FailureTrimmer | None = None
+    """Deletes old messages of failed tasks. None if the broker keeps none."""
     skew: SkewWatch | None = None
+    """Warns if this machine's clock differs from the broker's. None if the broker's clock does not matter."""
     reporter: RunReporter | None = None
+    """Tells the broker which jobs are running. None if the broker needs no such reports."""
 
 
 class LeaseRenewer(threading.Thread):
@@ -217,8 +220,9 @@ class LeaseRenewer(threading.Thread):
             if now >= self._unpark_at:
                 if count := self._unpark():
                     self._unpark_at = now + min(_UNPARK_PAUSE_S + count / _UNPARKS_PER_S, _UNPARK_PAUSE_MAX_S)
-                elif self._broker.facts.run_tracking != "slot_table":  # a remote store; a local one has a slot table
-                    # A new worker checks at once. Older ones back off to spare a remote server.
+                elif self._broker.facts.run_tracking != "slot_table":  # only a broker on this machine has that value
+                    # Nothing was parked. A local broker is checked again in each sweep. To spare a remote server, the
+                    # checks become less frequent, so only a new worker checks it often.
                     self._unpark_at = now + self._unpark_backoff.next_delay()
         except SchemaTooNew as exc:
             self._mailbox.post(exc)
@@ -372,8 +376,9 @@ def _only_reads(request: Request) -> bool:
 def cancelled_by(request: Request) -> TasksCancelled | StampsRevoked | None:
     """Return the revocation that the node must apply before it replies to a request, if any.
 
-    That is either revoked stamps, or tasks that the sender has marked as revoked in the store. An invalid request
-    returns None, and the reply reports the error.
+    That is either a revocation by stamped headers, or one of task ids that the sender has already recorded in the store
+    (the argument ``stored``). The handler of the command applies any other revocation, after it has recorded it. An
+    invalid request returns None, and the reply reports the error.
     """
     command = find_command(request.command)
     if command is None:

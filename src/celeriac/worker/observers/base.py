@@ -1,4 +1,14 @@
-"""The interface of a node's observers, and the list of them that the event loop calls."""
+"""The interface of a node's observers, and the list of them that the event loop calls.
+
+An *observer* is told what happens to the node and its tasks, and turns that into log lines, events, metrics or the
+history. The methods use these terms:
+
+- A *job* is a message that the node has claimed, `seq` is its number, and its `head` holds the decoded headers. A
+  *plain* job uses no special feature, and the successes of such jobs are handled in batches.
+- A *frame* is a message from a child to the node. A `DoneFrame` has the outcome of a job.
+- A *final state* is one that the node decides because no run reports one, as after a crash or a revocation.
+- A *failure path* is a job in which a child only calls the task's hooks and records a final state, without the body.
+"""
 
 from __future__ import annotations
 
@@ -132,6 +142,7 @@ class Observers:
         self.watching: list[NodeObserver] = []
         """The observers that watch tasks. The loop keeps this current with `set_watching`."""
         self.reading = [observer for observer in observers if observer.reads_frames]
+        """The observers that get the children's frames in batches, which is cheaper than watching each task."""
         self.needs_summary = False
         self._error_logs = LogThrottle(1, _ERROR_LOG_S)
         self._started: set[int] = set()
@@ -183,8 +194,10 @@ class Observers:
                 self._set_aside.remove(head.id)
                 continue
 
+            # A continuation is a message that resumes a durable task after a wait. It is not reported as received,
+            # because one that is no longer needed may arrive after the task has ended.
             is_continuation = properties and COPY_BYTES in properties
-            if not is_continuation:  # the timer of a durable task may arrive after its end
+            if not is_continuation:
                 rows.append((arrival.delivery, head))
         self._tell_each("on_received", rows)
         self.tell(self.watching, "before_dispatch")
@@ -208,9 +221,12 @@ class Observers:
     def finished(self, child: int, job: InFlightJob, done: DoneFrame) -> None:
         """Report what a child has sent for a job.
 
-        Nothing is reported if the job has no outcome that counts. A failure path and a superseded call did not run the
-        body, and are reported by `on_ended`. A real run is reported by `on_finished`, or by `on_interrupted` if the
-        node has interrupted it and decides its state. Its start is reported first, if that has not been done.
+        Nothing is reported if the job has no outcome that counts: its lease is lost, it was never sent to the child
+        (``confirming``), or the child has found that it needs no run here (SKIPPED).
+
+        A failure path, and a debounced call that a later one has superseded, did not run the body, and are reported by
+        `on_ended`. A real run is reported by `on_finished`, or by `on_interrupted` if the node has interrupted it and
+        decides its state. Its start is reported first, if that has not been done.
         """
         was_reported = job.seq in self._started
         self._started.discard(job.seq)
@@ -219,7 +235,8 @@ class Observers:
         if has_no_outcome:
             return
 
-        if job.is_failure_path and done.state != SUCCESS:  # an atomic task may turn out to have committed
+        # A failure path succeeds if it finds that an atomic task had committed. That is reported as a real run.
+        if job.is_failure_path and done.state != SUCCESS:
             # The child ran only the failure path. If it could not, the message is delivered again.
             if job.final is not None and type(done.verdict) is not Release:
                 self.tell(self.watching, "on_ended", job.head, job.arrival.delivery, job.final)
@@ -227,7 +244,7 @@ class Observers:
         if done.summary is not None and done.summary.discard_reason == "superseded":
             self.tell(self.watching, "on_ended", job.head, job.arrival.delivery, SUPERSEDED_FINAL)
             return
-        if done.state == REVOKED and job.task.is_durable:  # its failure path follows
+        if done.state == REVOKED and job.task.is_durable:  # a failure path follows, and is reported instead
             return
 
         if not was_reported:
@@ -270,11 +287,13 @@ class Observers:
             self._discarded(job.head.task, done.summary.discard_reason)
 
     def decided(self, task: str, final: FinalState) -> None:
-        """Report a final state that the node has decided, if it takes the place of a run."""
+        """Call `on_discarded` for a final state that the node has decided, if the call ends without having run."""
         policy = self._context.state.tasks.get(task)
         is_reported_by_child = final.state == REVOKED and policy is not None and policy.is_durable
         if is_reported_by_child:
-            return  # only its journal shows whether it had begun, so the child has reported that
+            # A revoked durable task may have run before. Only its journal shows that, so the child, which reads the
+            # journal, has reported whether the call is discarded.
+            return
         self._discarded(task, final.discard_reason)
 
     def _discarded(self, task: str, reason: DiscardReason | None) -> None:
@@ -304,7 +323,11 @@ class Observers:
         self._tell_each("on_settled", rows)
 
     def child_lost(self, gone: ChildExit, finished: Collection[int]) -> None:
-        """Report a child that has exited, and its running jobs, except the `finished` ones whose slots it had not cleared."""
+        """Report a child that has exited, and the jobs that it was running.
+
+        A child sends an outcome before it clears the job's entry in shared memory, so `gone.running` may have jobs that
+        have ended. `finished` has their numbers, and they are left out.
+        """
         known = self._context.state.children.get(gone.child)
         in_flight = {} if known is None else known.in_flight
         jobs = [in_flight[seq] for seq in gone.running if seq in in_flight and seq not in finished]

@@ -1,4 +1,8 @@
-"""Translation of a node's activity into Celery's task events, which are queued on the emitter."""
+"""Translation of a node's activity into Celery's task events, which monitors such as Flower receive.
+
+The node's loop calls the methods of the observer, which only queue each event. The *emitter*
+(`celeriac.worker.events.emitter`) publishes the events on a thread of its own.
+"""
 
 from __future__ import annotations
 
@@ -136,13 +140,14 @@ class EventObserver(NodeObserver):
             self._note("task-cancelled", self._clock.wall(), {"uuid": head.id})
 
     def on_ended(self, head: Head, delivery: Delivery | None, final: FinalState) -> None:
-        """Queue ``task-revoked`` or ``task-failed``."""
+        """Queue ``task-revoked`` or ``task-failed`` for a state that the node has decided, as after a crash."""
         if not self._sends_events(head.task):
             return
 
         now = self._clock.wall()
         fields: dict[str, Any] = {"uuid": head.id}
         if final.state == REVOKED:
+            # The argument of the error says why the task was revoked, such as "terminated" or "expired".
             terminated = "terminated" in final.args
             signum = self._signals.pop(head.id, None)
             if not terminated:

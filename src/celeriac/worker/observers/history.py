@@ -2,6 +2,11 @@
 
 The node only appends to a list. A separate thread writes twice a second, so the history never delays or fails a task.
 It is not part of the task's commit: a node that is killed loses the runs that it has not written yet.
+
+The history also has an index of workflows. For a task that is part of a workflow, the thread decodes the message to
+find the task's *place*: which workflow it belongs to, and whether that ends with it. The thread then stores a *step
+event*, which says that the task at this place was received or has ended. One process at a time *merges* the step events
+of all workers into one record for each workflow. A message is *linked* if it may have callbacks, a chain or a chord.
 """
 
 from __future__ import annotations
@@ -92,12 +97,17 @@ class HistoryRecorder(NodeObserver):
         self._writer = HistoryWriter(store)
 
         self._runs: deque[TaskRun] = deque(maxlen=_WAITING_MAX)
+        """The runs that are ready to be written."""
         self._linked: deque[tuple[TaskRun, Head, Message | None, Sequence[Message]]] = deque(maxlen=_WAITING_MAX)
         """Runs whose workflow the thread has to read, with their message and the messages that they sent."""
         self._held: dict[str, tuple[float, Head, Message]] = {}
-        """Tasks that may be in a workflow and have not ended, so that a workflow is open during its first step too."""
+        """By id, the received tasks that may be in a workflow and have not ended, each with its time of arrival.
+
+        Each gets a step event at the next write. Otherwise a workflow would not be listed until its first step ended.
+        """
         self._events: deque[StepEvent] = deque(maxlen=_WAITING_MAX)
         self._places = KnownPlaces()
+        """The places of recent runs, from which those of their neighbours follow without decoding a message."""
         self._has_unmerged = False
         """Whether the store may have step events that are not yet merged into their workflows."""
 
@@ -135,7 +145,7 @@ class HistoryRecorder(NodeObserver):
         self._started[job.head.id] = replace(start, log=summary.log)
 
     def on_killed(self, job: InFlightJob, pid: int, at: float | None, log: bytes) -> None:
-        """Do the same for a run whose process has ended."""
+        """Remember the start and the log lines of a run whose process has died, until the node decides its state."""
         self._started[job.head.id] = _Start(at, pid, log)
 
     def on_finished(self, job: InFlightJob, done: DoneFrame) -> None:
@@ -166,7 +176,9 @@ class HistoryRecorder(NodeObserver):
         if type(verdict) is not Release or delivery is None:
             return
 
-        if not verdict.after_s:  # another worker may finish the whole workflow before the next write of this one
+        # A message that returns without a delay gets no step event from this node, because another worker may finish
+        # the whole workflow before the next write here.
+        if not verdict.after_s:
             self._held.pop(delivery.message.id, None)
 
         if verdict.interruption and item.ended is None:
@@ -246,7 +258,9 @@ class HistoryRecorder(NodeObserver):
         """Leave a run to the history thread, with its messages if it may be part of a workflow."""
         if head.linked or head.group:
             self._held.pop(head.id, None)
-        # A message that is not JSON always looks linked, so a successful one needs another sign of a workflow.
+        # A message that is not JSON always looks linked, so a successful one needs another sign of a workflow: it has
+        # a parent, has sent messages, or is in a group. The last step of a workflow has no links, and is recognized by
+        # its id, which is derived from the workflow's.
         is_linked = head.linked and (run.state != SUCCESS or head.parent_id)
         may_be_in_workflow = sent or is_linked or head.group or (head.parent_id and is_derived(head.id))
         if may_be_in_workflow:
@@ -377,7 +391,8 @@ def _steps(
 
     steps: list[WorkflowStep] = []
     for message in sent[:_STEPS_MAX]:
-        if message.id == run.id or COPY_BYTES in message.properties:  # the wakeup of a caller is no later task
+        # Neither the task's own retry nor a message that resumes a waiting durable task is a later task.
+        if message.id == run.id or COPY_BYTES in message.properties:
             continue
         follows = (run.id,) if message.task in callbacks else after
         steps.append(WorkflowStep(message.id, message.task, follows))

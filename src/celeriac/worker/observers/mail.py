@@ -47,6 +47,7 @@ _SECRET_VALUE = re.compile(
     rf"""({_SECRET_WORD}\w{{0,40}}\\?['"]?(?: ?=|:) ?)(b?\\?'[^'\n]*'|b?\\?"[^"\n]*"|(?:Bearer |Basic )?[^\s,;&)}}'"]+)""",
     re.IGNORECASE,
 )
+"""Matches ``token=abc``, ``'password': 'abc'`` or ``Authorization: Bearer abc``. Group 1 is all but the value."""
 _URL_PASSWORD = re.compile(r"(://[^\s:/@]*:)\S{1,512}@")
 _RETRY_ARGUMENTS = re.compile(r" args:.*(?=: all \d+ retries are used up)")
 """`MaxRetriesExceededError` quotes the arguments of the call."""
@@ -76,6 +77,7 @@ class _Report(Struct, frozen=True):
     error: str
     traceback: str
     suppressed: int
+    """The number of earlier failures of the task that were not mailed because of the hourly limit."""
 
 
 class FailureMailer(NodeObserver):

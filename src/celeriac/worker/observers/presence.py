@@ -1,4 +1,9 @@
-"""Renewal of the worker's record in the state store (`celeriac._core.monitoring.worker_registry`), on a thread of the node."""
+"""Renewal of the worker's record in the state store, on a thread of the node.
+
+The records make up the list of workers (`celeriac._core.monitoring.worker_registry`). A worker that stops renewing its
+record without having noted a shutdown there is shown as *lost*. A record also has the worker's *release*, the label of
+the code that it runs, so that operators can see which queues are consumed by several releases at once.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +29,13 @@ _COMPARE_S = 300.0
 
 
 class PresenceWriter(NodeObserver):
-    """Writes that the worker is alive, and at last that it has shut down. `store` is not yet open."""
+    """Writes that the worker is alive, and at last that it has shut down.
+
+    Args:
+        describe: Returns the worker's present record.
+        store: The state store, which is not yet open.
+        is_listening: Whether the worker takes remote commands.
+    """
 
     watches_tasks = False
     needs_summary = False
@@ -81,7 +92,11 @@ class PresenceWriter(NodeObserver):
         self._compare_at = time.monotonic() + _COMPARE_S
 
     def _replace_predecessor(self, own: WorkerRecord) -> None:
-        """Remove one lost worker that differs only in its host, so that restarted containers do not pile up."""
+        """Remove the record of one lost worker that this worker has probably replaced.
+
+        A restarted container may have a new host name, and the lost workers would then pile up in the list. A
+        *predecessor* has the same queues and the same name before the ``@``, and was last seen before this one started.
+        """
         lost = [
             other.name
             for other in self._registry.read()

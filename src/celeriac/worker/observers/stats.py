@@ -1,6 +1,11 @@
 """Summaries of a node's runs, for `celeriac top` and the console (`worker_task_stats`).
 
-The node only appends to lists. A thread summarizes them and writes every few seconds, which a killed node loses.
+The node only appends to lists. A thread summarizes them and writes every few seconds, so a killed node loses the runs
+of those last seconds.
+
+The *wait* of a run is the time from when its task could have started until it did. A task's option `stats_by` names
+arguments, such as a tenant, by whose *value* its runs are summarized separately. The child sends that value as
+`DoneFrame.split`. A *frame* is a message from a child to the node, and a `DoneFrame` has the outcome of one run.
 """
 
 from __future__ import annotations
@@ -57,12 +62,13 @@ class _Runs(Struct):
             return
         summary.memory_runs += usage.runs
         summary.growth_bytes += usage.growth_bytes
-        if usage.is_first:
+        if usage.is_first:  # the process had not run this task before
             summary.warmup_bytes += usage.growth_bytes
         elif usage.growth_bytes > 0:
             summary.grown_runs += 1
 
     def add_wait(self, job: InFlightJob, started_at: float) -> None:
+        """Add the wait of a run. The current length of `run_times_s` decides whether it counts as a sample."""
         wait_s = wait_of(job.arrival.delivery, job.head, started_at)
         if wait_s is not None:
             is_sampled = len(self.run_times_s) > _EXACT_WAITS_MAX
@@ -78,7 +84,7 @@ class _Runs(Struct):
 
 
 _Collected = defaultdict[str, defaultdict["str | None", _Runs]]
-"""Runs by task and by the value of its `stats_by`."""
+"""Runs by task and by the value of its `stats_by`. The runs without such a value are under None."""
 
 
 def _new_collected() -> _Collected:
@@ -133,7 +139,7 @@ class StatsRecorder(NodeObserver):
                 runs = collected[job.head.task][frame.split]
                 runs.run_times_s.append(frame.runtime_s)
                 if frame.state != SUCCESS:
-                    if frame.state == FAILURE and is_at_fault(job):
+                    if frame.state == FAILURE and is_at_fault(job):  # not if a revocation or a shutdown has stopped it
                         runs.summary.failures += 1
                     elif frame.state == RETRY:
                         runs.summary.retries += 1
@@ -166,7 +172,7 @@ class StatsRecorder(NodeObserver):
                     runs.add_usage(frame.usage)
 
     def on_killed(self, job: InFlightJob, pid: int, at: float | None, log: bytes) -> None:
-        """Collect a run that has ended with its process, which leaves no usage and no value."""
+        """Collect a run whose process has died. Its CPU time, its memory and its value of `stats_by` are unknown."""
         runtime_s = 0.0 if at is None else time.monotonic() - at
         with self._lock:
             runs = self._collected[job.head.task][None]
@@ -221,6 +227,8 @@ class StatsRecorder(NodeObserver):
             if stats_by:
                 total.split_by = key_label(stats_by)
                 values = SummaryTable({value: each for value, each in by_value.items() if value is not None}, rest)
+                # Only a limited number of values is stored. Those whose runs are much slower than the task's median
+                # are preferred, and the values that are left out are added to `rest`.
                 values.note_excess(total.run_percentile_s(0.5) or 0.0)
                 values.limit_values()
                 self._writer.add(now, values, name)

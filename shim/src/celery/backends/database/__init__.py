@@ -1,4 +1,9 @@
-"""The SQL result backend as programs see it that read its tables themselves, such as Airflow."""
+"""Celery's class for the SQL result backend, for programs that extend it or read its tables, such as Airflow.
+
+`DatabaseBackend` writes no rows itself. Its methods pass each state to an app, whose built-in SQL adapter writes it. If
+the instance has a database URL, that is a second, hidden app with this URL as its result backend. A subclass always
+needs such an app: the subclass is itself the result backend of the program's app, so it would only call itself again.
+"""
 
 from __future__ import annotations
 
@@ -28,9 +33,9 @@ __all__ = ["DatabaseBackend", "SessionManager", "Task", "TaskSet", "retry", "ses
 T = TypeVar("T")
 
 _BUILT_IN = dict.fromkeys(("db", "database"), "celeriac.adapters.sql.backend:SqlBackend")
-"""The `override_backends` with which a subclass reaches the database, and not itself again."""
+"""The `override_backends` of the hidden app. With them, its URL always selects the built-in adapter."""
 _ROW_FORMAT = ("task_cls", "taskset_cls", "_get_result_meta", *ENCODING)
-"""With these attributes, Celery's own methods build a row. Here the adapter builds it."""
+"""The attributes with which Celery builds a row. Here the adapter builds it, so a subclass must not override them."""
 
 
 @contextmanager
@@ -112,6 +117,8 @@ class DatabaseBackend(ResultStore):
     ) -> Any:
         """Store the state of a task, and return `result` in the form in which it is stored."""
         encoded = self.encode_result(result, state)
+        # A subclass may override `_store_result`, which in Celery receives the encoded value. Without a subclass, the
+        # original value is passed on, and `write_state` encodes it.
         is_subclass = type(self) is not DatabaseBackend
         self._store_result(task_id, encoded if is_subclass else result, state, traceback, request=request)
         return encoded

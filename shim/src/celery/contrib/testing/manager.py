@@ -50,7 +50,7 @@ class ManagerMixin:
         return retry_over_time(fun, catch, args, kwargs, next_interval_s, max_retries)
 
     def retry_over_time(self, fun: Callable[..., Any], catch: Any, *args: Any, **policy: Any) -> Any:
-        """Return what `wait_for` does, which this is without a description."""
+        """Call `wait_for`, which differs only in having the parameter `desc`."""
         return self.wait_for(fun, catch, "thing", *args, **policy)
 
     def remark(self, s: str, sep: str = "-") -> None:

@@ -28,6 +28,7 @@ def wrapper_forwards(wrapper: Callable[..., Any]) -> bool:
     if type(function) is not FunctionType:
         return False
 
+    # The wrapper knows the wrapped function by a variable of its closure, or by several.
     names = set[str]()
     for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
         with suppress(ValueError):  # the variable has no value yet
@@ -44,6 +45,7 @@ def method_forwards(call: Callable[..., Any]) -> bool:
     if definition is None or not _leading_parameters(definition):
         return False
 
+    # The 1 says that one parameter, `self`, is bound to the target, and is not an argument in ``self.run(*args)``.
     task = _leading_parameters(definition)[0]
     targets = {f"{task}.run": 1}
     for node in ast.walk(definition):
@@ -77,7 +79,8 @@ def _forwards(definition: _Definition, targets: dict[str, int]) -> bool:
 
     Args:
         definition: The function.
-        targets: The expressions for the next function, each with the number of leading arguments that are bound to it.
+        targets: The source texts that stand for the next function, such as ``self.run``. Each has the number of the
+            function's first parameters that are bound to the target, and so are missing from a call of it.
     """
     declared = definition.args
     if declared.vararg is None or declared.kwonlyargs:

@@ -28,7 +28,11 @@ class HiddenArguments(Struct, frozen=True):
     """A regular expression for the names of parameters and keys."""
     positions: tuple[int, ...] = ()
     rest_from: int | None = None
-    """The position from which all are hidden: that of a hidden ``*args``, or 0 if the arguments may be shifted."""
+    """The position from which all positional arguments are hidden, or None.
+
+    It is the position of a hidden ``*args``. It is 0 if a decorator may add or remove arguments, because any of them
+    could then reach a hidden parameter.
+    """
     is_all: bool = False
     """Whether the task is encrypted. Its results and the texts of its exceptions are then hidden too."""
 
@@ -107,9 +111,11 @@ class HiddenArguments(Struct, frozen=True):
                 continue
 
             if has_positions and depth == 1 and (mark == "," or token.start() == 0):
+                # An argument begins after this token, unless only the end follows, as in ``()`` or ``(1,)``.
                 index += mark == ","
                 hides = self._has_position(index) and text[token.end() :] not in {")", "]", "...)"}
             else:
+                # The name is a key without its quotes, as in ``'password': ``, or a keyword, as in ``password=``.
                 hides = self.has_name(string[1:-1] if colon else equals and word)
 
             if hides:
@@ -125,7 +131,8 @@ ALL_HIDDEN = HiddenArguments(".*", is_all=True)
 
 def hides_all(call: object) -> bool:
     """Return whether a call, a head or a request is of an encrypted task."""
-    # Any sender may choose this `argsrepr`, but then there is a `kwargsrepr` too.
+    # An encrypted call has this `argsrepr` and an empty `kwargsrepr`. The sender of an ordinary call may choose the
+    # same `argsrepr`, but such a call has a `kwargsrepr` too.
     return getattr(call, "argsrepr", None) == ENCRYPTED_TEXT and not getattr(call, "kwargsrepr", None)
 
 

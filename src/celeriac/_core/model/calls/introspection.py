@@ -1,4 +1,11 @@
-"""Reads signatures and annotations of user code, where an annotation may name something only type checkers import."""
+"""Reads signatures and annotations of user code, where an annotation may name something only type checkers import.
+
+A task's function may have decorators. The function that a decorator returns is a *wrapper*, and has the decorated
+function in ``__wrapped__``. With ``bind=True``, the outermost wrapper becomes a method of the task, and gets the task
+as its first argument. Usually it passes that on. But a wrapper such as ``def wrapper(task, *args)`` may *keep* the task
+and call ``function(*args)``. `inspect.signature` leaves out the function's first parameter in both cases, which is
+wrong in the second. `signature_of` corrects that.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +19,7 @@ from typing import Any
 CONVERT_HINTS = "_celeriac_convert_hints"
 """The attribute of a wrapper with a function that derives its types from those of the function that it wraps."""
 _BOUND_NAMES = ("self", "task", "cls", "")
+"""The usual names of a parameter that gets the task, after their last underscore. The empty one matches ``_``."""
 
 if sys.version_info >= (3, 14):
     import annotationlib
@@ -74,6 +82,8 @@ def wrapper_may_keep_self(function: Callable[..., Any]) -> bool:
     wrappers: list[Any] = []
     # `unwrap` calls `stop` with each wrapper, and goes on because `append` returns None. That collects them all.
     declared = _positional_names(inspect.unwrap(method, stop=wrappers.append))
+    # `declared` has the function's parameters, and `taken` the names under which the wrappers take the task. A wrapper
+    # with only ``*args`` adds no name.
     taken = [name for wrapper in wrappers for name in _positional_names(wrapper)[:1]]
     return bool(taken) and not any(name in taken or name.rpartition("_")[2] in _BOUND_NAMES for name in declared[:1])
 

@@ -2,6 +2,8 @@
 
 A new option needs a row here, and its types: a field of `Call` and `RequestFields` if it travels, and an entry in
 `celeriac._core.model.calls.call_options` or `celeriac.app.task_options`. The tests take each row along every path.
+
+An option *travels* if its value is part of the message, and so reaches the worker.
 """
 
 from __future__ import annotations
@@ -21,10 +23,11 @@ ENGINE: frozenset[str] = frozenset()
 
 
 class Option(Struct, frozen=True):
-    """What the engine knows about one option."""
+    """One row of the table: where an option may be given, how it is checked, and what it sets."""
 
     name: str
     places: frozenset[str]
+    """Where the option may be given: `CALL`, `TASK`, `BOTH` or `ENGINE`."""
     kind: str = ""
     """The kind of value, which selects a check in `celeriac._core.rules.options` or `celeriac._client.declaration`."""
     field: str = ""
@@ -34,7 +37,7 @@ class Option(Struct, frozen=True):
     empty: Any = None
     """The value of `field` if the header is missing."""
     is_signed: bool = True
-    """Whether the signature of a message covers the header."""
+    """Whether the header is covered by the cryptographic signature of a signed message."""
     is_property: bool = False
     """Whether it travels as a property of the message."""
     is_call_default: bool = False
@@ -44,7 +47,10 @@ class Option(Struct, frozen=True):
     is_added: bool = False
     """Whether Celery's tasks lack it, so that a program for Celery may use the name for something else."""
     is_keyword: bool = False
-    """Whether it must be passed, because a class attribute of that name is usually the application's own."""
+    """Whether it must be passed as a keyword, as in ``@app.task(preload=...)``.
+
+    A class attribute of that name is usually the application's own, and is not taken for the option.
+    """
     needs: str = ""
     """The task option without which it has no effect."""
     advice: str = ""

@@ -10,7 +10,12 @@ merged beforehand, and the result is passed down as a *policy*:
 - `PoolPolicy` describes one *pool*, a group of children of one kind. A *child* is a process that runs tasks, and a
   *slot* is its capacity for one running task.
 - `EnginePolicy` has the settings of the *engine*, the part of a worker's node that decides which messages to claim and
-  where to run them. `celeriac._core.engine.state` defines its terms, such as job and failure path.
+  where to run them. A *job* is a message that the node has claimed and not yet settled. A busy child may hold further
+  jobs in a queue, and the node can *recall* those, which means asking the child to return them.
+  `celeriac._core.engine.state` defines the engine's other terms.
+
+The *slot table* is the shared memory in which the children record their running jobs. Its size is fixed when the worker
+starts, so `PoolPolicy` also says how many children a pool can have at most.
 """
 
 from __future__ import annotations
@@ -35,11 +40,20 @@ _GROWTH_MIN = 64
 _WAITING_COROUTINES = 2000
 """A coroutine that waits for a result costs little, and a pool that is full of them would deadlock."""
 _CHILDREN_PER_SLOT = 4
-"""A child that exits slowly coexists with its replacement, which may do the same. So does one whose task waits."""
+"""How many children the slot table has room for, for each slot of a pool whose children run one job each.
+
+A child that exits slowly coexists with its replacement, which may do the same. So does one whose task waits.
+"""
 _CHILDREN_PER_SHARED_CHILD = 12
-"""Half of them may be finishing their jobs after recycling. The others replace children that are stuck."""
+"""The same for each configured child of a pool whose children run several jobs at once.
+
+Half of them may be finishing their jobs after recycling. The others replace children that are stuck.
+"""
 ISOLATED_CHILDREN_MAX = 80
-"""How many children of a pool may run suspect jobs at once: a few, and one more for each whose job waits for results."""
+"""How many children of a pool may run suspect jobs at once: a few, and one more for each whose job waits for results.
+
+A job is *suspect* if it may have crashed a process that ran several jobs. It must then run in a child of its own.
+"""
 
 
 class KeyField(Struct, frozen=True):
@@ -96,7 +110,7 @@ class SharedLimit(Struct, frozen=True):
     hides_key: bool = False
     """Whether the values of `by` must not be stored or shown."""
     cost: KeyArgument | None = None
-    """The argument that says how many turns of the rate a start takes. Without it, that is one."""
+    """The argument that says as how many starts one call counts against the rate. Without it, that is one."""
 
 
 class TaskLimits(Struct, frozen=True):
@@ -111,7 +125,7 @@ class TaskLimits(Struct, frozen=True):
     is_global: bool = False
     """Whether the task's `rate_limit` is in `shared` instead of `interval_s`."""
     read_secret: Callable[[], bytes] = bytes
-    """Returns what the digests of keys are keyed with."""
+    """Returns the secret with which the values of keys are hashed. The default returns an empty one."""
     is_paused: bool = False
     """Whether an operator has paused the task. Only a node's engine sets it."""
 
@@ -142,7 +156,7 @@ class LaneRule(Struct, frozen=True):
     by: tuple[KeyArgument, ...]
     is_ordered: bool
     read_secret: Callable[[], bytes] = bytes
-    """Returns what the digests in the names of lanes are keyed with."""
+    """Returns the secret with which the values of keys are hashed for the names of lanes."""
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -167,7 +181,7 @@ class Debounce(Struct, frozen=True):
     wait_s: float
     """The time after a call in which a later one supersedes it."""
     max_s: float
-    """The longest time from the first call of a burst until a call is due."""
+    """The longest time until a call is due, counted from the first of a series of calls that supersede each other."""
     by: tuple[KeyArgument, ...] | None = None
     """The arguments that are compared, or None for all."""
 
@@ -233,7 +247,10 @@ class TaskPolicy(Struct, frozen=True, gc=False):
 
     @property
     def ends_in_child(self) -> bool:
-        """Whether a child must record even a state that the node has decided, because a feature has to learn of it."""
+        """Whether a child must record even a state that the node has decided, as after a crash or a revocation.
+
+        The features of these tasks have to learn of every end, and their code runs only in a child.
+        """
         return self.is_durable or self.is_atomic or self.unique is not None or self.name == UNLOCK_TASK
 
     @property
@@ -362,7 +379,10 @@ class EnginePolicy(Struct, frozen=True, gc=False):
     respawn_max_s: float = 10.0
     """The maximum delay before restarting a child that keeps dying during startup."""
     searches: bool = True
-    """Whether a worker with several pools claims past the messages of a full pool. See `BrokerFacts.is_searchable`."""
+    """Whether a worker with several pools *searches* its queues. See `BrokerFacts.is_searchable`.
+
+    To search is to claim and return the messages for a full pool, in order to reach those for a pool that has room.
+    """
     looks_ahead: bool = False
     """Whether the node can read which tasks come next without claiming them, and so need not search for an unused pool."""
     deferrals_per_s_max: int = 2048

@@ -33,7 +33,10 @@ from celeriac._core.model.calls.call import RequestFields
 from celeriac._core.model.message import Delivery, Message
 
 REVOKED_ID_S = 86400.0
-"""For how long a revocation also applies to new calls with its id. It may have overtaken the call that it is meant for."""
+"""For how long a revocation also applies to new calls with its id.
+
+A revocation may be stored before the call that it is meant for has been sent.
+"""
 _HEADER_BYTES = b'"cancel_scope"'
 _DUE = "due:"
 _UNKNOWN_TIME = "-"
@@ -52,9 +55,13 @@ class CancelScope(Struct, frozen=True, gc=False):
     """The ids of the calls in whose name the message runs, the outermost first."""
     is_periodic: bool = False
     is_interruptible: bool = False
-    """Whether a revocation also stops the running task, because it is a member of an interruptible call."""
+    """Whether a revocation also stops the task while it runs, because an interruptible `durable.call` has sent it."""
     watched: tuple[str, ...] = ()
-    """The replaced calls whose end others wait for, and which do not end before this message has."""
+    """The ids of the tasks whose replacement this message is part of, if other calls wait for those tasks to end.
+
+    A task that has called `Task.replace` ends only when its replacement has. Equal calls of a unique or debounced task
+    depend on that end, and so does the next run of a periodic task.
+    """
 
     def encode(self) -> str:
         """Return the text of the header."""
@@ -118,9 +125,10 @@ def scope_of(message: Message) -> CancelScope:
 
 
 def scope_of_next_step(fields: RequestFields) -> str | None:
-    """Return the header for the step that follows a task, or None if it names no call.
+    """Return the header for the step that follows a task, or None if that header would have only a time.
 
-    The last task of a replacement has the id of the replaced task. The steps after it no longer run in that name.
+    The next step inherits the task's scope, with one exception. The last task of a replacement has the id of the
+    replaced task, which ends with it. That id is therefore removed from the owners and the watched ids of later steps.
     """
     text = fields.cancel_scope
     if text and fields.replaced_task_nesting:

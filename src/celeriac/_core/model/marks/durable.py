@@ -1,4 +1,21 @@
-"""The marks on the messages of durable tasks, and the parts of a durable run that a worker sees."""
+"""The headers and properties on the messages of durable tasks, and the parts of a durable run that a worker sees.
+
+The feature is in `celeriac._features.durable`. This module has the names that the code below it in the import order
+needs too.
+
+A durable task makes *durable calls*, such as `durable.step`, which calls a function once, or `durable.sleep`. It
+records the outcome of each under a *key* in its *journal*, a value in the state store. Every run starts the task's
+function, its *body*, from the first line, but a durable call that is already recorded only returns its outcome. That is
+a *replay*. Each thread or asyncio task that makes durable calls is a *branch* of the run, and the body is the first.
+
+A task that has to wait ends its run, and sends a *continuation*: a message that runs the same task again, with the same
+id. One wait can have several continuations in the broker. The *timer* is sent with a delay when the wait begins.
+Whoever ends the wait earlier, for example by sending the task an event, publishes a copy without a delay, the *wakeup*.
+The journal lets only one of them continue the task.
+
+`durable.call` is the durable call that sends other tasks and waits for them. Each task or workflow that it sends is a
+*member*: a group has several, and anything else is one member. The durable task that waits is their *caller*.
+"""
 
 from __future__ import annotations
 
@@ -11,32 +28,54 @@ from celeriac._core.model.errors import TaskPredicate, TaskRevokedError
 from celeriac._core.model.message import Message
 
 TICKET_HEADER = "celeriac_durable"
-"""The header of a continuation, which names the wait that it may end."""
+"""The header with the *ticket* of a continuation, which is the id of the wait that the continuation may end.
+
+The journal has the ticket of the current wait, so a continuation that is left over from an earlier wait is recognized.
+"""
 
 COPY_PROPERTY = "celeriac_copy"
-"""The property that tells apart the continuations of one wait. Unlike a header, it is not covered by a signature, so a
-stored continuation can be published with a new value."""
+"""The property with an id that tells apart the timer and the wakeups of one wait, which all have the same ticket.
+
+A wakeup is made by giving the continuation that is stored in the journal a new value here. That needs a property,
+because a change to a header would invalidate the signature of a signed message.
+"""
 COPY_BYTES = COPY_PROPERTY.encode("ascii")
 """Message properties without these bytes do not belong to a continuation."""
 
 PAUSE_PROPERTY = "celeriac_pause"
-"""Marks the continuation of a task with cluster-wide limits that has ended its run without waiting for anything."""
+"""The property on the continuation of a *pause*, if the task has limits that hold for all workers together.
+
+A run pauses if it ends without waiting for anything, to go on at once in a new message, as when its worker is stopping.
+The property lets the task keep its places under concurrency limits, which it would give up for a wait.
+"""
 PAUSE_BYTES = f'"{PAUSE_PROPERTY}"'.encode("ascii")
 
 SENT_PROPERTY = "celeriac_sent"
-"""The property that tells a second call with the same id from a redelivery: the POSIX time of the call, a colon, and a
-random id. Only a sender that knows that the task is durable adds it."""
+"""The property that tells a task that was sent twice under one id from a message that was delivered twice.
+
+It has the POSIX time of sending, a colon, and a random id. Only a sender that knows that the task is durable adds it.
+"""
 
 NOTIFY_TASK = "celery.notify"
-"""The built-in task that passes an event from a transaction to a durable task, or the outcome of a member of its
-`durable.call` whose worker could not store it."""
+"""The built-in task that passes the outcome of a member, or an event that was sent in a transaction, to a durable task.
+
+The caller appends this task to each member, as the last step of a chain. The member's worker usually stores the outcome
+for the caller itself, and sends this task only if it cannot.
+"""
 CALLER_HEADER = "celeriac_caller"
-"""The header of that task for the outcome of a call. It has the fields of a `Caller`."""
+"""The header of a member's `NOTIFY_TASK` that says who gets the outcome. It is a list of the fields of a `Caller`."""
 STORE_HEADER = "celeriac_store"
-"""The header beside it, by which a member's worker tells whether it has the caller's state store and formats."""
+"""The header of a member's `NOTIFY_TASK` with a digest of the caller's state store and serialization settings.
+
+The member's worker stores the outcome itself only if its own app has the same digest. Otherwise the caller could not
+read what it stores.
+"""
 
 TIMER_S_MAX = 12 * 3600.0
-"""The longest delay of a timer. Each delivery renews what the waiting task has stored, and recovers a lost wakeup."""
+"""The longest delay of a timer. A longer wait uses several timers, one after the other.
+
+Each delivery of a timer renews what the waiting task has stored, and recovers a lost wakeup.
+"""
 
 RecordPoint = Literal["before_record", "after_record"]
 OnRecord = Callable[[RecordPoint, str], None]
@@ -44,15 +83,18 @@ OnRecord = Callable[[RecordPoint, str], None]
 
 
 class Caller(NamedTuple):
-    """The durable task that waits for one member of a call. A call that is no group has one member."""
+    """The durable task that waits for a member of its `durable.call`, and which member that is."""
 
     task_id: str
     task: str
     key: str
-    """The key of the call in the journal."""
+    """The key of the `durable.call` in the caller's journal."""
     call_id: str
+    """A random id of the `durable.call`, under which the outcomes of its members are stored."""
     member: int
+    """The index of this member, from 0."""
     size: int
+    """The number of members."""
     attempt: int
     """How often this member was sent before."""
 
@@ -67,15 +109,16 @@ def caller_of(options: Mapping[str, Any]) -> Caller | None:
 
 
 class MemberEnd(Struct, frozen=True):
-    """The outcome of a member of a call, which its worker has yet to pass to the caller."""
+    """The outcome of a member of a `durable.call`, which the member's worker has yet to pass to the caller."""
 
     caller: Caller
     value: Any
     """The result, which may be a `PassedResult`, or an error record."""
     is_error: bool
     at: float
+    """The POSIX time at which the member ended."""
     options: Mapping[str, Any]
-    """The call options for `NOTIFY_TASK`, in case the outcome has to be sent."""
+    """The options with which to send `NOTIFY_TASK`, in case the worker cannot store the outcome itself."""
     failed_id: str = ""
     """The task whose own error this is. It is empty for a value, and for the error of a chord."""
 
@@ -104,11 +147,19 @@ class Suspended(BaseException):
 
 
 class Replacing(BaseException):
-    """Carries `Replaced`, as its cause, out of a durable body, where ``except Exception`` would take that for a failure."""
+    """Ends the body of a durable task that has called `Task.replace`.
+
+    In other tasks, that method raises `celeriac._core.model.errors.Replaced`, which holds the messages of the
+    replacement. `Replaced` is an `Exception`, so an ``except Exception`` in a durable body would take it for a failure.
+    This class is raised there instead, with the `Replaced` as its ``__cause__``.
+    """
 
 
 class Revoked(BaseException):
-    """Ends the run of a revoked durable task. The node then ends the task as it ends any revoked one."""
+    """Ends the run of a revoked durable task. The node then ends the task as it ends any revoked one.
+
+    Unlike `Cancelled`, it is raised only after the body has ended.
+    """
 
 
 class RetryTerms(NamedTuple):
@@ -120,51 +171,65 @@ class RetryTerms(NamedTuple):
 
 
 class OutputPlace(NamedTuple):
-    """The place in a durable task at which it emits a value or reports a state."""
+    """The place in a durable task at which it produces output: a value with `emit`, or a state with `update_state`.
+
+    A replay runs the code between the durable calls again, and that code would repeat its output. `is_replayed` and
+    `is_stored` tell whether an earlier run has been here. They differ only in a task with several branches, and both
+    are False inside a step.
+    """
 
     key: str
-    """The key of the running step or, outside a step, of the last call that has returned to this branch."""
+    """The key of the running step or, outside a step, of the last durable call that has returned to this branch."""
     attempt: int = 0
     """The number of the step's attempt within this run, from 1. It is 0 outside a step."""
     item: int = 0
-    """How many items a loop has finished."""
+    """How many items the running step has finished, if it is a `durable.loop`."""
     is_replayed: bool = False
-    """Whether an earlier run got further, at least in another branch."""
+    """Whether this run has yet to reach a durable call that an earlier run has recorded, in any branch.
+
+    A state that is reported here is then not written again.
+    """
     is_stored: bool = False
-    """Whether the body itself got further, so that the earlier run has certainly stored this output."""
+    """Like `is_replayed`, but only the durable calls of the body itself count, and not those of other branches.
+
+    Only then has the earlier run certainly passed this place, so a value that is emitted here is not stored again.
+    """
     is_abandoned: bool = False
     """Whether a retry or a suspension is decided, so that the task goes on whatever this code does."""
 
 
 class RunningStep(Protocol):
-    """A step or a loop whose function is running, as `Task.retry` uses it."""
+    """A step or a loop whose function is running. `Task.retry` uses it to retry that step, and not the whole task."""
 
     def retry_terms(self, max_retries: int | None) -> RetryTerms:
         """Return the step's own count and options. `max_retries` overrides its limit, unless it is None."""
         ...
 
     def request_retry(self, options: Mapping[str, Any], cause: BaseException | None) -> None:
-        """Retry the step with these call options, however its function ends. Raises Reject if they are invalid."""
+        """Retry the step with these options of `Task.retry`, however its function ends. Raises Reject if invalid."""
         ...
 
 
 class DurableControl(Protocol):
-    """The journal of a durable task, as the worker of one run uses it."""
+    """What a worker needs of one run of a durable task and of its journal. The run keeps it in `Run.durable`."""
 
     new_steps: list[tuple[str, float]]
     """The names of the steps that this run has recorded, with their durations in seconds."""
     follows_retry: bool
     """Whether the task has waited for a retry or has failed, so that its stored state is out of date."""
     is_dry: bool
-    """Whether it only checks the code against the journal, and must change nothing."""
+    """Whether this run only checks the code against the journal, and must change nothing."""
     has_lost_state: bool
-    """Whether the start of this run has overwritten the task's custom state."""
+    """Whether the worker has stored STARTED or PENDING for this run, which overwrites a state from `update_state`."""
     eager_caller: Caller | None
-    """The member of a call that an eager run is running."""
+    """In eager mode, where this run executes its members itself, the `Caller` of the member that is running now."""
 
     @property
     def release_after_s(self) -> float:
-        """The delay of the message, if the run has given up because of its store or another run."""
+        """The delay with which the message returns to its queue if the run has given up, and otherwise 0.
+
+        A run gives up if it cannot use the state store, or if another run has the journal.
+        """
         ...
 
     @property
@@ -178,7 +243,7 @@ class DurableControl(Protocol):
         ...
 
     def enclose(self, body: Callable[[], Any]) -> Any:
-        """Like `perform`, for a body that is called as a function."""
+        """Like `perform`, for a task that is called as a plain function. `body` has its arguments already."""
         ...
 
     def perform(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
@@ -198,15 +263,21 @@ class DurableControl(Protocol):
         ...
 
     def running_step(self) -> RunningStep | None:
-        """Return the step whose function the caller is in, or None."""
+        """Return the step whose function the calling code is in, or None."""
         ...
 
     def end_with(self, predicate: TaskPredicate) -> None:
-        """End the run with this exception even if the body catches it, and begin no further call. The first one counts."""
+        """End the run with this exception, such as `Retry`, even if the body catches it.
+
+        No further durable call begins. If the method is called several times, the first exception counts.
+        """
         ...
 
     def has_raised(self, error: BaseException) -> bool:
-        """Return whether a durable call has raised `error`. That call has had its automatic retries."""
+        """Return whether a durable call has raised `error`.
+
+        That durable call has had its own automatic retries, so ``autoretry_for`` must not retry the task for the error.
+        """
         ...
 
 

@@ -1,4 +1,13 @@
-"""The header with which a scheduler or the gateway marks a task that it might send twice, so that workers run it once."""
+"""The header with which a scheduler or the gateway marks a task that it might send twice, so that workers run it once.
+
+An *entry* is a periodic task with its schedule. In this module, a *run* or *tick* is one due time of an entry, with all
+its retries, or one call that the HTTP gateway sends. Each sending of a run is a *copy*, as when a scheduler has crashed
+before it could record the first. Workers note in the state store which copy they have started, and drop the others.
+
+The header can also keep the runs of an entry from overlapping. A run then holds the entry's *overlap key* in the state
+store while it is running. The keys from `waiting_key` and `continued_key` cover the times at which it is unfinished but
+not running. `celeriac.worker.child.ticks` makes these checks.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +61,10 @@ def continued_key(overlap_key: str) -> str:
 
 
 class ContinuedRun(Struct, frozen=True):
-    """A run that has left its work to a retry or a replacement. Whoever finds it has to ask whether that has ended."""
+    """A run that has left its work to a retry or a replacement.
+
+    The stored value may outlast that work. The next run of the entry therefore has to look up whether it has ended.
+    """
 
     id: str
     replaced_id: str = ""
@@ -98,6 +110,7 @@ class TickHeaders(Struct):
     mark: TickMark | None = field(default=None, name=TICK_HEADER)
     retries: int | None = 0
     round: int = field(default=0, name=ROUND_HEADER)
+    """How often the task has started its retries anew because an operator has retried it."""
 
 
 _decode_headers = msgspec.json.Decoder(TickHeaders).decode

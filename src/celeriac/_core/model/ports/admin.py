@@ -1,4 +1,12 @@
-"""The port for queue administration."""
+"""The port for queue administration.
+
+Besides its ready, delayed and claimed messages, a broker keeps three kinds that it does not deliver. A *dead letter* is
+a message on which a worker has given up. A *parked* message waits for a worker that has the code for its task. A
+*failure* is the message of a task that has ended with an exception, and is kept so that it can be retried. To *revive*
+any of them is to return it to its queue.
+
+``facts`` stands for the `BrokerFacts` of the broker that has this part.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +69,10 @@ class BrokerAdmin(ABC):
         return False
 
     def count_shared_delayed(self) -> int:
-        """Count the delayed messages that wait apart from their queues, where `purge` cannot tell whose they are."""
+        """Count the delayed messages that are kept in a place that all queues share.
+
+        `purge` cannot tell to which queue such a message belongs.
+        """
         return 0
 
     @abstractmethod
@@ -147,9 +158,10 @@ class BrokerAdmin(ABC):
         It needs ``facts.admin_sees_all`` or `finds_delayed`.
         """
         claimed: set[str] = set()
+        # The count only has to show which queues have any claimed message, so it may stop at one.
         for depth in self.depth_up_to((), CountLimits(claimed=1)):
             views = self.peek(depth.queue, CLAIMED_MAX, "claimed") if depth.claimed else ()
-            if len(views) >= CLAIMED_MAX:
+            if len(views) >= CLAIMED_MAX:  # the list may be incomplete, so no id is certainly unclaimed
                 return []
             claimed.update(revocable_ids(*(view.message for view in views)))
         return [task_id for task_id in ids if task_id not in claimed]

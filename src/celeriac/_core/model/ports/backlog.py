@@ -1,4 +1,11 @@
-"""Reading and changing the messages that wait in a queue, however long it is."""
+"""Reading and changing the messages that wait in a queue, however long it is.
+
+A message *waits* if it is ready or delayed, and not claimed. A *scan* goes through these messages in short *steps*.
+Each step returns a *cursor*, a text that only the broker understands, from which the next step continues.
+
+A *lane* is a part of a queue (`celeriac._core.model.ports.lanes`). An *ordered* lane delivers one message at a time, so
+a delayed message at its front holds up all those behind it.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +16,7 @@ from typing import Literal, NamedTuple
 from celeriac._core.model.message import Message, PeekedMessage, WaitingState
 
 SEEK_RANGE = 500
-"""How many messages have to be read from a cursor that a search for ids has returned."""
+"""How many messages the caller has to scan from a cursor of `Backlog.seek` or `Backlog.seek_delayed`."""
 DELAYED_SEARCH_MAX = 5000
 """How many delayed messages of a queue are searched by a store that has no index of ids."""
 
@@ -32,7 +39,7 @@ class ScanStep(NamedTuple):
     cursor: str | None
     """Continues the scan, or None at the end of the queue."""
     passed: int = 0
-    """The number of messages that were read and left out, because they are in the other state."""
+    """The number of messages that were read and left out, because they are not in the requested state."""
 
 
 class Change(NamedTuple):
@@ -56,7 +63,7 @@ class QueueMeasure(NamedTuple):
     """How many of them were published since the earlier measure. None if no ready message of that measure is left,
     because new ones may then have come and gone."""
     mark: object
-    """Identifies this measure in the next one."""
+    """A value to pass to the next call of `Backlog.measure`, which then counts the arrivals since this measure."""
 
 
 class Backlog(ABC):
@@ -115,9 +122,9 @@ class Backlog(ABC):
         """Return the names of the tasks that come next in these queues. Busy workers call it about once a second.
 
         It reads the first `limit` ready messages without a lane, as many delayed ones that have become due, and an
-        equal share of `limit` from the front of each lane, also of a skipped one. It may read fewer if the messages are
-        large or in many queues. A built-in task that works for another task adds the name of that one too, and a
-        message that does not show its task adds "".
+        equal share of `limit` from the front of each lane, also of one that `Lanes.skip_lanes` has excluded from
+        claims. It may read fewer if the messages are large or in many queues. A built-in task that works for another
+        task adds the name of that one too, and a message that does not show its task adds "".
         """
 
     @abstractmethod

@@ -57,7 +57,11 @@ WorkTest = Callable[[Sequence[PeekedMessage]], bool]
 
 
 class SlotTableFile(NamedTuple):
-    """Shared memory for a node's slot table (see `celeriac._core.pools.slot_table`) that outlives the node."""
+    """Shared memory for a node's slot table that outlives the node.
+
+    The *slot table* is where the node's children record which messages they are running
+    (`celeriac._core.pools.slot_table`).
+    """
 
     fd: int
     """The broker owns the descriptor and closes it."""
@@ -225,11 +229,14 @@ class Broker(StoreAdapter):
         return 0.0
 
     # ---------------------------------------------------------------- hooks for the identity in a state store
+    # Several brokers can share a state store, which keeps the data of each under a name, its *identity*. One broker may
+    # have several addresses. To recognize it at a new one, Celeriac stores short tokens, its *markers*, in the broker.
 
     def default_identity(self) -> str:
         """Return the identity that the open broker gets in a state store that does not know it yet.
 
-        Without `markers` it is always the identity, and must be equal in all processes that share the queues.
+        A broker without `markers` always has this identity. The value must then be equal in all processes that share
+        the queues.
         """
         return self.facts.queues_id
 

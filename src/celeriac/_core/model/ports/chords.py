@@ -1,4 +1,9 @@
-"""The port through which a result backend counts the header results of chords."""
+"""The port through which a result backend counts the header results of chords.
+
+A chord is a group of tasks, its *header*, followed by a *body* that receives their results. The header tasks end in
+different processes, so each adds its result to the store. The task that adds the last one *completes* the chord: it
+receives all results, and starts the body.
+"""
 
 from __future__ import annotations
 
@@ -24,9 +29,9 @@ class ChordStore(ABC):
     is_resumable: ClassVar[bool] = False
     """Whether a failed header task can be counted again, after `withdraw_failures`.
 
-    A result without `HeaderResult.is_failure` then replaces the same task's result with it. A chord that completes with
-    failures *has failed*: it keeps its results and goes on counting, but it cannot complete again until each failure
-    has been withdrawn or replaced. From then on it is an open chord like any other.
+    In such a store, a task's success replaces its earlier failure (`HeaderResult.is_failure`). A chord that completes
+    with failures *has failed*: it keeps its results and goes on counting, but it cannot complete again until each
+    failure has been withdrawn or replaced. From then on it is an open chord like any other.
 
     A failed chord expires after the longest `HeaderResult.keep_s` of its failures, but not within six hours. If that
     is 0, it completes for good instead. The oldest failed chords are deleted to stay within `HeaderResult.limits`.
@@ -88,14 +93,16 @@ class ChordStore(ABC):
         """
 
     def add_results(self, parts: Sequence[HeaderResult]) -> Sequence[str]:
-        """Record finished header tasks of one chord like `add_result`, but never complete the chord. Idempotent.
+        """Record several successful header tasks of one chord, but never complete the chord. Idempotent.
+
+        It takes only successes, and does not look at `HeaderResult.is_failure`. Pass a failure to `add_result`.
 
         Args:
             parts: At least one result. All have the same `group_id` and `expires_s`.
 
         Returns:
-            The ids of the tasks for which `add_result` would return the header's results. These are not recorded.
-                Without `counts_in_batches`, that is all of them.
+            The ids of the tasks for which `add_result` would return the header's results. These are not recorded, and
+                must be passed to `add_result`. Without `counts_in_batches`, the ids of all `parts` are returned.
 
         Raises:
             BackendUnavailable: Some results may have been recorded; retry.

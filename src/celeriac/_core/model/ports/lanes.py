@@ -1,4 +1,12 @@
-"""Lanes: parts of a queue that take turns, and that can deliver one message at a time."""
+"""Lanes: parts of a queue that take turns, and that can deliver one message at a time.
+
+The sender puts a message into a *lane* by a key, such as the customer that the call is for. The broker serves the lanes
+in turn, so that one key with many messages does not delay the others. An *ordered* lane delivers its next message only
+when the previous one is done with. Until then, its first message *holds up* the lane, even if it is claimed, delayed or
+*parked* (waiting for a worker that has the code for its task).
+
+A *lease owner* is one open broker object that claims messages, usually that of a worker's node.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +37,7 @@ class LaneCount(NamedTuple):
 
     name: str
     due: int
+    """The number of ready messages."""
     first: ScannedMessage | None
     """The next message, or None if the lane is ordered and one that is claimed, delayed or parked holds it up."""
 
@@ -45,8 +54,9 @@ class LaneCounts(NamedTuple):
 class Lanes(ABC):
     """The part `Broker.lanes`, of a broker that keeps each message in its `Message.lane`.
 
-    Within a queue and priority, the deliveries to each lease owner alternate between two sides, within a claim and from
-    one claim to the next. A side that has nothing to deliver yields its turn.
+    The messages of a queue and priority are divided into two *sides*, the keyed and the plain one. The deliveries to
+    each lease owner alternate between the sides, within a claim and from one claim to the next. A side that has nothing
+    to deliver yields its turn.
 
     The *keyed* side has the lanes that are not ordered, which take turns. A lane that is alone can fill a whole claim. A
     claim interleaves the lanes that it takes from. Within a lane, messages keep their publishing order, and a released

@@ -155,11 +155,19 @@ class AtomicKvStore(KvStore):
         return True
 
     def unscoped(self) -> AtomicKvStore:
-        """Return the keys of all brokers, if this object shows only those of one. Adapters do not override it."""
+        """Return a store that shows the keys of all brokers. Adapters do not override it.
+
+        Apps with different brokers can share a state store. Each uses it through a wrapper that keeps some keys apart
+        for its own broker, in a *scope* (`celeriac.adapters.base.scope`). That wrapper overrides this method and
+        `check_scope`.
+        """
         return self
 
     def check_scope(self, broker: Broker | None) -> ScopeCheck:
-        """Look for state that the app may have left behind, and restore its broker's markers. Adapters do not override it.
+        """Look for stored schedules and pauses that the app no longer sees. Adapters do not override it.
+
+        They are left behind if the app's broker or state store changes. The call also restores the broker's *markers*,
+        which are the tokens in the broker by which the state store recognizes it.
 
         Args:
             broker: The app's open broker. With None, it is opened for this call.

@@ -1,4 +1,14 @@
-"""The port for publishing in the caller's database transaction, and for running a task in one."""
+"""The port for publishing in the caller's database transaction, and for running a task in one.
+
+If the broker is in the application's own database, it can share a transaction with the application in three ways:
+
+- The caller passes its transaction, and its messages are stored only if that commits (`Transactions.publish_in`).
+- A framework such as Django keeps a transaction for each thread, and the broker joins that without being passed it.
+  Such a transaction is *implicit* (`ImplicitTransactions`). A change that cannot be part of it, such as a revocation,
+  waits for its commit (`PendingChanges`).
+- An *atomic* task runs in a transaction, which commits the task's own writes together with a *completion record* of its
+  call (`TaskTransaction`). A later delivery of the same call finds that record, and does not run the task again.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +69,7 @@ class PendingChange(NamedTuple):
     """Names it in the log if it fails, as in ``the revocation of ID``."""
     apply: Callable[[], object]
     key: Hashable = None
-    """If it is not None, this change includes the earlier ones with an equal key, which are then left out."""
+    """If it is not None, this change also does the work of earlier changes with an equal key, so those are not made."""
     revoked_ids: frozenset[str] = frozenset()
     """The ids that it revokes."""
 

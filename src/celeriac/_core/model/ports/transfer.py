@@ -35,7 +35,10 @@ class StoredKey(NamedTuple):
 
 
 class StoredMessage(NamedTuple):
-    """A message that waits, or with `burial` one that is parked, dead or failed."""
+    """A message that waits, or with `burial` one that is parked, dead or failed.
+
+    `attempt`, `crashes` and `history` are the broker's counters, as in `Receipt` and `Delivery`.
+    """
 
     key: str
     """Identifies the message in its store for as long as no worker takes it."""
@@ -112,20 +115,29 @@ class BrokerTransfer(Transfer):
     def load_messages(self, messages: Mapping[str, StoredMessage], keep_s: float) -> None:
         """Store messages in their order, each atomically with a key, and skip those whose keys exist.
 
-        A letter keeps its time, unless the store has a later one. No parked message may be ordered.
+        The key records that the message has been copied, so a migration that is repeated does not store it twice. A
+        message with a `burial` keeps its `buried_at`, unless the store has a later one. No parked message may be in an
+        ordered lane.
 
         Args:
-            messages: The messages by the keys, which get an empty value.
+            messages: The messages by those keys, which get an empty value. They are the keys that `read_keys` reads,
+                and not `StoredMessage.key`.
             keep_s: The lifetime of the keys.
         """
 
     @abstractmethod
     def cancellations(self) -> Iterator[tuple[str, float]]:
-        """Iterate over the cancelled task ids, with the seconds left. These may be negative while a message exists."""
+        """Iterate over the cancelled task ids, each with the seconds for which the cancellation is still kept.
+
+        The seconds may be negative, because a cancellation is kept beyond its time while a stored message names it.
+        """
 
     @abstractmethod
     def level_of(self, priority: Priority) -> int:
-        """Return how urgent a priority is here, from 0 (last) to 9, where None is 5."""
+        """Return how urgent a priority is on this broker, as a *level* from 0 (last) to 9. The priority None is 5.
+
+        Brokers order priority numbers differently, so a migration converts each priority through its level.
+        """
 
     def priority_at(self, level: int) -> Priority:
         """Return the priority for a result of any broker's `level_of`. A higher level never gets a later one."""

@@ -287,6 +287,7 @@ class RequestSource(Struct):
     request: RequestFields | UndecodedRequest
     policy: TaskPolicy
     place: RunEnvironment
+    """The values of the process that runs the task."""
     redelivered: bool = False
     attempt: int = 1
     _labels: RequestLabels | RequestFields | None = None
@@ -323,6 +324,7 @@ LINKS = frozenset({"chain", "callbacks", "errbacks"})
 """The workflow attributes that a run may change. They appear in `vars(context)` once they are set, or read as a list."""
 _AMENDED = LINKS | {"args", "kwargs", "headers", "retries"}
 _EMPTY: Mapping[str, Any] = {"args": (), "kwargs": {}, "headers": {}, "retries": 0}
+"""The values that `amend_fields` uses for these attributes if the task has set them to None."""
 
 
 def amend_fields(fields: RequestFields, context: Context) -> RequestFields:
@@ -348,6 +350,7 @@ def _iso(moment: datetime | None) -> str | None:
 
 
 def _time_limits(source: RequestSource) -> tuple[float | None, float | None]:
+    """Return the effective soft limit and hard limit, in this order."""
     fields = source.fields
     policy = source.policy
     place = source.place
@@ -510,8 +513,9 @@ class Run(Struct, eq=False):
     In a worker there are none, except for the one that ends a prefork child whose task is being terminated.
     """
     guard: Guard | None = None
-    """The thread's guard, if another thread may interrupt the run."""
+    """The object through which another thread can raise an interrupt in this one, if the run may be interrupted so."""
     retry_calls: list[Call] = []
+    """The retries that `Task.retry` has prepared in a run that `collects`. They have not been sent yet."""
     retry_options: tuple[Mapping[str, Any], ...] = ()
     """The options that `retry` was given for each of the `retry_calls`."""
     parent: Run | None = None
@@ -533,7 +537,11 @@ class Run(Struct, eq=False):
     is_on_loop: bool = False
     """Whether a pool runs it as a coroutine, from before its first signal."""
     custom_call: tuple[Any, object, list[Any]] | None = None
-    """The coroutine task whose plain `__call__` is in progress, the caller's event loop, and the bodies that it got."""
+    """Set while a coroutine task is inside a `__call__` that its class defines with a plain ``def``.
+
+    It has the task, the event loop that was running at that call, if any, and the coroutines that `run` has returned
+    to the method. See `celeriac.app.custom_call`.
+    """
     started: DeferredStart | None = None
     """The pending write of the STARTED record; None once it is known to be written."""
     dump_result: DumpResult | None = None
@@ -557,7 +565,10 @@ class Run(Struct, eq=False):
     subtasks: Any = None
     """The `celeriac._core.execution.subtasks.Subtasks` of a run that has created an asyncio task."""
     inherited_arguments: Sequence[tuple[int | str, Any]] = ()
-    """The lists and dicts that its retry takes over from the request, each with its position or its name."""
+    """The list and dict arguments that its retry takes over from the request, each with its position or its name.
+
+    The worker warns if the body has changed one of them, because the retry then gets the changed value.
+    """
     used_threads: frozenset[int] = frozenset()
     """The threads that have made one of its `thread_calls`."""
     output: OutputControl | None = None
@@ -565,13 +576,17 @@ class Run(Struct, eq=False):
     eager_pages: list[bytes] | None = None
     """The stream of an eager run whose result is not stored."""
     limited_call: Any = None
-    """The `celeriac._client.named_limits.LimitedCall` of a task with named limits."""
+    """The `celeriac._client.named_limits.LimitedCall` of a task that has `Limit` objects in its option `limits`."""
     has_final_state: bool = False
-    """Tells its hooks and signal receivers that no retry or replacement follows. Only a run that has any sets it."""
+    """Tells its hooks and signal receivers that no retry or replacement follows.
+
+    It stays False in a run that has neither hooks nor receivers.
+    """
 
 
 _current: ContextVar[Run | None] = ContextVar("celeriac_run", default=None)
 _detached_from: ContextVar[Run | None] = ContextVar("celeriac_detached_from", default=None)
+"""Inside a `detached` block, the run that would otherwise own the asyncio tasks that are created there."""
 
 TASK_SCOPED: list[ContextVar[Any]] = []
 """Celeriac's context variables that a ``with`` block sets.
@@ -633,7 +648,10 @@ async def awaited_in(run: Run, coroutine: Coroutine[Any, Any, Any]) -> Any:
 
 
 async def await_body(run: Run, coroutine: Coroutine[Any, Any, Any]) -> Any:
-    """Await the body of a run. If it raises, or returns after an interruption, cancel the run's subtasks."""
+    """Await the body of a run.
+
+    If it raises, or returns after an interruption, cancel the run's *subtasks*, the asyncio tasks that it has created.
+    """
     try:
         value = await coroutine
     except GeneratorExit:  # its loop is gone

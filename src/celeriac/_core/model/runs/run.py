@@ -67,7 +67,10 @@ class ResultPolicy(Struct, frozen=True):
     """How long dead letters are kept. With `failure_limits`, it bounds what a failed chord keeps for a retry."""
 
     def lifetime_s(self, task: TaskPolicy | None) -> float | None:
-        """Return how long a task's result is kept. That of a unique task outlasts its period, because equal calls get it."""
+        """Return how long a task's result is kept.
+
+        Equal calls of a task with `unique_for` get the result of the first, so that period is added to its lifetime.
+        """
         if task is None or task.unique is None or self.expires_s is None:
             return self.expires_s
         return task.unique.for_s + self.expires_s
@@ -156,7 +159,7 @@ class OutcomeSummary(Struct, frozen=True, gc=False, array_like=True):
     log: bytes = b""
     """The last lines that the run has logged, as `LogTail.data`."""
     durable_steps: tuple[tuple[str, float], ...] = ()
-    """The first steps that the run has recorded, with their durations in seconds."""
+    """For a durable task, the first steps that the run has recorded in its journal, with their durations in seconds."""
     discard_reason: DiscardReason | None = None
     """Set if the child has decided that the call ends without a run."""
 
@@ -191,11 +194,11 @@ class JobResult(Struct, frozen=True, gc=False):
     records: tuple[Record, ...] = ()
     follow_ups: tuple[Message, ...] = ()
     summary: OutcomeSummary | None = None
-    """The summary for task events. Unless the job's frame requests it, it is None or has no texts."""
+    """The summary for task events. Unless the node has requested it with the job, it is None or has no texts."""
     retires: bool = False
     """Whether the process must be replaced, because the job has left a blocked thread in it."""
     split: str | None = None
-    """The value of the task's `stats_by`, if it may be shown."""
+    """The value of the argument by which the task's statistics are split (`stats_by`), if it may be shown."""
     usage: Usage | None = None
 
 
@@ -231,6 +234,7 @@ class RunnableInternals(ChordCounter, Protocol):
     is_durable: bool
     is_atomic: bool
     batch_buffer: Any
+    """For a batch task, the object that collects its calls into batches, once it has been created. Otherwise None."""
     preload_function: Callable[[], object] | None
 
     def share_chords(self, actions: Iterable[Any]) -> Iterable[Any]:
@@ -238,7 +242,7 @@ class RunnableInternals(ChordCounter, Protocol):
         ...
 
     def add_results(self, parts: Sequence[HeaderResult]) -> Sequence[str]:
-        """Record finished header tasks of one chord. See `celeriac._core.model.ports.ChordStore`."""
+        """Record successful header tasks of one chord. See `celeriac._core.model.ports.ChordStore`."""
         ...
 
     def models(self) -> ErrbackLoader | None:
@@ -263,7 +267,7 @@ class RunnableInternals(ChordCounter, Protocol):
         ...
 
     def id_secret(self, run: Any) -> str:
-        """Return the secret for the ids of the tasks that follow from a `Run`. May raise BackendError."""
+        """Return the secret from which the ids of the tasks that follow a `Run` are derived. May raise BackendError."""
         ...
 
     def large_bodies(self) -> BodyOffloader:

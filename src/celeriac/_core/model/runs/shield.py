@@ -2,7 +2,8 @@
 
 A time limit can interrupt a task at any instruction, with an exception that a signal handler raises or another thread
 sends. Inside an adapter, that would leak a lock or a transaction. Adapters therefore mark their critical sections, and
-the exception is deferred until the thread leaves the section.
+the exception is deferred until the thread leaves the section. Each thread has a `Guard` for this, which it reaches as
+``shield.mine``. Code inside a critical section is *shielded*.
 
 Between two threads this needs a protocol, because checking and raising are separate steps. The interrupting thread
 announces its intent, then checks whether the target is in a critical section, then sends. The target marks its entry,
@@ -48,7 +49,11 @@ class Guard:
         self.inside = 0
         """The nesting depth of critical sections."""
         self.pending_interrupt: BaseException | InterruptPhase | None = None
-        """The pending interrupt. An exception stored here is raised when the thread leaves the outermost section."""
+        """None, a deferred exception, or the phase of an interrupt that another thread is making.
+
+        An exception is raised when the thread leaves the outermost section. `InterruptPhase.CHECKING` is the
+        announcement that the module's docstring describes.
+        """
 
     def enter(self) -> None:
         """Enter a critical section. If an exception was already sent, raise it and do not enter."""
@@ -95,7 +100,10 @@ class Guard:
                 raise pending_interrupt
 
     def opened(self, call: Callable[[], T]) -> T:
-        """Return the result of a blocking `call`, which can be interrupted unless the current section is nested."""
+        """Leave the current critical section for the time of a blocking `call`, and return its result.
+
+        Use it only inside a section. The call can then be interrupted, unless an outer section still shields it.
+        """
         depth = self.inside
         try:
             self.inside = depth - 1
@@ -145,6 +153,7 @@ class Guard:
         return None
 
     def _await_check(self) -> None:
+        """Wait until a thread that has announced an interrupt has sent it, deferred it or given it up."""
         for _ in range(_CHECK_PAUSES_MAX):
             if self.pending_interrupt is not InterruptPhase.CHECKING:
                 return

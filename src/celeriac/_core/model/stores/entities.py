@@ -1,4 +1,11 @@
-"""Queues, exchanges and bindings that an app declares, and the defaults for undeclared ones."""
+"""Queues, exchanges and bindings that an app declares, and the defaults for undeclared ones.
+
+The terms are AMQP's. A message is published to an *exchange* with a *routing key*, and a *binding* tells the exchange
+which of its messages to copy to a queue.
+
+There are two default exchanges. The server's has an empty name, and delivers to the queue that the routing key names.
+The app's is `Entities.default_exchange`, to which a declared queue is bound if it names no exchange.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +37,7 @@ class Exchange(Struct, frozen=True):
     """
 
     name: str = ""
-    """An empty name means the default exchange, to which every queue is bound by its name."""
+    """An empty name means the server's default exchange, to which every queue is bound by its name."""
     type: str = "direct"
     """One of direct, topic, fanout and headers, or a type that a server plugin adds."""
     durable: bool = True
@@ -137,7 +144,7 @@ class Queue(Struct, frozen=True):
 
     @property
     def all_bindings(self) -> list[tuple[Exchange, str, Mapping[str, Any]]]:
-        """All bindings as (exchange, routing key, arguments), except that to the default exchange."""
+        """All bindings as (exchange, routing key, arguments), except that to the server's default exchange."""
         listed = list(self.exchange) if isinstance(self.exchange, (list, tuple)) else []
         found = [
             (_exchange(each.exchange), each.routing_key, each.arguments or _NOTHING)
@@ -243,10 +250,11 @@ class Entities:
         return self.add(replace(known, exchange=None, bindings=(*present, added)))
 
     def queue(self, name: str) -> Queue:
-        """Return the queue with this name or alias, creating it from the defaults if it is undeclared."""
+        """Return the queue with this name or alias. An undeclared one is created from the defaults and registered."""
         found = self._queues.get(name)
         if found is not None:
             return found
+        # As in Celery, the queue of one worker, such as ``w1@host.dq2``, is bound to ``C.dq2`` by the worker's name.
         if name.endswith(DIRECT) and name != DIRECT:
             return self.add(Queue(name, Exchange("C" + DIRECT), routing_key=name.removesuffix(DIRECT)))
         arguments = {"x-queue-type": self._missing_kind} if self._missing_kind != "classic" else None

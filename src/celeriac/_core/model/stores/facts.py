@@ -1,4 +1,9 @@
-"""The capabilities that adapters declare. The conformance suites test each fact, whether it is true or false."""
+"""The capabilities that adapters declare. The conformance suites test each fact, whether it is true or false.
+
+The methods that the facts mention, such as `publish`, `settle` and `depth`, are those of the ports in
+`celeriac._core.model.ports`. A *lease owner* is one open broker object that claims messages, usually that of a worker's
+node.
+"""
 
 from __future__ import annotations
 
@@ -48,6 +53,7 @@ class BrokerFacts(Struct, frozen=True):
     claims_in_settle: bool
     """Whether `settle(..., then_take=claim)` claims messages in the same step."""
     counts_crashes: bool
+    """Whether the broker keeps the count in `Delivery.crashes`."""
     cancels: bool
     """Whether the broker remembers `BrokerAdmin.cancel` and marks later deliveries as cancelled."""
     store_id: str
@@ -103,11 +109,17 @@ class BrokerFacts(Struct, frozen=True):
     - `slot_table`: From the memory that `Broker.register_owner` provides.
     """
     report_s: float = 2.0
-    """The longest interval between reports of running claims. A report names those that have run for half an interval."""
+    """The longest interval between two calls of `Broker.report_running`.
+
+    A report names the claims that have been running for half an interval.
+    """
     may_poll: bool = False
     """Whether it is normal for `Wakeups.listen` to return no descriptor, so that a worker does not warn of it."""
     is_movable: bool = False
-    """Whether it implements `Broker.transfer`. It then also has the parts `admin`, `failures` and `lanes`."""
+    """Whether ``celeriac migrate`` can copy its contents, because it implements `Broker.transfer`.
+
+    It then also has the parts `admin`, `failures` and `lanes`.
+    """
     is_searchable: bool = True
     """Whether a worker may claim and release many messages to find those for a pool that has room.
 
@@ -166,4 +178,4 @@ class PoolFacts(Struct, frozen=True):
     kills: bool
     """Whether a hard time limit can end one task without affecting other running tasks."""
     by_signal: bool = True
-    """Whether interrupts reach a task as process signals. Otherwise they are sent to the child as frames."""
+    """Whether interrupts reach a task as process signals. Otherwise they are sent over the child's socket."""

@@ -1,7 +1,12 @@
 """Every family of keys in the state store, with its owner (ADR 84).
 
-`celeriac.adapters.base.scope` applies the table. The sorted keys, which hold the history and the lists of workflows and
-durable tasks, belong to the store. Only those of `celeriac.adapters.amqp.refused` contain the identity of a broker.
+A *family* consists of all keys with one prefix. Apps with different brokers can use the same state store, and the
+*owner* of a family says which of them share its keys. `celeriac.adapters.base.scope` applies the table: it ends each
+key that belongs to a broker with a digest of that broker's *identity*, the name by which the store knows it.
+
+The table does not cover the keys of `Backend.sorted`, which hold the history and the lists of workflows and durable
+tasks. All apps that use the store share those. Only the ones of `celeriac.adapters.amqp.refused` contain the identity
+of a broker.
 """
 
 from __future__ import annotations
@@ -90,9 +95,13 @@ REPORTING_FAMILIES = (
 """The families that only report on tasks and workers. No job relies on them, so their writes need not wait for replicas."""
 
 SEALED_FAMILIES = ("durable-offer:", "equal:", "equal-run:", "exposed:", "idempotency:", "replacement:", "unique:")
-"""The families that `celeriac._client.sealed_kv` seals for their keys. Each decides whose outcome a caller gets, or what is sent.
+"""The families whose values `celeriac._client.sealed_kv` seals, in an app that signs or encrypts.
 
-A value that is refused counts as absent. A feature that has to report it instead seals its values itself.
+To *seal* a value is to sign or encrypt it together with its key, so that nobody can change it or move it to another
+key. These values need that because each decides whose outcome a caller gets, or what is sent.
+
+A value with an invalid seal counts as absent. A feature that has to report such a value instead seals its values
+itself, and is not listed here.
 """
 
 
@@ -109,5 +118,8 @@ def entries_prefix(schedules: str) -> str:
 
 
 def lasting_prefixes(schedules: str) -> tuple[str, ...]:
-    """Return the beginnings of the keys that hold what an operator has decided. Only `compare_and_set` writes them."""
+    """Return the beginnings of the keys that hold what an operator has decided: paused tasks and stored periodic tasks.
+
+    They are *lasting* in that nobody would write them again if they were lost. Only `compare_and_set` writes them.
+    """
     return PAUSED_TASKS_KEY, entries_prefix(schedules)

@@ -21,6 +21,7 @@ _SCHEME = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*(?:_async)?")  # as in SQLAlchemy'
 _ENTRY = re.compile(
     rf"(?:(?P<scheme>{_SCHEME.pattern})://)?(?:(?P<credentials>[^/?#]*)@)?(?P<hosts>[^/?#]*)(?P<tail>.*)", re.DOTALL
 )
+"""An *entry*: one of the URLs in a text such as ``redis://a;b``. Its `tail` is the path, the query and the fragment."""
 _LOCAL_FILE = re.compile(r"(?:sqlite|file|unix|socket|redis\+socket):///", re.IGNORECASE)
 """A URL that is only a path, in which ``;``, ``:`` and ``@`` are ordinary characters."""
 _SECRET_PARAMETER = re.compile(
@@ -158,6 +159,7 @@ def _azure_account(text: str) -> Url:
 
 
 def _entries(text: str) -> list[re.Match[str]]:
+    """Split a text at its semicolons, unless it is a local file, and return the match of `_ENTRY` for each URL."""
     # As in urlsplit: a line break at the end of a value that was read from a file is not part of it.
     text = re.sub(r"[\t\r\n]", "", text)
     parts = [text] if _LOCAL_FILE.match(text) else [part.strip() for part in text.split(";")]

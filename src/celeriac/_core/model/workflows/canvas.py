@@ -1,5 +1,8 @@
 """Workflows as immutable trees of nodes.
 
+A *node* is a `Leaf`, a `Chain`, a `Group` or a `Chord`, and is unrelated to the node of a worker. A workflow is
+*frozen* once each of its tasks and groups has been given an id.
+
 A `Signature` wraps one node. `celeriac._core.wire.signatures` encodes nodes, and `celeriac._core.rules.workflow` interprets them.
 """
 
@@ -88,7 +91,11 @@ _CONFLICTS = {
 
 
 def merge_node_options(options: Mapping[str, Any], later: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return `options` updated with `later`, keeping the node's group id and stamps."""
+    """Return `options` updated with `later`, keeping the node's group id and stamps.
+
+    *Stamps* are the options that ``stamped_headers`` lists. An earlier option is dropped if it conflicts with a later
+    one, as ``countdown`` does with ``eta``.
+    """
     if not later:
         return options
     kept = _KEPT.union(options.get("stamped_headers") or ())

@@ -1,4 +1,6 @@
-"""The ids of the tasks in a workflow. A seed gives all of them, but no id gives another (ADR 65).
+"""The ids of the tasks in a workflow, which are all computed from one secret value, the *seed* (ADR 65).
+
+Whoever knows an id can read that result, so it must not be possible to compute one id from another without the seed.
 
 An id is a version 8 UUID, ``TTTTTTTT-TBBB-8BBP-PPPP-SSSSSSSSSSSS``. The time ``T`` and the arbitrary digits ``B`` are its
 *block*, which all ids of a sequence share. ``P`` is its position in the block, and ``S`` is a hash of both and of the seed.
@@ -15,7 +17,10 @@ from contextlib import suppress
 from celeriac._core.model.ids import SHORT_TIME_MS
 
 SEED_PROPERTY = "celeriac_seed"
-"""The property in which a member of a final group tells the index of workflows how to find the others."""
+"""The property with the seed, on the first and the last member of the group that a workflow ends in.
+
+The messages of those members do not name each other, so the index of workflows computes their ids from the seed.
+"""
 
 _BLOCK_CHARS = 17
 _LOW_BITS = 14
@@ -29,7 +34,10 @@ _ROW_SIZE = 16
 _HASH_CHARS = 12
 _HASH_AT = [slice(place * _HASH_CHARS, (place + 1) * _HASH_CHARS) for place in range(_ROW_SIZE)]
 _SPREAD_MS = 4096
-"""How much earlier than its origin a derived block may claim to be, which keeps apart those of a large group's members."""
+"""By how much the time of a block may be earlier than the time in the id from which the block is derived.
+
+The members of a large group all have the same time. This spread keeps the blocks that are derived from them distinct.
+"""
 
 
 class DerivedIds:
@@ -63,7 +71,7 @@ class DerivedIds:
     def random(cls) -> DerivedIds:
         """Return the ids of a new workflow."""
         digits = os.urandom(19).hex()
-        ids = cls(digits, "", str)
+        ids = cls(digits, "", str)  # the secret is never read, because the seed is set here
         ids.seed = digits[6:]
         ids._block = _block_text(time.time_ns() // 1_000_000 % SHORT_TIME_MS, digits)
         return ids
@@ -100,6 +108,7 @@ class DerivedIds:
 
 
 def _block_text(short_time: int, digits: str) -> str:
+    """Return a block such as ``2da4ac68-ee0b-8d0``. `short_time` is in POSIX milliseconds modulo `SHORT_TIME_MS`."""
     when = short_time.to_bytes(5, "big").hex()
     return f"{when[1:9]}-{when[9]}{digits[:3]}-8{digits[3:5]}"
 

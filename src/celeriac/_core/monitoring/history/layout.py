@@ -3,6 +3,7 @@
 Runs are stored in segments. A segment holds runs of one worker with the same name, state and queue that ended at about
 the same time, so that a busy worker writes a few keys for hundreds of runs. Each key is ``term NUL suffix``. The suffix
 identifies a segment and starts with the time of its last run, so each term lists its segments in the order of time.
+A *term* is thus the name of one list, such as that of all segments of one task. These are the terms:
 
 - `ALL` lists every segment. Its value is a `SegmentHead`.
 - `DATA` has the compressed runs.
@@ -79,6 +80,7 @@ class SegmentBounds(NamedTuple):
 def bounds_of(key: bytes) -> SegmentBounds:
     """Return the bounds of the segment that a key lists."""
     last_us, span_us, _ = _SUFFIX.unpack(suffix_of(key))
+    # The times were cut to whole microseconds when they were stored, so the bounds are widened a little.
     return SegmentBounds((last_us - span_us - 2) / 1e6, (last_us + 2) / 1e6)
 
 
@@ -92,6 +94,7 @@ def filter_terms(name: str | None, state: str | None, queue: str | None) -> list
     For the failures of ``shop.pay`` they are ``b"s\x01FAILURE\x01shop.pay"``, ``b"s\x01FAILURE"`` and ``b"n\x01shop.pay"``.
     """
     terms = [_term(kind, value) for kind, value in (("n", name), ("q", queue)) if value]
+    # Most runs succeed, so the term of that state comes last, and that of any other state first.
     if state == SUCCESS:
         return [*terms, _term("s", state)]
     if state:

@@ -56,12 +56,20 @@ class TaskRun(Struct, frozen=True, gc=False, array_like=True):
     traceback: str | None = None
     retries: int = 0
     starts: int = 0
-    """Earlier starts of the same message that had no outcome (see `celeriac._core.model.marks.attempts`)."""
+    """The earlier starts of the same message that had no outcome. It is not a plain count.
+
+    One integer holds their number and the cause of the last, and is 0 if there was none. `attempt_of` and `cause_of` in
+    `celeriac._core.model.marks.attempts` decode it.
+    """
     root_id: str | None = None
     parent_id: str | None = None
     group_id: str | None = None
     steps: tuple[WorkflowStep, ...] = ()
-    """Later tasks of its workflow: those that it sent, and those that its message named if it was first or failed."""
+    """The later tasks of its workflow.
+
+    These are the tasks that the run has sent. If the run was the first of its workflow or has failed, they also include
+    the tasks that its message names as following it.
+    """
     started_at: float | None = None
     """POSIX seconds on the worker's clock. None if the task did not start."""
     pid: int | None = None
@@ -75,7 +83,7 @@ class TaskRun(Struct, frozen=True, gc=False, array_like=True):
     cpu_s: float | None = None
     """None for a coroutine, a greenlet, and a run that was measured together with very short ones."""
     memory_growth_bytes: int | None = None
-    """The change of its process's resident memory. None like `cpu_s`, and if it has shared its process."""
+    """The change of its process's resident memory. None where `cpu_s` is, and if other runs shared the process."""
     release: str | None = None
     """The `worker_release` of its worker."""
 

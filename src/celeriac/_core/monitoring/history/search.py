@@ -1,4 +1,9 @@
-"""Reading of the task history: `app.history`."""
+"""Reading of the task history: `app.history`.
+
+Runs are stored in *segments*. A segment holds runs of one worker that have the same task name, state and queue, and
+that ended within `SEGMENT_SPAN_S`. Each segment is listed under several *terms*, which are key prefixes such as the one
+for its task name, and each term lists its segments by the time of their last run (`layout.py`).
+"""
 
 from __future__ import annotations
 
@@ -132,7 +137,8 @@ class TaskHistory:
             scanned = scanned + len(runs)
 
             has_read_enough = segments >= SCANNED_SEGMENTS_MAX or scanned >= SCANNED_RUNS_MAX
-            # A page must end before its start, or the next search would read the same segments again.
+            # The search may stop only once it has got past `wanted.before_at`. Otherwise the next page would begin at
+            # the same time as this one, and read the same segments again.
             must_stop = has_read_enough and unread_before_at < (wanted.before_at or math.inf)
             is_full = len(found) >= limit
             if not (is_full or must_stop):
@@ -151,9 +157,11 @@ class TaskHistory:
     def _read_backwards(self, wanted: RunFilter) -> Iterator[tuple[list[TaskRun], float]]:
         """Yield the runs of each segment that may match, and a time before which all unread runs ended."""
         store = self.store()
+        # Only the most selective term is scanned. `_matching` checks the other conditions on the runs themselves.
         term = next(iter(filter_terms(wanted.name, wanted.state, wanted.queue)), ALL)
         before_at = math.inf if wanted.before_at is None else wanted.before_at
         low = key_at(term, (wanted.since_at or 0.0) - 0.001)
+        # A key has the time of its segment's last run, so a segment with a later key may still have earlier runs.
         high = key_at(term, before_at + SEGMENT_SPAN_S + 0.001)
 
         keys: list[bytes] = []
@@ -241,6 +249,7 @@ def _matching(runs: list[TaskRun], wanted: RunFilter) -> list[TaskRun]:
     """Return the runs of one segment that match all but the search words."""
     if runs and runs[0].name in UNLISTED_TASKS and not wanted.name:
         return []
+    # All runs of a segment agree in these fields, so the first run stands for the others.
     for name in ("name", "state", "queue", "worker", "release") if runs else ():
         if getattr(wanted, name) not in {None, "", getattr(runs[0], name)}:
             return []

@@ -1,4 +1,10 @@
-"""The summaries of runs in the state store: one key for each interval, which all workers add to (ADR 67)."""
+"""The summaries of runs in the state store: one key for each interval, which all workers add to (ADR 67).
+
+Time is divided into intervals of each length in `INTERVALS_KEPT`. An interval has up to three kinds of `SummaryTable`,
+each under a key of its own. One has the runs of all tasks, with a row for each task. One has the *discarded* calls,
+which have ended without a run. And a task with `stats_by` has a table with a row for each *value* of that argument,
+such as each tenant.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +33,7 @@ _UNWRITTEN_MAX = 2000
 class _Stored(Struct, array_like=True):
     table: SummaryTable = field(default_factory=SummaryTable)
     write_ids: list[bytes] = []
-    """The latest additions, so that one whose reply was lost is not repeated."""
+    """The ids of the latest additions, so that a write whose reply was lost is not added twice."""
 
 
 class _Addition(Struct):
@@ -36,6 +42,7 @@ class _Addition(Struct):
     key: str
     ttl_s: float
     has_values: bool
+    """Whether the rows are the values of one task's argument. The number of such rows has to be limited."""
     table: SummaryTable = field(default_factory=SummaryTable)
     write_id: bytes = field(default_factory=lambda: os.urandom(_WRITE_ID_BYTES))
 
@@ -55,7 +62,10 @@ class StatsWriter:
         return bool(self._unwritten) or self._current is not None
 
     def add(self, at: float, table: SummaryTable, task: str | None = None) -> None:
-        """Prepare runs that ended at POSIX time `at` for `flush`: of all tasks, or with `task` by its values."""
+        """Prepare runs that ended at POSIX time `at` for `flush`.
+
+        Without `task`, the table has a row for each task. With it, the table has a row for each value of that task.
+        """
         self._add(at, table, _suffix_of(task), has_values=task is not None)
 
     def add_discarded(self, at: float, table: SummaryTable) -> None:
@@ -72,7 +82,9 @@ class StatsWriter:
             del self._unwritten[next(iter(self._unwritten))]
 
     def flush(self) -> None:
-        """Write what was added. What other workers keep it from writing stays for the next call.
+        """Write what was added.
+
+        If other workers change a key first `_ATTEMPTS_MAX` times in a row, the rest is left for the next call.
 
         Raises:
             BackendError: The store has failed. A later call goes on where this one stopped.
@@ -98,7 +110,11 @@ class StatsWriter:
 
 
 def read_tables(kv: KvStore, step_s: int, starts: Sequence[int], task: str | None = None) -> list[SummaryTable]:
-    """Return a table for each interval that begins at one of `starts`: of all tasks, or with `task` by its values."""
+    """Return a table for each interval that begins at one of `starts`.
+
+    Without `task`, a table has a row for each task, which includes its discarded calls. With `task`, it has a row for
+    each value of that task.
+    """
     keys = [_key(step_s, at, _suffix_of(task)) for at in starts]
     if task is None:
         keys += [_key(step_s, at, _DISCARDED_SUFFIX) for at in starts]

@@ -1,4 +1,13 @@
-"""The tasks that a message names as following its own, and its place in its workflow."""
+"""The tasks that a message names as following its own, and its place in its workflow.
+
+A workflow has no record of its own, so both are read from the signatures and the ids in a message. A workflow is known
+by its *end*: the task or the group that runs last, whose id the sender gets. A task's *place* (`WorkflowPlace`) names
+that end, and says whether the task is the end, is a member of it, or comes before it.
+
+The ids that Celeriac generates for a workflow are *sequential*, or *derived*. They share a prefix, their *block*, and
+sort by their *position* in it. The id of a group follows those of its members, and the id of a chord's body follows
+that of its header group. The ids are computed from a secret *seed* (`celeriac._core.model.workflows.derived_ids`).
+"""
 
 from __future__ import annotations
 
@@ -60,7 +69,8 @@ def _walk_from(request: RequestFields) -> _Walk:
 def place_of(head: Head, request: RequestFields | None, sent: Sequence[Message] = ()) -> WorkflowPlace | None:
     """Return the place of a task in its workflow, or None if it is in none.
 
-    What a durable task has sent with `durable.call` is in none. It is a part of that task, which handles its failures.
+    A workflow that a durable task has sent with `durable.call` does not count as one. It is a part of that task, which
+    handles its failures. Such a workflow ends in `NOTIFY_TASK`, which reports its outcome to the durable task.
 
     Args:
         head: The head of the task's message.
@@ -76,12 +86,18 @@ def place_of(head: Head, request: RequestFields | None, sent: Sequence[Message] 
             return replace(place, seed=seed) if place is not None and seed else place
     if not is_derived(head.id):
         return None
+    # The message is unreadable, so the end is unknown. The task is the last unless it has sent one of the same block.
     has_next = any(in_same_block(each.id, head.id) for each in sent if each.task != NOTIFY_TASK)
     return WorkflowPlace("", role="step" if has_next else "last", group_ids=(head.group,) if head.group else ())
 
 
 class KnownPlaces:
-    """The places of recent runs, which spare decoding the messages of the successful runs beside and after them."""
+    """A cache of the places of recent runs.
+
+    Finding a place requires decoding a message. But all header tasks of a chord have the same place, and the steps of a
+    chain have the same end. So once one of their messages has been decoded, the others need not be if their runs
+    succeed.
+    """
 
     def __init__(self) -> None:
         self._places: dict[str, WorkflowPlace] = {}
@@ -109,6 +125,7 @@ class KnownPlaces:
 
 
 def _place_in(request: RequestFields) -> WorkflowPlace | None:
+    """Return the place that a decoded message gives its task, or None if the task is in no workflow."""
     following = request.chord or (request.chain[0] if request.chain else None)  # a chain is in reverse order
     groups: tuple[str, ...] = (request.group,) if request.group else ()
     if following is not None:
@@ -131,7 +148,8 @@ def _place_at_end(request: RequestFields, groups: tuple[str, ...]) -> WorkflowPl
     group_id = _final_group({"task_id": request.id, "group_id": request.group, "group_index": request.group_index})
     if group_id is None or not in_same_block(request.id, group_id):
         return WorkflowPlace(group_id or request.id, request.task, "last", group_ids=groups)
-    # A message does not have the size of its group. But a group's id follows that of its last member.
+    # The task is a member of the final group, whose size no message has. But the id of a group directly follows that of
+    # its last member, so that member can tell the size from its own index.
     is_last = position_of(request.id) + 1 == position_of(group_id)
     group_size = (request.group_index or 0) + 1 if is_last else None
     return WorkflowPlace(group_id, request.task, "member", group_size=group_size, group_ids=groups)
@@ -144,12 +162,16 @@ def _total(request: RequestFields) -> int | None:
     if not is_first:
         return None
     options = [each for _, each in iter_task_ids(chain)]
-    # A chain in a group has siblings.
+    # If the chain is a member of a group, the workflow also has the other members, whose number is not known here.
     return None if not options or options[0].get("group_id") else 1 + len(options)
 
 
 def _final_group(options: Mapping[str, Any]) -> str | None:
-    """Return the id of the group that a task is a member of. The body of a chord has the id of its header too."""
+    """Return the id of the group that a task is a member of, or None.
+
+    The body of a chord also carries the group id of its header, but is no member. It is recognized by its sequential
+    id, which comes after that of the group.
+    """
     task_id = str(options.get("task_id"))
     group_id = options.get("group_id")
     if not isinstance(group_id, str) or options.get("group_index") is None:
@@ -167,11 +189,13 @@ class _End(NamedTuple):
 
 
 def _end_of(signature: Any) -> _End:
-    """Return what runs last from a signature on.
+    """Return the task or the group that runs last if the workflow continues with `signature`.
 
-    Each turn of the loop moves towards the end: to the chord body or the last chain step in a node's options, or
-    else to the node's own last part. `group_id` is the outermost group that was entered since the last move of the
-    first kind.
+    Each turn of the loop moves towards the end. If the options of a node name a chord body or a chain that follows the
+    node, the loop goes on there. Otherwise it enters the node's own last part.
+
+    If the last task lies within groups, the outermost of them is the end, and `group_id` has its id. A group that a
+    chord body or a chain follows is not the end, so `group_id` is then reset.
     """
     group_id = None
     for _ in range(_NESTING_MAX):

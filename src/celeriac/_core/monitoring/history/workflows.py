@@ -3,6 +3,12 @@
 Workers append a `StepEvent` for each run of a workflow. One process at a time merges the events into one
 `WorkflowRecord` for each workflow, and deletes them in the same transaction. Events may be merged in any order.
 
+A workflow is known by its *end*: the task or the *final group* that runs last. A *step* is any of its tasks. The ids
+that Celeriac generates for a workflow are *sequential*: they share a prefix, their *block*, have consecutive positions
+in it, and are computed from a secret *seed* (`celeriac._core.model.workflows.derived_ids`).
+
+The index has these keys in the sorted store:
+
 - ``we NUL time random`` has a list of events that are not merged yet.
 - ``w NUL key`` has a record.
 - ``wopen``, ``wfailed`` and ``wclosed``, followed by ``NUL time key``, list the records in each state.
@@ -57,10 +63,15 @@ class WorkflowPlace(Struct, frozen=True, gc=False, array_like=True):
     """The id that the sender got: that of the last task or group. Empty if the message cannot be read."""
     end_name: str = ""
     role: Literal["step", "member", "last"] = "step"
-    """Whether other tasks follow it, it is one of a final group of known size, or the workflow ends with it."""
+    """What the end of the task means for the workflow.
+
+    Other tasks follow a ``step``. A ``member`` belongs to a final group whose size can be known, so the workflow ends
+    with all members. The workflow ends with a ``last`` task alone.
+    """
     group_size: int | None = None
     """The size of that group, which only its last member knows."""
     group_ids: tuple[str, ...] = ()
+    """The groups that the message names: that of the task itself, and the final one."""
     total: int | None = None
     """The number of tasks in the workflow, if the message names all of them."""
     seed: str = ""
@@ -80,6 +91,7 @@ class StepEvent(Struct, frozen=True, gc=False, array_like=True):
     runtime_s: float = 0.0
     error: str = ""
     is_repeated: bool = False
+    """Whether the task has run before, so that this event may have to replace that of a failure."""
 
     @property
     def is_concluded(self) -> bool:
@@ -109,11 +121,13 @@ class WorkflowRecord(Struct, array_like=True):
     end_name: str = ""
     succeeded: int = 0
     known_total: int | None = None
+    """The number of tasks, if a message has given it. See `total`."""
     group_ids: set[str] = set()
     members_left: int = 0
     """The size of the final group, if `has_size`, minus the number of its members that have succeeded."""
     has_size: bool = False
     is_ended: bool = False
+    """Whether the last task, or every member of the final group, has ended without a failure."""
     is_sequential: bool = True
     """Whether all ids are from the sequence of `end_id`."""
     steps: dict[str, StepEvent] = {}
@@ -133,7 +147,8 @@ class WorkflowRecord(Struct, array_like=True):
             return "closed" if self.is_ended else "open"
         if self.failed:
             return "failed"
-        # The end is never reached without a cancelled step. Only the members of a final group are independent.
+        # A cancelled step keeps the later ones from running, so the workflow is over. The exception is a member of the
+        # final group, because the other members go on without it.
         if any(each.is_cancelled and each.place.role != "member" for each in self.steps.values()):
             return "closed"
         states = {each.state for each in self.steps.values() if not each.is_cancelled}
@@ -141,7 +156,11 @@ class WorkflowRecord(Struct, array_like=True):
 
     @property
     def total(self) -> int | None:
-        """The number of tasks, or None. Sequential ids give it, except that each group takes one of them too."""
+        """The number of tasks, or None if it is not known.
+
+        If no message has given it, it follows from the position of `end_id`, because each task takes one sequential id.
+        Each group takes one too, so the groups are subtracted.
+        """
         total = self.known_total
         if total is None and self.is_sequential and is_derived(self.end_id):
             total = position_of(self.end_id) + 1 - len(self.group_ids)
@@ -193,7 +212,13 @@ class WorkflowRecord(Struct, array_like=True):
                 self.is_ended = True
 
     def _add_step(self, event: StepEvent) -> None:
-        """Update `steps`. An end that was concluded from the last task's result stands in for an unknown step."""
+        """Remember an event in `steps` if its step has failed, was cancelled or was repeated.
+
+        A failure or a cancellation is also stored as the result of the last task. If no worker has recorded the step
+        that caused it, a reader concludes an event from that result. This event is kept under `end_id`, as a stand-in
+        for the unknown step. A stand-in is not needed while a failed step is known, and is removed when a real event
+        other than a success arrives.
+        """
         if event.state != SUCCESS:
             if event.is_concluded and self.failed:
                 return

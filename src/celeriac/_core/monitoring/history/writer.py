@@ -1,4 +1,8 @@
-"""Writing of the task history, and deletion of what is too old or too much."""
+"""Writing of the task history, and deletion of what is too old or too much.
+
+Runs are written and deleted in *segments*. A segment holds runs with the same task name, state and queue that ended at
+about the same time. *Activity* is the number of runs in each interval of time. `layout.py` has the keys of both.
+"""
 
 from __future__ import annotations
 
@@ -49,12 +53,14 @@ class HistoryWriter:
         self._kv = store.kv
         self.workflows = WorkflowIndex(self._store, store.kv)
         self._id = os.urandom(6)
+        """Ends this writer's activity keys, and is the value by which it holds the lock for trimming."""
         self._unwritten: dict[bytes, bytes] = {}
         self._uncounted = 0
         """The number of added runs that the store's total does not include yet."""
         self._activity: dict[tuple[int, int], Activity] = {}
         """The totals of the current intervals, by their length and start."""
         self._changed: set[tuple[int, int]] = set()
+        """The intervals in `_activity` whose totals have changed since the last `flush`."""
 
     def add_runs(self, runs: Iterable[TaskRun]) -> None:
         """Prepare runs for the next `flush`."""
@@ -88,6 +94,8 @@ class HistoryWriter:
             key = key_at(activity_term(step_s), at) + self._id
             self._unwritten[key] = msgspec.msgpack.encode((at, self._activity[step_s, at]))
 
+        # Each write replaces this writer's whole total for an interval. A total is therefore kept in memory until no
+        # more runs are expected for its interval.
         oldest_at = max((at for _, at in self._changed), default=0) - _LATE_S
         self._activity = {
             (step_s, at): each for (step_s, at), each in self._activity.items() if at + step_s > oldest_at
@@ -130,6 +138,7 @@ class HistoryWriter:
 
         A segment goes if it has ended by `before_at`, or while there are more than `runs_max` runs.
         """
+        # Adding 0 reads the counter.
         total = self._kv.incr(_TOTAL_KEY, 0, None)
         excess = 0 if runs_max is None else total - runs_max
         span = (key_at(ALL, 0), key_at(ALL, None if excess > 0 else before_at))

@@ -1,4 +1,13 @@
-"""Construction of workflows. Every function returns a new node and leaves its arguments unchanged."""
+"""Construction of workflows. Every function returns a new node and leaves its arguments unchanged.
+
+A *node* is a task (`Leaf`), a chain, a group or a chord. A chord is a group, its *header*, followed by a *body* that
+receives the list of the group's results. The functions here follow three rules:
+
+- A step after a group has to wait for all its members, so the two become a chord.
+- Within a chain, a group of one is usually replaced by its member. The next step then receives that member's result,
+  and not a list of one. The docstrings name the places where such a group is kept.
+- When a chain, group or chord is dissolved into another, its options pass on to its parts.
+"""
 
 from __future__ import annotations
 
@@ -45,8 +54,11 @@ def chain_of(nodes: Iterable[Node]) -> Chain:
 
 
 def new_chain(nodes: Sequence[Node]) -> Chain:
-    """Build ``chain(*nodes)``. If it starts with a group of several members, the second node is that group's chord body,
-    so a group of one in that position keeps its list, as in Celery."""
+    """Build ``chain(*nodes)``.
+
+    If it starts with a group of several members, the second node becomes the body of that group's chord before anything
+    is simplified. So if the second node is a group of one, its result stays a list, as in Celery.
+    """
     if len(nodes) > 1 and not isinstance(nodes[0], Leaf):
         first = _as_group(nodes[0])
         if first is not None and len(flat_members(first)) > 1:
@@ -96,7 +108,10 @@ def ends_in_group(node: Node) -> bool:
 
 
 def with_final_group_options(node: Node, options: Mapping[str, Any]) -> Node:
-    """Return a frozen node with these options on the first and the last member of the group that it ends in."""
+    """Return the node with these options on the first and the last member of the group that it ends in.
+
+    The node must be frozen, which means that it has its ids and that its groups are flattened.
+    """
     if isinstance(node, Chord):
         return replace(node, body=with_final_group_options(node.body, options))
     if isinstance(node, Chain) and node.steps:
@@ -189,7 +204,10 @@ def _as_steps(node: Node) -> tuple[Node, ...]:
 
 
 def keeps_own_id(node: Node) -> bool:
-    """Return whether the end of a node has an id that one from outside does not replace, which is Celery's rule."""
+    """Return whether the last task or group of a node keeps its own id if the workflow around it is given one.
+
+    In Celery it does, if it has an id. Without the compatibility package, the id of the workflow always replaces it.
+    """
     if not follows_celery():
         return False
     if isinstance(node, Chord):

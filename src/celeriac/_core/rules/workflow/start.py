@@ -1,4 +1,14 @@
-"""Starting a workflow: assign all ids, so that results are known in advance, and find the first calls to send."""
+"""Starting a workflow: assign all ids, so that results are known in advance, and find the first calls to send.
+
+A workflow is a tree of *nodes*: tasks (`Leaf`), chains, groups and chords. `freeze` gives each task and group its id,
+after which the node is *frozen*. `starts` then yields the actions that start it. Only the first tasks are sent, and
+each of their messages carries the later steps.
+
+The body of a chord starts when the chord store has counted all *parts* of its header. A member of the header that is
+one task is one part. For a chain the part is its last step, and for a nested chord its body. If a member ends in a
+group, each member of that group is counted. A *place* is a mapping of the options that put a task into a group or a
+chord: ``group_id``, ``group_index`` and ``chord``, which holds the body.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +73,7 @@ class BeginChord(Struct, frozen=True):
     header: Handle | None = None
     """The result structure of a header with nested groups, which the body's list of results mirrors."""
     is_shared: bool = False
-    """See `ChordHeader.is_shared`."""
+    """Whether the chord is counted in Celery's counter, so that Celery's workers can complete it too."""
 
 
 StartAction = Union[SendCall, BeginChord]
@@ -133,7 +143,10 @@ def _placed(member: Node, place: Mapping[str, Any]) -> Node:
 
 
 def as_part(member: Node, place: Mapping[str, Any]) -> Node:
-    """Return a header member with its chord options set. The members of a trailing group are counted individually."""
+    """Return a header member with the options in `place` set on each of its parts.
+
+    Unlike `_placed`, it also sets them on the members of a trailing group, because each of those is counted.
+    """
     if isinstance(member, Leaf):
         return replace(member, options={**member.options, **place})
     if isinstance(member, Group):
@@ -265,7 +278,9 @@ def _begin_body(header: Group, body: Node, rest: FollowingSteps | None) -> Itera
 
 
 def streamed_starts(chord: Chord, members: Iterable[Node]) -> Iterator[Sequence[StartAction]]:
-    """Begin a frozen chord whose frozen members arrive one at a time. Each item holds the starts of one member.
+    """Begin a frozen chord whose frozen members arrive one at a time, and yield its actions in batches.
+
+    The first batch registers the chord, and each later one starts one member.
 
     The size is known only at the end, and must be stored before the last member is counted. So each member is held back
     until the next one has arrived, and until the end the chord has a size that is never reached.
@@ -303,7 +318,7 @@ def header_handle(group_id: str, members: Sequence[Node]) -> Handle:
 
 
 def _header_place(group_id: str, body: Node, rest: FollowingSteps | None) -> dict[str, Any]:
-    """Return the options that make a task a part of this chord."""
+    """Return the place of the parts of this chord: the id of its header, and its body with all later steps."""
     if not _is_part(body):
         body = _placed(body, {"group_id": group_id})
     return {"group_id": group_id, "chord": _body_with_successors(body, rest)}

@@ -1,7 +1,11 @@
-"""Unix sockets, with descriptors as ancillary data.
+"""The Unix sockets between the processes of a worker.
 
-macOS may shut down a socket that only an unread message refers to. There, the sender keeps a copy open, and adds a
-*receipt* to the message: the writing end of a pipe, which closes when the message is read or discarded.
+A message is a length of 4 bytes and a body. It can pass open sockets and files to the receiver, as ancillary data.
+
+A sender usually closes its own descriptor of a socket that it has passed on. Until the message is read, only the
+message then refers to that socket, and macOS may shut such a socket down. On macOS, the sender therefore keeps a copy
+open until the message has arrived. To learn when that is, it also passes a *receipt*: the writing end of a pipe. The
+receipt is closed when the message is read or discarded, and a thread of the sender sees that at the reading end.
 """
 
 from __future__ import annotations
@@ -25,12 +29,13 @@ if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 
 RECEIVE_NOW = socket.MSG_DONTWAIT
+"""The flag with which `recv` does not block."""
 _LENGTH_BYTES = 4
 _DESCRIPTORS_MAX = 6
 _HAS_RECEIPT = 1 << 31
 """The bit of a message's length which says that its first descriptor is a receipt."""
 _RECEIPT_WAIT_S = 600.0
-"""A node reads a child's message only after the child's preloads, which may take minutes."""
+"""How long copies are kept at most. A node reads a child's message only after its start-up code, which may be slow."""
 
 _kept: set[tuple[int, object]] = set()
 """The descriptors that are open until a receipt closes, each with the identity of its file."""
@@ -39,7 +44,8 @@ _kept: set[tuple[int, object]] = set()
 def socket_pair() -> tuple[socket.socket, socket.socket]:
     """Return two connected stream sockets, also in a test that forbids the network, as pytest-socket does.
 
-    Such a tool puts a subclass in the place of `socket.socket`. gevent and eventlet put an unrelated class there.
+    Such a tool puts a subclass in the place of `socket.socket`, so the standard class is found among its bases and used
+    instead. gevent and eventlet put an unrelated class there. In that case their own `socketpair` is used.
     """
     standard = next((cls for cls in getattr(socket.socket, "__mro__", ()) if cls.__module__ == "socket"), None)
     if standard is None:
@@ -62,7 +68,7 @@ def open_socket(fd: int) -> socket.socket:
 
 @contextmanager
 def borrowed(sock: socket.socket) -> Iterator[_socket.socket]:
-    """Yield a socket of the same descriptor that is not one of gevent or eventlet."""
+    """Yield a native socket object for the descriptor of `sock`, which may be a socket of gevent or eventlet."""
     # A new socket object applies the default timeout, which the app may have set, to the descriptor.
     is_blocking = os.get_blocking(sock.fileno())
     native = _socket.socket(fileno=sock.fileno())
@@ -87,7 +93,10 @@ def add_reader(loop: AbstractEventLoop, sock: socket.socket, callback: Callable[
 
 
 def send_message(sock: _socket.socket, body: bytes, sockets: Sequence[int], files: Sequence[int], _pid: int) -> None:
-    """Send a message with copies of descriptors to the process `_pid`. A small one is written with one call."""
+    """Send a message with copies of the descriptors in `sockets` and `files`.
+
+    A small message is written with one system call. `_pid` is the receiving process, which only Windows has to know.
+    """
     receipts = _keep_until_received(sockets) if sockets and IS_MACOS else []
     descriptors = array("i", (*receipts, *sockets, *files))
     ancillary = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, descriptors)] if descriptors else []
@@ -102,7 +111,7 @@ def send_message(sock: _socket.socket, body: bytes, sockets: Sequence[int], file
 
 
 def _keep_until_received(sockets: Sequence[int]) -> list[int]:
-    """Keep copies of sockets open, and return their receipt, or nothing if the system has no room for that."""
+    """Keep copies of sockets open until a receipt closes. Return ``[receipt]``, or ``[]`` if no pipe can be made."""
     try:
         reader, receipt = os.pipe()
     except OSError:
@@ -124,7 +133,10 @@ def _keep_until_received(sockets: Sequence[int]) -> list[int]:
 
 
 def _release(entries: Sequence[tuple[int, object]]) -> None:
-    """Close kept descriptors. A fork may have interrupted this, so a number may belong to another file by now."""
+    """Close kept descriptors, unless a number belongs to another file by now.
+
+    That can happen in a forked process, if the fork came after a descriptor was closed and before it left `_kept`.
+    """
     for fd, file in entries:
         if identity(fd) == file:
             os.close(fd)

@@ -15,14 +15,15 @@ execute = os.execve
 own_groups = os.getgroups
 start_session = os.setsid
 unpatched_fork = posix.fork
-"""The system's `fork`, also while gevent's patch is in effect. gevent's own would reap the child."""
+"""The system's `fork`, also while gevent has replaced `os.fork`. gevent's version would reap the child by itself."""
 
 
 def detach() -> int:
     """Continue in a new session. The original process exits once the new one has started or failed.
 
     Returns:
-        A pipe. Writing to it lets the original process exit with 0.
+        In the new process, the writing end of a pipe. Write a byte to it once the start has succeeded, and the original
+        process exits with 0. In the original process, this function does not return.
     """
     sys.stdout.flush()
     sys.stderr.flush()
@@ -75,7 +76,10 @@ def change_ids(uid: int, gid: int) -> None:
 
 
 def take_ids(uid: int, gid: int, groups: Sequence[int]) -> None:
-    """Become the user that another process has become. The supplementary groups change only if this one is root."""
+    """Change to the ids that another process of the worker has reported, unless this process has them already.
+
+    The supplementary `groups` are set only if this process is root.
+    """
     if (uid, gid) != own_ids():
         if os.geteuid() == 0:
             os.setgroups(groups)
@@ -86,7 +90,7 @@ def take_ids(uid: int, gid: int, groups: Sequence[int]) -> None:
 def _become(uid: int) -> None:
     """Change the user, and replace a ``HOME`` that this user may not enter.
 
-    Libraries look there for optional files. PostgreSQL's client refuses TLS if that is denied.
+    Libraries look for optional files in ``HOME``. PostgreSQL's client refuses TLS if it may not enter that directory.
     """
     os.setuid(uid)
     if not os.access(os.environ.get("HOME", "/"), os.X_OK):

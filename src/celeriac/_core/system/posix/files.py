@@ -1,9 +1,13 @@
-"""File locks and files without a name.
+"""File locks and files without a name, on POSIX systems.
 
-| Linux | Elsewhere |
-|---|---|
-| memfd | a temporary file without a name |
-| locks of an open file description on a range | one `flock` file for each unit of the range |
+| Function | Linux | Elsewhere |
+|---|---|---|
+| `anonymous_file` | memfd | a temporary file without a name |
+| `lock_range` | an open file description (OFD) lock on the range | `flock` on one file for each unit of the range |
+
+A range is counted in *units*, which are blocks of a size that the caller chooses. The lock file of unit 3 is
+``PATH.3``. Ordinary POSIX range locks are not used, because a process loses them when it closes any descriptor of the
+file.
 """
 
 from __future__ import annotations
@@ -23,7 +27,7 @@ from celeriac._core.system.posix.proc import IS_LINUX
 # Values from the kernel's ABI. Python lacks some of the names when it was built against old C headers.
 _F_OFD_GETLK = 36
 _F_OFD_SETLK = 37
-_FLOCK = struct.Struct("hhqqi4x")
+_FLOCK = struct.Struct("hhqqi4x")  # struct flock: type, whence, start, length, process id
 
 _SHARED_MEMORY = "/dev/shm"  # noqa: S108 - only for files without a name
 
@@ -50,13 +54,17 @@ def open_for_appending(path: str) -> int:
 
 
 def retry_if_in_use(action: Callable[[], _T]) -> _T:
-    """Call `action`, which opens, replaces or removes a file that other processes may have open for a moment."""
+    """Call `action`, which opens, replaces or removes a file that other processes may have open for a moment.
+
+    Only Windows denies such an action, so there is nothing to retry here.
+    """
     return action()
 
 
 def anonymous_file(name: str) -> int:
     """Return the descriptor of an empty file that has no path, for memory shared between processes."""
-    # It is also missing from builds against an old C library, such as conda-forge's.
+    # Even on Linux, `memfd_create` is missing from a Python that was built against an old C library, as conda-forge's
+    # is.
     if sys.platform != "darwin" and hasattr(os, "memfd_create"):
         return os.memfd_create(name)
     import tempfile

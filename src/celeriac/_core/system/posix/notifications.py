@@ -1,4 +1,11 @@
-"""A channel is a FIFO, and a notification is one byte. Datagrams travel over Unix sockets."""
+"""Notifications and datagrams between the processes of one user, on POSIX systems.
+
+A *notification* wakes a process that waits, for example for a new message in a SQLite queue, and carries no data. It is
+sent to a *channel*, which is a FIFO in a private directory. A `Notifier` writes one byte to the FIFO, and a
+`ChannelListener` waits for it.
+
+A *datagram* carries data, and travels over a Unix socket that is bound to a path. Either kind may get lost.
+"""
 
 from __future__ import annotations
 
@@ -17,16 +24,19 @@ from typing import NamedTuple
 from celeriac._core.system.sockets import READABLE_EXCLUSIVE, new_poller
 
 DATAGRAMS_ARE_PRIVATE = True
+"""Whether only this user can send to a `datagram_receiver`."""
 
 # A Unix socket path is limited to 108 bytes; this leaves space for the part that is appended.
 _BASE_CHARS_MAX = 40
-# How long a notifier caches that a FIFO exists, or does not. Waiters poll in the meantime.
+# How long a notifier caches that a FIFO exists, or does not. While an entry is outdated, its notifications are lost,
+# and the waiting processes depend on their polling.
 _PRESENT_S = 1.0
 _ABSENT_S = 0.1
 _READ_BYTES = 65536
 # Maximum number of cached FIFOs. The cache is then cleared, so that thousands of queues do not exhaust descriptors.
 _OPEN_MAX = 256
-# Linux's default is larger. That of macOS holds one datagram of 2 KB.
+# Smaller socket buffers are raised to this size. Linux's default is larger, but that of macOS holds one datagram of 2
+# KB.
 _DATAGRAM_BUFFER_BYTES_MIN = 128 * 1024
 
 
@@ -46,6 +56,7 @@ def is_private_dir(folder: str) -> bool:
 
 def is_abandoned(path: str) -> bool:
     """Return whether a channel exists but has no listener. Never blocks or raises."""
+    # Opening a FIFO for writing, without blocking, fails with ENXIO if no process has it open for reading.
     try:
         os.close(os.open(path, os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC | os.O_NOFOLLOW))
     except OSError as exc:
@@ -97,6 +108,7 @@ class Notifier:
                 os.close(fd)
 
     def _refresh(self, name: str, known: _CachedFifo | None, now: float) -> _CachedFifo:
+        """Renew the cache entry of a FIFO and return it. The descriptor is kept if the inode is still the same."""
         try:
             inode = os.stat(f"{self.folder}/{name}").st_ino  # noqa: PTH116 - as hot as publishing
         except OSError:

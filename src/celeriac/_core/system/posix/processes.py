@@ -1,9 +1,12 @@
 """Forking, ending and reaping processes.
 
-| Linux | Elsewhere |
-|---|---|
-| a signal at the parent's death | a thread that watches the parent's process id |
-| /proc | psutil for this process's memory, and no check for what only /proc can tell |
+Some functions use facilities that only Linux has:
+
+| Purpose | Linux | Elsewhere |
+|---|---|---|
+| Ending with the parent | a signal at the parent's death | a thread that watches the parent's process id |
+| This process's memory | /proc | psutil |
+| Listening sockets, and another process's signal handlers | /proc | not available |
 """
 
 from __future__ import annotations
@@ -37,6 +40,7 @@ _F_SETSIG = 10
 
 _STATM_BYTES = 64
 _TGKILL = {"x86_64": 234, "aarch64": 131}
+"""The number of the system call ``tgkill``, which signals one thread, by architecture."""
 _OOM_SCORE_CHILD = 300
 _PARENT_POLL_S = 0.2
 _PARENT_VARIABLE = "CELERIAC_PARENT_FD"
@@ -68,7 +72,8 @@ def _start_program(path: str, command: list[str], environment: dict[str, str]) -
 def spawn(arguments: Sequence[str]) -> tuple[int, int]:
     """Start Python with these arguments, and return its process id and the descriptor of a socket to it.
 
-    The process gets the other end from `parent_descriptor`. It leads a group, which Ctrl-C does not reach.
+    The new process gets the other end from `parent_descriptor`. That call also gives it a session and a process group
+    of its own, so that Ctrl-C in the terminal does not reach it.
     """
     import socket
 
@@ -94,7 +99,11 @@ def exit_spawned(code: int) -> NoReturn:
 
 
 def try_reap(pid: int) -> int | None:
-    """Reap a child process and return its wait status: None if it is still running, and 0 if it is unknown."""
+    """Reap a child process if it has ended, and return its wait status.
+
+    Return None if it is still running, or if `pid` is 0, which stands for no process. Return 0 if the status is
+    unknown, because the process was already reaped or is no child of this one.
+    """
     if not pid:
         return None
     try:
@@ -126,9 +135,15 @@ def exit_status(wait_status: int) -> str:
 
 
 def reap_orphans(own_pids: Collection[int]) -> None:
-    """Reap the exited children of a process that adopts orphans, up to the first of `own_pids`."""
+    """Reap the exited orphans that this process has adopted (see `adopts_orphans`).
+
+    `own_pids` are the children that the caller has started. They are not reaped, because the caller needs their status.
+    `waitid` reports the same exited child until it is reaped, so the loop has to stop when it meets one of them. The
+    remaining orphans are left to a later call.
+    """
     with suppress(ChildProcessError):  # there are no children, or another thread has reaped this one
-        if sys.platform == "darwin" or not hasattr(os, "waitid"):  # also PyPy; orphans go to the main thread
+        if sys.platform == "darwin" or not hasattr(os, "waitid"):  # PyPy lacks `waitid` too
+            # /proc lists the children of each thread, and orphans become children of the main thread.
             children = read_proc(f"self/task/{os.getpid()}/children") or ""
             for pid in set(map(int, children.split())).difference(own_pids):
                 os.waitpid(pid, os.WNOHANG)
@@ -198,7 +213,7 @@ def is_running(pid: int) -> bool:
 
 
 def signal_thread(pid: int, native_id: int, signum: int) -> bool:
-    """Send a signal to one thread of another process, if that handles it. Return False where this is not possible."""
+    """Send a signal to one thread of another process, if the process handles it. Return whether it was sent."""
     # In a line such as ``SigCgt: 0000000000004002``, bit N - 1 is set if signal N has a handler.
     caught = (read_proc(f"{pid}/status") or "").partition("\nSigCgt:")[2].split()
     if not (caught and int(caught[0], 16) >> (signum - 1) & 1):
@@ -227,11 +242,16 @@ def _watch_parent(parent_pid: int) -> None:
 def kill_group_with_writer(pipe_fd: int) -> None:
     """Have the kernel kill the process group that this process leads when nobody can write to a pipe any more.
 
-    Nothing may be written to the pipe. On other systems this does nothing, and `die_with_parent` kills the group.
+    `pipe_fd` is the reading end of a pipe whose writing end stays open in the supervising process, and closes when that
+    process dies. The kernel is told to report every event on the pipe by sending SIGKILL to the group. Data would be
+    such an event too, so nothing may ever be written to the pipe.
+
+    This works only on Linux. On other systems it does nothing, and `die_with_parent` kills the group.
     """
     if IS_LINUX:
         with suppress(OSError):  # without /proc, only this process dies with its parent
-            # The owner belongs to the open file description, so each process needs its own.
+            # F_SETOWN names the group that gets the signal. Inherited descriptors share that setting, so each process
+            # opens the pipe again.
             own = os.open(f"/proc/self/fd/{pipe_fd}", os.O_RDONLY | os.O_NONBLOCK)
             os.set_inheritable(own, True)
             fcntl.fcntl(own, fcntl.F_SETOWN, -os.getpid())
@@ -240,7 +260,7 @@ def kill_group_with_writer(pipe_fd: int) -> None:
 
 
 def adopt_orphans() -> None:
-    """Make orphaned descendants children of this process, which must reap them. Does nothing on other systems."""
+    """Make orphaned descendants children of this process, which must reap them. Does nothing except on Linux."""
     if IS_LINUX:
         _libc().prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
@@ -257,7 +277,7 @@ def adopts_orphans() -> bool:
 
 
 def name_process(name: str) -> None:
-    """Set the name shown in process listings, truncated to 15 bytes. Does nothing on other systems."""
+    """Set the name shown in process listings, truncated to 15 bytes. Does nothing except on Linux."""
     if IS_LINUX:
         _libc().prctl(_PR_SET_NAME, name.encode()[:15], 0, 0, 0)
 

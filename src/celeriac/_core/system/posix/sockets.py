@@ -1,4 +1,7 @@
-"""Waiting for descriptors.
+"""Waiting for descriptors on POSIX systems.
+
+Two facilities exist only on Linux. The first is used by `new_poller` in `celeriac._core.system.sockets`, and the second
+by `transferred_bytes`.
 
 | Linux | Elsewhere |
 |---|---|
@@ -30,7 +33,10 @@ _TCP_INFO_BYTES = struct.Struct("120xQQ")  # tcpi_bytes_acked, tcpi_bytes_receiv
 
 _READ_BYTES = 4096
 _EXPECTED = frozenset({errno.EAGAIN, errno.EBADF, errno.EPIPE})
-"""The pipe is full, empty or closed. Any other `OSError`, such as a `TimeoutError` from a signal handler, propagates."""
+"""The errors that `Wakeup` ignores: its pipe is full, empty or closed.
+
+Any other `OSError` propagates, because it may be one that a signal handler has raised, such as a `TimeoutError`.
+"""
 
 
 class Wakeup:
@@ -89,7 +95,7 @@ def wait_readable(fds: list[int], timeout_s: float) -> list[int]:
     if not hasattr(select, "poll"):  # eventlet removes it
         try:
             return select.select(fds, [], [], timeout_s)[0]
-        except OSError:
+        except OSError:  # `select` fails as a whole if one descriptor is closed, and does not say which
             return [fd for fd in fds if identity(fd) is None]
     waiter = select.poll()
     for fd in fds:

@@ -1,4 +1,9 @@
-"""Loopback TCP connections, with descriptors that the sender duplicates into the receiver."""
+"""The sockets between the processes of a worker, on Windows.
+
+There are no Unix sockets, so these are TCP connections on the loopback interface, which cannot carry descriptors. To
+pass a socket or a file, the sender has Windows duplicate it for the receiving process, and sends the data with which
+that process opens the duplicate. A message is a length of 4 bytes and the msgpack of ``(body, sockets, files)``.
+"""
 
 from __future__ import annotations
 
@@ -24,18 +29,26 @@ if TYPE_CHECKING:
 assert sys.platform == "win32"
 
 RECEIVE_NOW = 1 << 30
+"""The flag with which `recv` does not block. Windows has no such flag, so `_Socket.recv` implements it."""
 _LENGTH_BYTES = 4
 _REST_WAIT_S = 10.0
-"""The rest of a message follows its beginning at once."""
+"""The longest wait for the rest of a message that has begun to arrive. The sender writes all of it at once."""
 
 _decode = msgspec.msgpack.Decoder(tuple[bytes, list[bytes], list[int]]).decode
 
 
 class _Socket(socket.socket):
-    """A socket that has `RECEIVE_NOW`, and whose shutdown for reading wakes its reader and resets no connection."""
+    """A socket that imitates two features of POSIX sockets.
+
+    `recv` accepts the flag `RECEIVE_NOW`. And `shutdown`, which callers use only for reading, wakes a thread that waits
+    in `poll`. A real shutdown could reset the connection on Windows, so this one only sets a flag. A read with
+    `RECEIVE_NOW` then reports the end of the stream if no data is waiting.
+    """
 
     _has_ended = False
+    """Whether `shutdown` was called."""
     _ended: Wakeup | None = None
+    """Becomes readable at `shutdown`, which ends the wait in `poll`. The first `poll` creates it."""
 
     def recv(self, size: int, flags: int = 0, /) -> bytes:
         if flags & RECEIVE_NOW and not select.select([self], [], [], 0)[0]:
@@ -86,7 +99,7 @@ def open_socket(fd: int) -> socket.socket:
 
 
 def borrowed(sock: socket.socket) -> AbstractContextManager[_socket.socket]:
-    """Yield the socket itself, because there are no green pools."""
+    """Yield the socket itself. On POSIX, this bypasses gevent and eventlet, whose pools do not run on Windows."""
     return nullcontext(sock)
 
 
@@ -99,7 +112,8 @@ def poller_of(sock: socket.socket) -> Callable[[int | None], object]:
 def add_reader(loop: AbstractEventLoop, sock: socket.socket, callback: Callable[[], None]) -> Callable[[], object]:
     """Have a loop call `callback` while `sock` is readable, and return the function that stops this.
 
-    A thread does the waiting, because the default loop cannot, and the one that can is limited to 512 sockets.
+    A thread does the waiting. asyncio's default loop on Windows has no ``add_reader``, and the selector loop, which has
+    it, is limited to 512 sockets.
     """
     poll = poller_of(sock)
     stopped = threading.Event()
@@ -115,7 +129,7 @@ def add_reader(loop: AbstractEventLoop, sock: socket.socket, callback: Callable[
         with suppress(RuntimeError):  # the loop is closed
             while not stopped.is_set() and poll(None):
                 loop.call_soon_threadsafe(call)
-                called.acquire()
+                called.acquire()  # the socket stays readable until the callback has read it
 
     threading.Thread(target=watch, name="reader", daemon=True).start()
     return stopped.set

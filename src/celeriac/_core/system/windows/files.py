@@ -1,7 +1,11 @@
-"""File locks and files without a name.
+"""File locks and files without a name, on Windows.
 
-Locks are mandatory on Windows: other processes can neither read nor write a locked range. They are therefore placed far
-beyond the end of the file. `msvcrt.locking` has no shared locks, and depends on the file position.
+Locks are mandatory on Windows: other processes can neither read nor write a locked range. Our locks are only meant to
+exclude other locks, so they are placed on bytes far beyond the end of the file, where there is no data. One such byte
+stands for the whole file. Each byte after it stands for one *unit*: a block of the file, of a size that the caller of
+`lock_range` chooses.
+
+The Windows API is called directly, because `msvcrt.locking` has no shared locks, and depends on the file position.
 """
 
 from __future__ import annotations
@@ -20,7 +24,7 @@ assert sys.platform == "win32"
 
 _T = TypeVar("_T")
 
-# The flags of LockFileEx.
+# The values are the flags of LockFileEx: 1 means not to wait, and 2 means an exclusive lock. `UNLOCK` is our own value.
 SHARED, TRY_SHARED, EXCLUSIVE, TRY_EXCLUSIVE = range(4)
 UNLOCK = -1
 
@@ -32,7 +36,7 @@ _OPEN_ALWAYS = 4
 _ERROR_LOCK_VIOLATION = 33
 _ERROR_HANDLE_EOF = 38
 _IN_USE_MAX_S = 2.0
-"""Other processes of ours hold a file for milliseconds, and a virus scanner for longer."""
+"""How long `retry_if_in_use` tries. Our processes hold a file for milliseconds, and a virus scanner for longer."""
 _PAUSE_S = 0.005
 
 _kernel32 = ctypes.WinDLL("kernel32", use_last_error=True)
@@ -67,7 +71,10 @@ def lock_file(fd: int, mode: int, /) -> None:
 
 
 def lock_range(fd: int, _path: str, units: range, _unit_bytes: int) -> list[int] | None:
-    """Lock a range of a file until `fd` is closed. Return None if a part of it is already locked."""
+    """Lock a range of units until `fd` is closed. Return None if a part of it is already locked.
+
+    After a success, return the further descriptors that the caller has to close. Windows needs none.
+    """
     return [] if _lock(fd, TRY_EXCLUSIVE, _RANGES_AT + units.start, len(units)) else None
 
 
@@ -106,7 +113,8 @@ def open_or_create(path: str | os.PathLike[str], mode: int = 0o666, *, follow_sy
 
 def open_for_appending(path: str) -> int:
     """Open or create a file that several processes append to and that may be renamed, and return its descriptor."""
-    # O_APPEND seeks and then writes, so two processes would overwrite each other's lines.
+    # With O_APPEND, Windows seeks and then writes, so two processes would overwrite each other's lines. A handle that
+    # has only the right to append does both in one step.
     handle = _kernel32.CreateFileW(path, _APPEND_ONLY, _SHARE_ALL, None, _OPEN_ALWAYS, 0, None)
     if handle == wintypes.HANDLE(-1).value:
         raise ctypes.WinError(ctypes.get_last_error())
@@ -122,7 +130,10 @@ def anonymous_file(name: str) -> int:
 
 
 def retry_if_in_use(action: Callable[[], _T]) -> _T:
-    """Call `action` until it is no longer denied. An open file cannot be replaced or removed, nor the reverse."""
+    """Call `action` again while it raises PermissionError, for up to `_IN_USE_MAX_S` seconds.
+
+    Windows refuses to replace or remove a file that is open, and to open a file that is being replaced or removed.
+    """
     deadline = time.monotonic() + _IN_USE_MAX_S
     while True:
         try:

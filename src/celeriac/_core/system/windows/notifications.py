@@ -1,7 +1,11 @@
-"""Notifications and datagrams travel over UDP on the loopback interface.
+"""Notifications and datagrams between the processes of one user, on Windows.
 
-A receiver announces its port with an empty file ``PORT@NAME`` beside the path ``NAME``. Windows deletes that file when
-the receiver closes it or dies. A notification wakes all listeners of a channel.
+A *notification* carries no data, and wakes all processes that listen on a *channel*. A *datagram* carries data. Callers
+address both by a path, because POSIX systems use FIFOs and Unix sockets for them. Here they travel over UDP on the
+loopback interface, so a sender has to find the ports that belong to a path.
+
+A receiver therefore announces its port with an empty file ``PORT@NAME`` beside the path ``NAME``. Windows deletes that
+file when the receiver closes it or dies.
 """
 
 from __future__ import annotations
@@ -20,6 +24,7 @@ from celeriac._core.system.windows.sockets import drain_datagrams, wait_readable
 assert sys.platform == "win32"
 
 DATAGRAMS_ARE_PRIVATE = False
+"""Whether only this user can send to a `datagram_receiver`. Any local process can send to a UDP port."""
 
 _LOOPBACK = "127.0.0.1"
 
@@ -30,12 +35,15 @@ def user_runtime_dir() -> str:
 
 
 def is_private_dir(folder: str) -> bool:
-    """Return whether a path is a directory. Each user has a temporary directory, and nothing in it is trusted."""
+    """Return whether a path is a directory.
+
+    Its permissions are not checked. Each user has a temporary directory of their own, and nothing in it is trusted.
+    """
     return Path(folder).is_dir()
 
 
 def _ports(path: str) -> list[int]:
-    """Return the ports of the receivers of a path. One of ``wake`` on port 50123 has the file ``50123@wake``."""
+    """Return the ports of a path's receivers. For the path ``dir/wake``, the file ``dir/50123@wake`` gives 50123."""
     folder, name = os.path.split(path)
     with suppress(OSError):
         found = (entry.partition("@") for entry in os.listdir(folder))
@@ -58,6 +66,7 @@ class _PathSocket(socket.socket):
 
     def __init__(self, paths: Iterable[str] = ()) -> None:
         self._announcements: list[int] = []
+        """The descriptors of this socket's ``PORT@NAME`` files, which exist for as long as they are open."""
         super().__init__(socket.AF_INET, socket.SOCK_DGRAM)
         try:
             self.setblocking(False)
@@ -113,7 +122,7 @@ class Notifier:
 
     def close(self) -> None:
         """Close the socket. Idempotent; `notify` opens another."""
-        self._socket = None  # it closes when no thread is sending any more
+        self._socket = None  # `_PathSocket.__del__` closes it, once no other thread is using it to send
 
     def after_fork_in_child(self) -> None:
         """Do nothing: there is no fork."""
@@ -125,7 +134,7 @@ class ChannelListener:
     def __init__(self, paths: list[str]) -> None:
         self._socket = _PathSocket(paths)
         for path in paths:
-            Path(path).touch()  # outlasts this process, for `is_abandoned`
+            Path(path).touch()  # this file outlasts the process, and shows `is_abandoned` that the channel exists
 
     def fileno(self) -> int:
         """Return a socket that is readable after a notification."""

@@ -1,7 +1,11 @@
-"""Starting, ending and reaping processes.
+"""Starting, ending and reaping processes on Windows, with the same functions as on POSIX.
 
-A job object stands for a process group. One more holds all the processes that this one has started, and the system ends
-them when this process dies, because only it has the handle. What does not apply here does nothing.
+A *job* here is a job object of Windows: a set of processes that can be ended together. It replaces the process group of
+POSIX. `spawn` puts each new process into two jobs. One is its own, and also gets the programs that it starts. The other
+holds all spawned processes. Windows ends those when the last handle of that job is closed, and only this process has a
+handle, so they die with it.
+
+A *wait status* is the raw exit code of a process. The functions that have no meaning on Windows do nothing.
 """
 
 from __future__ import annotations
@@ -24,12 +28,15 @@ assert sys.platform == "win32"
 
 LIBRARIES_SURVIVE_FORK = False
 
-_KILL = 9
+_KILL = 9  # SIGKILL
 _PROCESS_TERMINATE = 1
 _CHILDREN_MAX = 200
 """`select` takes 512 sockets. A child needs one, and a pool gets further children while its tasks wait for others."""
 _OWN_FAILURE = 0x2000_0001
-"""Stands for the exit code 1, with which ``taskkill`` and the Task Manager end a process too."""
+"""The code with which a spawned process exits in place of 1.
+
+``taskkill`` and the Task Manager end a process with the code 1, so the parent takes a real 1 to mean a kill.
+"""
 
 
 class _Spawned(NamedTuple):
@@ -48,13 +55,15 @@ def fork() -> int:
 def spawn(arguments: Sequence[str]) -> tuple[int, int]:
     """Start Python with these arguments, and return its process id and the descriptor of a socket to it.
 
-    The process gets the other end from `parent_descriptor`. It leads a group, which Ctrl-C does not reach.
+    The new process gets the other end from `parent_descriptor`, which reads it from standard input. The process has a
+    console process group of its own, so that Ctrl-C does not reach it.
     """
     import subprocess
 
     from celeriac._core.system.windows import channels, kernel
 
     # The python.exe of a virtual environment would start the interpreter as a further process, with another id.
+    # So the interpreter is started directly, and the variable tells it which virtual environment to use.
     executable: str = getattr(sys, "_base_executable", sys.executable)
     environment = {**os.environ, **({} if executable == sys.executable else {"__PYVENV_LAUNCHER__": sys.executable})}
 
@@ -125,7 +134,8 @@ def try_reap(pid: int) -> int | None:
     status = _spawned[pid].process.poll()
     if status is not None:
         if status:
-            kill_group(pid)  # now, because the job is unknown afterwards
+            # A process that has failed may have left programs running. They can be killed only while its job is known.
+            kill_group(pid)
         _winapi.CloseHandle(_spawned.pop(pid).job)
     return status
 
@@ -159,6 +169,8 @@ def send_signal(pid: int, signum: int) -> None:
     """Send a signal to a process, unless it has ended. A `pid` of 0 stands for no process."""
     from celeriac._core.system.windows.signals import IGNORED_BY_DEFAULT, SIGNALLED, post
 
+    # `post` delivers the signal if the process has set any handler. Otherwise, and always for SIGKILL, the signal has
+    # its default effect: it is ignored, or it ends the process.
     if not pid or (signum != _KILL and post(pid, signum)) or signum in IGNORED_BY_DEFAULT:
         return
     with suppress(OSError):  # it has ended
@@ -244,7 +256,7 @@ adopts_orphans = is_root = _never
 
 
 def listening_descriptors() -> list[int]:
-    """Return none, because no process inherits them."""
+    """Return no listening sockets, because a spawned process does not inherit them."""
     return []
 
 

@@ -1,8 +1,12 @@
-"""Signals between processes, made of named events.
+"""A substitute for POSIX signals on Windows, built from named events.
 
-A process that has set a handler owns one event for each signal, and a thread that waits for them. That thread queues the
-number and raises the C runtime's SIGINT, the only signal that ends `time.sleep`. Its Python handler then calls the
-handlers of the queued signals on the main thread. Ctrl-C takes the same way, so that it can be told from the others.
+A named event is a flag of the operating system that any process can set, and that a thread can wait for. A process that
+has set a handler owns one such event for each signal. To send a signal is to set that event (`post`).
+
+A thread of the receiving process, `_listen`, waits for the events. Handlers have to run on the main thread, so
+`_listen` queues the signal's number and raises a real signal of the C runtime, the *carrier*. This is SIGINT, the only
+signal that ends `time.sleep`. The carrier's Python handler, `_dispatch`, then calls the handlers of the queued signals.
+Ctrl-C is posted and queued like any other signal, because a real SIGINT could not be told from a carrier.
 """
 
 from __future__ import annotations
@@ -48,6 +52,7 @@ class Signals(IntEnum):
 
 
 DUMP_SIGNAL = 0
+"""On POSIX, the signal that makes a process write the stacks of its threads. 0 says that there is none."""
 SIGNALLED = 0x2000_0100
 """Added to a signal's number, this is the exit code of a process that the signal has ended."""
 IGNORED_BY_DEFAULT = (Signals.SIGCHLD, Signals.SIGURG, Signals.SIGWINCH)
@@ -60,8 +65,11 @@ _CLOSE_WAIT_S = 30.0
 
 _handlers: dict[int, Any] = {}
 _pending: deque[int] = deque()
+"""The signals that have arrived, and whose handlers have not been called yet."""
 _alarms: list[threading.Timer] = []
+"""The timer of `set_alarm`, if there is one."""
 _reports: list[socket.socket] = []
+"""The socket of `report_signals`, if there is one."""
 
 
 def valid_signals() -> Iterable[int]:
@@ -71,6 +79,7 @@ def valid_signals() -> Iterable[int]:
 
 def set_handler(signum: int, handler: Any) -> None:
     """Set a signal's handler, as `signal.signal` does."""
+    # `_dispatch` takes over both carriers. The handler that SIGINT had before still has to be called for Ctrl-C.
     signal.signal(signal.SIGBREAK, _dispatch)
     if (previous := signal.signal(signal.SIGINT, _dispatch)) is not _dispatch:
         _handlers[Signals.SIGINT] = previous
@@ -94,7 +103,7 @@ def report_signals(sock: socket.socket | None) -> None:
 
 
 def post(pid: int, signum: int) -> bool:
-    """Deliver a signal to a process. Return False if that has never set a handler."""
+    """Deliver a signal to a process. Return False if the process has no events, because it has never set a handler."""
     try:
         event = kernel.open_event(_EVENT_MODIFY_STATE, False, _event_name(pid, signum))
     except OSError:
@@ -132,7 +141,10 @@ def _event_name(pid: int, signum: int) -> str:
 
 @cache
 def _start_listening() -> object:
-    """Start the thread and the console handler, which the cache keeps alive."""
+    """Start the thread and install the console handler, once.
+
+    The handler is returned so that the cache holds a reference to it, because Windows may call it at any later time.
+    """
     events = [kernel.create_event(None, False, False, _event_name(os.getpid(), signum)) for signum in Signals]
     _thread.start_new_thread(_listen, (events,))
     on_console_event = kernel.ConsoleHandler(_on_console_event)
@@ -155,7 +167,8 @@ def _listen(events: list[int]) -> None:
                 sock.send(bytes([signum]))
 
         _pending.append(signum)
-        # If user code has taken SIGINT, the other signal still reaches Python code, though it ends no sleep.
+        # If user code has set its own handler for SIGINT, SIGBREAK is the carrier instead. It does not end
+        # `time.sleep`.
         for carrier in (signal.SIGINT, signal.SIGBREAK):
             if signal.getsignal(carrier) is _dispatch:
                 signal.raise_signal(carrier)
@@ -176,6 +189,7 @@ def _dispatch(carrier: int, frame: FrameType | None) -> None:
 
 
 def _on_console_event(event: int) -> bool:
+    """Post the signal for a console event. Return False to leave the event to the next console handler."""
     signum = _CONSOLE_SIGNALS.get(event)
     if signum is None or (signum == Signals.SIGINT and signal.getsignal(signal.SIGINT) is not _dispatch):
         return False

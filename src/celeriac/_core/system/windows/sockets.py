@@ -1,4 +1,12 @@
-"""Waiting for sockets. On Windows, a socket's number is not a file descriptor, and `select` takes nothing else."""
+"""Waiting for sockets on Windows.
+
+On Windows, `select` can wait only for sockets, and not for pipes or files. The number of a socket, called `fd` here, is
+not a file descriptor, so functions such as `os.fstat` and `os.dup` do not accept it.
+
+A Python signal handler can raise an exception in the middle of a socket call, and that may be an `OSError` such as
+`TimeoutError`. It must not be mistaken for an error of the socket and ignored. An error of the socket always has an
+`errno`, so the code here lets every `OSError` without one propagate.
+"""
 
 from __future__ import annotations
 
@@ -18,14 +26,19 @@ NATIVE_DONT_WAIT = 0
 _READ_BYTES = 4096
 _ADDRESS_BYTES = 128
 _SLICE_S = 0.2
-"""Nothing interrupts `select`, so signal handlers run only between two calls."""
+"""The longest wait in one call of `select`. No signal interrupts that call, so handlers run only between two calls."""
 
-# A socket object made from a driver's number would own the socket, and could change its blocking mode.
+# Some sockets belong to a store's driver, and only their numbers are known here. Winsock is called directly for those,
+# because a Python socket object made from the number would own the socket, and could change its blocking mode.
 _winsock = ctypes.WinDLL("ws2_32", use_last_error=True)
 _kernel32 = ctypes.WinDLL("kernel32")
 
 _shut_down: dict[int, object] = {}
-"""The identity of each socket that was shut down. `select` does not report one until its peer reacts."""
+"""The `identity` of each socket that `shut_down` was called for, by the socket's number.
+
+`select` does not report such a socket until its peer reacts, so `_select` looks here before each wait. Entries are
+never removed. If a new socket reuses the number, it has another identity, and the entry does not apply to it.
+"""
 
 
 class Wakeup:
@@ -34,7 +47,8 @@ class Wakeup:
     __slots__ = ("_socket",)
 
     def __init__(self) -> None:
-        # Connected to itself, it receives nothing from other sockets, and leaves no port in TIME_WAIT as a pair would.
+        # This is a UDP socket that is connected to itself, so it receives nothing from other sockets. A pair of TCP
+        # sockets would leave a port in TIME_WAIT after it is closed.
         self._socket = socket.SocketType(socket.AF_INET, socket.SOCK_DGRAM)
         self._socket.bind(("127.0.0.1", 0))
         self._socket.connect(self._socket.getsockname())
@@ -53,7 +67,7 @@ class Wakeup:
         try:
             self._socket.send(b"!")
         except OSError as exc:
-            if exc.errno is None:  # from a signal handler
+            if exc.errno is None:  # a signal handler has raised it, and not the socket
                 raise
 
     def drain(self) -> bool:
@@ -71,9 +85,9 @@ def drain_datagrams(sock: socket.SocketType) -> bool:
         try:
             sock.recv(_READ_BYTES)
         except OSError as exc:
-            if exc.errno is None:  # from a signal handler
+            if exc.errno is None:  # a signal handler has raised it, and not the socket
                 raise
-            return count > 0
+            return count > 0  # the socket is empty or closed
     return True
 
 
@@ -91,6 +105,7 @@ def wait_writable(fd: int, timeout_s: float) -> bool:
 
 
 def _select(reading: list[int], writing: list[int], timeout_s: float) -> list[int]:
+    """Return the sockets that are ready or have ended, or an empty list after the timeout."""
     deadline = time.monotonic() + timeout_s
     fds = reading + writing
     while True:
@@ -100,8 +115,9 @@ def _select(reading: list[int], writing: list[int], timeout_s: float) -> list[in
         try:
             readable, writable, failed = select.select(reading, writing, writing, max(0.0, min(timeout_s, _SLICE_S)))
         except OSError as exc:
-            if exc.errno is None:  # from a signal handler
+            if exc.errno is None:  # a signal handler has raised it, and not `select`
                 raise
+            # `select` fails as a whole if one of the sockets is closed, and does not say which.
             return [fd for fd in fds if _has_ended(fd)]
 
         if readable or writable or failed or timeout_s <= _SLICE_S:
@@ -110,6 +126,10 @@ def _select(reading: list[int], writing: list[int], timeout_s: float) -> list[in
 
 
 def _has_ended(fd: int) -> bool:
+    """Return whether a socket is closed or was shut down.
+
+    A closed socket has the identity None. One that was shut down still has the identity that `shut_down` has recorded.
+    """
     return identity(fd) in {None, _shut_down.get(fd)}
 
 
@@ -123,6 +143,7 @@ def identity(fd: int) -> object:
 def shut_down(fd: int) -> None:
     """End a socket's connection but keep its number, so that a thread that waits for it wakes up."""
     _shut_down[fd] = identity(fd)
+    # Winsock returns 0 for success, so `error` is either 0 or the error code.
     error = _winsock.shutdown(ctypes.c_void_p(fd), socket.SHUT_RDWR) and ctypes.get_last_error()
     _kernel32.CancelIoEx(ctypes.c_void_p(fd), None)  # a call in progress would go on until the peer reacts
     if error:

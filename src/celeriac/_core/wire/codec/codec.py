@@ -1,6 +1,11 @@
 """The codec of an annotation. A value that fits the annotation arrives as that type, or its sender gets an error.
 
-Classes come only from the annotation; the data names none.
+A serializer such as JSON knows only a few types, the *plain data*. A codec *dumps* a value to plain data for the
+sender, and *loads* it for the reader. Classes come only from the annotation; the data names none. The work is done by a
+`Form`, which is a tree with the conversion rules for each part of the annotation.
+
+A *model* is a dataclass, an attrs class, a msgspec struct or a pydantic model. The argument `transmit` is a function
+that serializes and deserializes data, with which a dump tests what the reader would get.
 """
 
 from __future__ import annotations
@@ -38,7 +43,11 @@ class Codec:
 
     @cached_property
     def is_enforced(self) -> bool:
-        """Whether an argument must fit. Annotations are often wrong, so only one that determines a model is a contract."""
+        """Whether an argument that does not fit is refused.
+
+        Annotations are often wrong, so such an argument usually passes unchanged. It is refused only if the annotation
+        names a model, and leaves no doubt which model is meant.
+        """
         return self.names_models and not is_ambiguous(self._annotation)
 
     def names_class_of(self, value: Any) -> bool:
@@ -63,7 +72,7 @@ class Codec:
             raise ValueError(str(exc).removeprefix(f"{_ROOT}: ")) from exc.__cause__
 
     def dump(self, value: Any, transmit: Transmit, name: str = _ROOT) -> Any:
-        """Return the data from which `load` rebuilds `value`. Plain data may stand for a model.
+        """Return the data from which `load` rebuilds `value`. A dict of fields is accepted in place of a model.
 
         Raises:
             ValueError: The value does not fit the annotation.
@@ -81,7 +90,7 @@ class Codec:
         return dump_models(value, self.load, transmit, name)
 
     def dump_if_fitting(self, value: Any, transmit: Transmit, name: str = _ROOT) -> Any:
-        """Like `dump`, but return a value unchanged if it does not fit, or only stands for a model."""
+        """Like `dump`, but return a value unchanged if it does not fit, or is only plain data in place of a model."""
         if not self.is_needed:
             return value
         try:
@@ -104,12 +113,15 @@ def codec_of(annotation: Any) -> Codec | None:
 
 @lru_cache(maxsize=1024)
 def _cached_codec(annotation: Any, _text: str) -> Codec:
-    """The text is part of the key because unions that differ in their order are equal."""
+    """Return a cached codec. `_text` is in the key because ``A | B`` equals ``B | A``, but loads differently."""
     return Codec(annotation, form_of(annotation))
 
 
 def mark_models(value: Any, _transmit: Transmit) -> Any:
-    """Dump the models in a value whose annotation only its reader applies."""
+    """Dump the models in a value without a codec, for a sender that leaves the annotation to the reader.
+
+    The data of each pydantic model gets a *mark*: an extra key that lists its unset fields. Nothing is refused.
+    """
     try:
         return marked_value(value) if holds_model(value) and not has_own_encoding(value) else value
     except (TypeError, ValueError, RecursionError):  # the serializer judges it

@@ -1,6 +1,15 @@
-"""The form of each kind of type in plain data. `form_of` reads an annotation once, into a tree of these.
+"""The rules by which each kind of type is converted to plain data and back.
 
-Every `path` names the part at hand in errors.
+*Plain data* is what a serializer such as JSON can carry. A *form* is an object that converts the values of one type: it
+*dumps* a value to plain data for the sender, and *loads* the value from that data for the reader. `form_of` reads an
+annotation once, into a tree of forms. For ``list[Path]``, that is an `_Array` with the form of `Path` for its items.
+
+A *model* is a dataclass, an attrs class, a msgspec struct or a pydantic model. msgspec or pydantic converts it as a
+whole.
+
+The data names no class, so the reader might load another value than was sent. Where that is possible, `dump` makes a
+trial: it passes the data through `transmit`, which serializes and deserializes it, loads the outcome, and compares. The
+argument `path` is the name of the current part of the value in error messages, such as ``order.items[2]``.
 """
 
 from __future__ import annotations
@@ -50,7 +59,10 @@ _NUMBERS = (float, complex)
 _ARRAYS = (list, tuple, set, frozenset, deque)
 _BUILT_IN_BASES = (str, bytes, int, float, list, tuple, dict)
 _BORROWING = (*_FROM_TEXT, PurePath, Enum, AbstractSet, deque)
-"""Types that are read from the data of an unrelated type, unless they also have a built-in base."""
+"""Types that *borrow* the data of an unrelated type: a path is loaded from a string, and a set from a list.
+
+A class that also has a built-in base, such as an enum that inherits from `str`, does not count.
+"""
 
 
 class Form:
@@ -71,6 +83,7 @@ class Form:
 
 _ANY = Form()
 _Read = Callable[[Any], Form]
+"""`form_of` with its options, with which a form gets the forms of the annotations inside its own."""
 
 
 def form_of(annotation: Any, *, by_schema: bool = False) -> Form:
@@ -116,6 +129,7 @@ def _misfit(annotation: Any, value: Any, path: str) -> ValueError:
 
 
 def _applied(convert: Converter, data: Any, path: str) -> Any:
+    """Return ``convert(data)``, and turn any error into a ValueError that names `path`."""
     try:
         return convert(data)
     except Exception as exc:  # validators and constructors are user code
@@ -128,7 +142,10 @@ def _require_equal(sent: Any, received: Any, path: str) -> None:
 
 
 def _is_data(value: Any, received: Any) -> bool:
-    """Return whether a value is plain data already, as when a worker sends an argument on. It may become any type."""
+    """Return whether a value is plain data already: it has no model, and the serializer has left it as it was.
+
+    A worker that sends an argument on has such a value. The reader may load it as any type, which is not an error.
+    """
     return type(value) is type(received) and not holds_model(value) and is_same(value, received)
 
 
@@ -142,7 +159,9 @@ def dump_models(value: Any, load: Converter, transmit: Transmit, path: str) -> A
 def _checked_dump(value: Any, load: Converter, transmit: Transmit, path: str, *, may_omit: bool) -> Any:
     """Return the data of a value, after a trial in which it is serialized and loaded as its reader would do it.
 
-    The loaded value must equal `value`, unless that was plain data already. For `may_omit`, see `marked_value`.
+    The loaded value must equal `value`, unless that was plain data already. The data of a pydantic model lists its
+    unset fields under an extra key. With `may_omit`, a model that allows no extra key leaves out their defaults
+    instead.
     """
     try:
         data = marked_value(value, may_omit=may_omit)
@@ -166,7 +185,11 @@ def _checked_dump(value: Any, load: Converter, transmit: Transmit, path: str, *,
 
 
 class _Class(Form):
-    """A class that is left to the serializer. An int is a valid float, and stays an int."""
+    """The form of a class whose instances are passed to the serializer as they are, and the base of the other classes.
+
+    `dump` checks the type and handles the simple cases. It leaves the rest to `_dump_instance`, which subclasses
+    override. An int is accepted for a float, and stays an int.
+    """
 
     def __init__(self, annotation: Any, read: _Read) -> None:
         self.cls = typing.get_origin(annotation) or annotation
@@ -177,16 +200,20 @@ class _Class(Form):
 
     @cached_property
     def _fields(self) -> dict[str, Form]:
-        """They are read on first use, because a class may refer to itself."""
+        """The forms of the class's fields. They are made on first use, because a class may refer to itself."""
         return {name: self._read(hint) for name, hint in class_hints(self.cls).items()}
 
     @cached_property
     def _parts(self) -> list[Form]:
-        """The forms of the type's arguments, followed by Any for two that may be missing."""
+        """The forms of the type's arguments, such as those of `K` and `V` in ``dict[K, V]``.
+
+        Two forms of Any follow, so that the first two items exist for a bare ``list`` or ``dict`` too.
+        """
         return [*map(self._read, self._arguments), _ANY, _ANY]
 
     @cached_property
     def _convert(self) -> Converter | None:
+        """The library's function that builds an instance from data, or None if there is none for this class."""
         if hasattr(self.cls, "__get_pydantic_core_schema__"):
             return pydantic_converter(self.cls)
         return msgspec_converter(self.cls) if self.cls in _FROM_TEXT or issubclass(self.cls, PurePath) else None
@@ -208,8 +235,10 @@ class _Class(Form):
             raise _misfit(self.cls, value, path)
         if self.cls in _SCALARS or type(value) in _TYPED:
             return value
+        # A registered type, or one with ``__json__``, keeps that encoding if it arrives equal, because readers without
+        # the annotation expect it.
         if type(value) not in _BUILT_IN_BASES and has_own_encoding(value):
-            with suppress(ValueError, EncodeError):  # readers without the annotation expect that encoding
+            with suppress(ValueError, EncodeError):
                 _require_equal(value, self.load(transmit(value), path), path)
                 return value
         return self._dump_instance(value, transmit, path)
@@ -218,7 +247,7 @@ class _Class(Form):
         return self._loadable(value, transmit, path)
 
     def _loadable(self, data: Any, transmit: Transmit, path: str) -> Any:
-        """Return data, or raise EncodeError if it does not rebuild the class."""
+        """Return `data`, or raise EncodeError if `load` would refuse it. Plain and abstract containers always pass."""
         if self.cls not in _ARRAYS and self.cls is not dict and not inspect.isabstract(self.cls):
             try:
                 self.load(transmit(data), path)
@@ -228,6 +257,8 @@ class _Class(Form):
 
 
 class _SchemaScalar(_Class):
+    """Bytes, an int or a float that is read by the rules of JSON Schema. A number is checked, but not converted."""
+
     def load(self, data: Any, path: str) -> Any:
         value = _applied(partial(msgspec.convert, type=self.cls), data, path)
         return value if self.cls is bytes else data
@@ -242,8 +273,9 @@ class _ByLibrary(_Class):
 
 class _Enum(_Class):
     def load(self, data: Any, path: str) -> Any:
+        # A member whose value is a tuple arrives as a list.
         for candidate in (data, tuple(data)) if isinstance(data, list) else (data,):
-            with suppress(Exception):  # the text shows the value, and `_missing_` is user code
+            with suppress(Exception):  # the enum's own error would show the value, and `_missing_` is user code
                 return self.cls(candidate)
         raise _misfit(self.cls, data, path)
 
@@ -289,7 +321,9 @@ class _Array(_Class):
         dump = self._parts[0].dump
         items = [dump(item, transmit, f"{path}[{at}]") for at, item in enumerate(value)]
         if isinstance(value, AbstractSet):
-            items.sort(key=repr)  # equal sets must give equal keys in every process
+            # The keys of limits and unique tasks are made from this data, so equal sets need one order in every
+            # process.
+            items.sort(key=repr)
             if self._parts[0] is _ANY and not _SCALARS.issuperset(map(type, items)):
                 _require_hashable(transmit(items), path)
         return self._loadable(items, transmit, path)
@@ -355,7 +389,7 @@ class _Mapping(_Class):
         return super().load(items, path)
 
     def _load_key(self, key: Any, path: str) -> Any:
-        """JSON writes a key that is a number, a boolean or None as a string."""
+        """Load a key. JSON writes a number, a boolean or None as a string, so a string that does not fit is parsed."""
         load = self._parts[0].load
         try:
             return load(key, f"a key of {path}")
@@ -370,7 +404,8 @@ class _Mapping(_Class):
         if not self._arguments:
             return self._loadable(value, transmit, path)
         items = [self._parts[1].dump(item, transmit, f"an item of {path}") for item in value.values()]
-        # The digest of a key depends on the order only for this class.
+        # The keys of limits and unique tasks are made from this data. They ignore the order of a mapping unless it is
+        # an OrderedDict, so that class is kept.
         container = OrderedDict if isinstance(value, OrderedDict) else dict
         data = container(zip(self._dump_keys(value, transmit, path), items, strict=True))
         return self._loadable(data, transmit, path)
@@ -418,7 +453,7 @@ _KINDS: Sequence[tuple[type | tuple[type, ...], type[_Class]]] = (
     (Iterable, _Array),
     (object, _Class),
 )
-"""A class has the form of its first base here."""
+"""The form for each base class. The first row whose base a class inherits from applies to it."""
 
 
 class _Literal(Form):
@@ -440,10 +475,10 @@ class _Literal(Form):
 
 
 class _Union(Form):
-    """Data becomes the first member that it fits, except that two kinds of member come last.
+    """A union. Data is loaded as the first member that it fits, except that two kinds of member come last.
 
-    These are a model that would drop fields, and a type that borrows the data of another: with ``Path | str``, text
-    stays text. pydantic chooses among its own models.
+    One is a model that would drop fields of the data. The other is a type that borrows the data of another type (see
+    `_BORROWING`): with ``Path | str``, text stays text. If all members are pydantic models, pydantic chooses.
     """
 
     def __init__(self, annotation: Any, read: _Read) -> None:
@@ -451,6 +486,7 @@ class _Union(Form):
         self._is_optional = type(None) in typing.get_args(annotation)
         self._members = sorted(map(read, members), key=_borrows_data)
         self._only = self._members[0] if len(members) == 1 else None
+        """The form of `X` if the union is just ``X | None``."""
         self._convert = pydantic_converter(annotation) if not self._only and all(map(is_pydantic, members)) else None
 
     def load(self, data: Any, path: str) -> Any:
@@ -577,6 +613,8 @@ class Converted(Form):
 
 
 class _Constrained(Form):
+    """A type with the constraints of a `msgspec.Meta`, such as a minimum. `check` raises if a value violates them."""
+
     def __init__(self, inner: Form, check: Converter) -> None:
         self.cls = inner.cls
         self._inner = inner

@@ -1,4 +1,12 @@
-"""The converters of msgspec and pydantic, which build whole models."""
+"""The converters of msgspec and pydantic, which build whole models from deserialized data.
+
+A *model* is a dataclass, an attrs class, a msgspec struct or a pydantic model. pydantic converts an annotation that
+names one of its own models, and msgspec converts the others.
+
+msgspec rejects a dataclass if the annotation of one field cannot be resolved, as with a name that is imported only
+under ``TYPE_CHECKING``. Such a dataclass is replaced in the annotation by a *stand-in*: an empty class that msgspec
+does not know. For an unknown class msgspec calls the hook `_build`, which then builds the real dataclass.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +43,8 @@ def is_ambiguous(annotation: Any) -> bool:
     """Return whether an annotation leaves open which model is meant, as a union of two dataclasses does."""
     classes = [typing.get_origin(part) or part for part in parts_of(annotation)]
     if any(cls is Iterable or hasattr(cls, "__required_keys__") or is_alias(cls) for cls in classes):
-        return False  # the libraries reject some of these, whatever they hold
+        # The libraries reject some iterables, TypedDicts and aliases whatever they hold, so that would prove nothing.
+        return False
     return model_converter(annotation) is None
 
 
@@ -79,7 +88,7 @@ def _type_error(annotation: Any) -> Exception | None:
 
 
 class _StandIn(type):
-    """Replaces a dataclass that msgspec rejects because the annotation of one field cannot be resolved."""
+    """The metaclass of stand-ins. `original` is the replaced dataclass, whose instances pass for the stand-in's."""
 
     original: Any
 
@@ -97,7 +106,9 @@ def _with_stand_ins(annotation: Any) -> Any:
     if not models_in(annotation):
         return annotation
     annotation = unwrapped(annotation)
-    if isinstance(_type_error(annotation), (TypeError, type(None))):  # no stand-in would help
+    # None means that msgspec accepts the annotation, and TypeError that it rejects it for a reason that no stand-in
+    # removes. A name that cannot be resolved gives another error, such as NameError.
+    if isinstance(_type_error(annotation), (TypeError, type(None))):
         return annotation
     origin: Any = typing.get_origin(annotation)
     if is_model(origin or annotation):
@@ -122,7 +133,11 @@ def _resolved_copy(cls: Any) -> type:
 
 
 def _build(wanted: Any, data: Any) -> Any:
-    """Build what msgspec does not know. The dataclass behind a stand-in is built as it would, without ``__init__``."""
+    """Build an instance of a class that msgspec does not know. This is its ``dec_hook``.
+
+    For a stand-in, the data is converted to the `_resolved_copy`, whose fields are then moved to an instance of the
+    real dataclass. As msgspec does for any dataclass, this calls ``__post_init__`` but not ``__init__``.
+    """
     if is_pydantic(wanted):
         return pydantic_from_plain(wanted.__pydantic_validator__, data)
     if not isinstance(wanted, _StandIn):

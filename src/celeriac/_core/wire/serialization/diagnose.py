@@ -39,7 +39,10 @@ def describe_encode_error(
 
 
 def _advice(part: object) -> str:
-    """Return the fix for an unserializable object. Another serializer would deliver an outdated copy of a row."""
+    """Return the fix for an unserializable object.
+
+    For the objects of an ORM, the advice is not to choose another serializer, which would deliver an outdated row.
+    """
     classes = {f"{cls.__module__}.{cls.__name__}" for cls in type(part).__mro__}
     if "django.db.models.query.QuerySet" in classes:
         return "pass a list of the primary keys, and read the rows where they are needed"
@@ -56,7 +59,11 @@ def _text(error: BaseException) -> str:
 
 
 def _find(value: Any, try_encode: Callable[[Any], object], root: str, depth_max: int = _DEPTH_MAX) -> tuple[str, Any]:
-    """Descend into the first rejected element until one has no rejected children. Return its path and value."""
+    """Descend into the first rejected element until one has no rejected children. Return its path and value.
+
+    If that element is a dict with a rejected key, the value is that key. It is None if the search has given up after
+    `_STEPS_MAX` elements.
+    """
     path = root
     steps = 0
     for _ in range(depth_max):
@@ -96,7 +103,7 @@ def _children(value: Any) -> Iterator[tuple[str, Any]]:
 
 
 def _items(mapping: dict[Any, Any]) -> list[tuple[Any, Any]]:
-    """Return no items if a subclass fails to compute them, so that the encoder's error is the one that is reported."""
+    """Return the items of a dict, or none if ``items()`` raises, so that the encoder's error is the one reported."""
     try:
         return list(mapping.items())
     except Exception:  # noqa: BLE001 - it may be user code, and PyPy raises TypeError for a full stack in a handler

@@ -2,6 +2,11 @@
 
 Celeriac's exceptions are written under names that a reader with only Celery installed can import. Celery's exceptions
 are read as Celeriac's, whether or not Celery is installed.
+
+Unpickling an exception calls its class with its ``args``, which may give another text or lose attributes. In that case
+the pickle *carries* a *record* in an extra attribute: a dict that describes the original error, and from which
+`celeriac._core.wire.exceptions` corrects the copy. Where the real class cannot show the error, that module uses a
+*stand-in*, a new class with the same name. An instance of a stand-in remembers what it was made from, its *origin*.
 """
 
 from __future__ import annotations
@@ -45,7 +50,10 @@ _ADDRESS = re.compile(r" at 0x\w+")
 
 
 class _Carrier(Exception):
-    """Pickles as another exception with a record among its attributes, so that a reader needs no class of Celeriac."""
+    """A wrapper that is pickled as the exception `exc`, with `record` as one more attribute of that exception.
+
+    The pickle does not name this class, so a reader needs no class of Celeriac.
+    """
 
     def __init__(self, exc: BaseException, record: dict[str, Any]) -> None:
         super().__init__(exc)
@@ -58,7 +66,7 @@ class _Carrier(Exception):
 
 
 def ensure_picklable(exc: BaseException) -> BaseException:
-    """Return what to pickle for an exception: itself, or else a wrapper. It carries a record if unpickling changes it.
+    """Return the object to pickle in place of an exception.
 
     - An error that was rebuilt from a pickle is passed on as that pickle, with its record.
     - An ordinary exception is pickled itself, in a `_Carrier` if its copy would differ.
@@ -78,7 +86,11 @@ def ensure_picklable(exc: BaseException) -> BaseException:
 
 
 def keep_carried_record(value: Any) -> Any:
-    """Prepare an unpickled result for being pickled again. A class's own ``__reduce__`` would drop its record."""
+    """Prepare an unpickled result for being pickled again.
+
+    An exception that carries a record is put into a `_Carrier`, because its class's own ``__reduce__`` may drop the
+    record.
+    """
     has_record = isinstance(value, BaseException) and CARRIED_RECORD in vars(value)
     return _Carrier(value, vars(value)[CARRIED_RECORD]) if has_record else value
 
@@ -98,7 +110,9 @@ def _with_corrections(exc: BaseException) -> BaseException:
 
 
 def _is_unchanged(copy: BaseException, exc: BaseException) -> bool:
+    """Return whether the unpickled copy has the class, the attributes and the text of `exc`, ignoring addresses."""
     cls = type(exc)
+    # A class of Celeriac that Celery lacks is written under the name of a base, which the trial copy does not show.
     is_renamed = cls.__module__ == OWN_MODULE and cls not in WRITTEN_AS
     if type(copy) is not cls or is_renamed or _defaults_in(copy, exc):
         return False
@@ -107,7 +121,11 @@ def _is_unchanged(copy: BaseException, exc: BaseException) -> bool:
 
 
 def _defaults_in(copy: BaseException, exc: BaseException) -> list[str]:
-    """Return the attributes that pickling has lost. Other objects need not equal their copies, so they are trusted."""
+    """Return the names of the attributes that pickling has lost, and for which the copy shows a default instead.
+
+    A differing value counts as a default if it is a scalar, an empty list or an empty dict. Any other object need not
+    equal its own copy, so a difference proves nothing there.
+    """
     wrong = wrong_attributes(copy, exc)
     return [
         name for name, value in wrong.items() if type(value) in SCALARS or (type(value) in (list, dict) and not value)
@@ -125,6 +143,7 @@ def dump_pickle(value: Any) -> bytes:
 
 
 def _with_foreign_names(value: Any) -> bytes:
+    """Pickle a value, and replace the name of each of Celeriac's exception classes in the bytes with Celery's."""
     import pickletools  # few programs need it
 
     data = pickle.dumps(value, protocol=_UNFRAMED_PROTOCOL)

@@ -3,6 +3,10 @@
 A mapping with exactly the keys ``__type__`` and ``__value__`` represents a type that JSON lacks: dates, times,
 decimals, UUIDs and bytes. For example, ``Decimal("1.5")`` is written as ``{"__type__": "decimal", "__value__": "1.5"}``.
 Tuples become arrays; ``NaN`` and ``Infinity`` are written unquoted.
+
+Such a mapping is a *typed mapping*, and the name of its type, here ``decimal``, is its *marker*. The *standard encoder*
+is that of Python's `json` module, which writes the same bytes as Celery. msgspec is faster, and is used where it is
+known to give an equivalent result.
 """
 
 from __future__ import annotations
@@ -72,9 +76,15 @@ _AS_TEXT: dict[type, tuple[str, Callable[[Any], str], str]] = {
     Decimal: ('{"__type__": "decimal", "__value__": "', str, '"}'),
     uuid.UUID: ('{"__type__": "uuid", "__value__": {"hex": "', attrgetter("hex"), '"}}'),
 }
-"""The JSON before, of and after a value of exactly these types. Writing it is faster than encoding a mapping."""
+"""For exactly these types: the JSON before the value, a function that gives the value's text, and the JSON after it.
+
+Joining the three is faster than encoding a typed mapping.
+"""
 _PLACEHOLDER = os.urandom(8).hex()
-"""Stands for such a value, because the standard encoder accepts no finished JSON. It never leaves this module."""
+"""The string that the standard encoder writes for a value in `_AS_TEXT`, because it accepts no finished JSON.
+
+`encode_text` then replaces each placeholder with the JSON, so it never leaves this module.
+"""
 _QUOTED_PLACEHOLDER = f'"{_PLACEHOLDER}"'
 
 _DECODERS: dict[str, Decoder] = {
@@ -89,7 +99,10 @@ _DECODERS: dict[str, Decoder] = {
 
 
 ENCODE_HOOKS: list[Callable[[Any], Any]] = []
-"""Other registries in the process, which decide first. Each converts a value that JSON lacks, or returns NotImplemented."""
+"""Functions that consult another registry of types, such as kombu's, and take precedence over this module.
+
+Each converts a value that JSON lacks, or returns NotImplemented.
+"""
 DECODER_HOOKS: list[Callable[[str], Decoder | None]] = []
 """Their counterparts. Each returns the decoder for a marker, or None."""
 
@@ -190,7 +203,10 @@ def _try_encoding(value: Any) -> str:
 
 
 def _limit_depth(pieces: Iterable[str]) -> Iterable[str]:
-    """Pass on the output of the encoder in plain Python, which on PyPy would take minutes to exhaust the stack."""
+    """Pass on the output of the pure Python encoder, and raise RecursionError if it is nested too deeply.
+
+    On PyPy, that encoder would take minutes to exhaust the stack for a value that contains itself.
+    """
     depth = 0
     for piece in pieces:
         if piece in ("]", "}"):
@@ -204,7 +220,10 @@ def _limit_depth(pieces: Iterable[str]) -> Iterable[str]:
 
 _TextEncoder = tuple[Callable[[Any, int], Iterable[str]], list[str], list[str]]
 _idle_encoders: list[_TextEncoder] = []
-"""Making an encoder costs as much as using it. A call takes one out, because calls may be nested or concurrent."""
+"""Encoders for reuse, because making one costs as much as using it.
+
+Calls may be nested or concurrent, so each call removes its encoder from this list while it uses it.
+"""
 
 
 def _new_encoder() -> _TextEncoder:
@@ -236,7 +255,8 @@ def encode_text(value: Any) -> str:
     except Exception as exc:  # hooks are user code and may raise anything
         raise EncodeError(describe_encode_error(value, exc, _try_encoding, "JSON")) from exc
 
-    # Each typed mapping that the encoder has made accounts for one mark. Any other mark comes from the user's data.
+    # Each typed mapping that the encoder has made accounts for one "__type__" in the text. Any further one comes from
+    # the user's data, which the reader might mistake for a typed value.
     has_marks = markers or _TYPE_MARK_TEXT in text
     if has_marks and text.count(_TYPE_MARK_TEXT) != len(markers):
         _refuse_lookalikes(value)
@@ -288,9 +308,10 @@ def encode_bytes(value: Any) -> bytes:
 
 
 def encode_simple(value: Any, items: Iterable[Any]) -> bytes | None:
-    """Return what `encode_text` would, in a third of the time, if `items` are only integers, ASCII text and constants.
+    """Encode a simple value as `encode_text` would, in a third of the time. Return None if the value is not simple.
 
-    `value` consists of `items` and of containers with string keys, which the caller has built.
+    The caller has built `value` from containers with string keys, and passes all the values inside them as `items`. It
+    is simple if those are only integers, ASCII text, booleans and None.
     """
     if not _PLAIN_SCALARS.issuperset(map(type, items)):
         return None
@@ -302,10 +323,11 @@ def encode_simple(value: Any, items: Iterable[Any]) -> bytes | None:
 
 
 def _inspect(value: Any, items_max: int) -> tuple[bool, int]:
-    """Return whether a value without cycles is plain, and its number of items. Unless it is plain, stop above `items_max`.
+    """Return whether a value without cycles is plain, and its number of items at all depths.
 
-    Plain data has exactly the types of JSON, finite floats and plain keys. Each level is checked as a whole, so that
-    most loops run in C.
+    Plain data has exactly the types of JSON, only finite floats, and only string keys other than ``__type__``. Once the
+    value is known not to be plain, counting stops as soon as it exceeds `items_max`. Each level of nesting is checked
+    as a whole, so that most loops run in C.
     """
     level = [value]
     items = 0

@@ -1,7 +1,11 @@
 """Conversion of dataclasses, attrs classes, msgspec structs and pydantic models to plain data for messages.
 
-A pydantic model knows which of its fields were never set. Its data carries that in a *mark*: the list of those fields
-under `UNSET_KEY`.
+All four kinds of class are called *models* here. A *dump* is the plain data that pydantic makes of one of its models.
+
+A pydantic model knows which of its fields were never set, and so have their defaults. Its data carries that in a
+*mark*: the list of those fields under the extra key `UNSET_KEY`, as in
+``{"id": 1, "note": "", "__unset_fields__": ["note"]}``. A model that forbids or keeps extra keys cannot have a mark. It
+can only leave the unset fields out.
 """
 
 from __future__ import annotations
@@ -73,7 +77,9 @@ def plain_model(value: Any) -> Any:
         raise TypeError(f"object of type {cls.__name__} is not plain data")
     if not is_pydantic(cls):
         return msgspec.to_builtins(value, builtin_types=_PASSTHROUGH_TYPES, enc_hook=plain_model)
-    with suppress(Exception):  # validators are user code, and need not expect a default, which pydantic never checks
+    # pydantic does not validate defaults, so a validator may raise anything when it gets one as input from the full
+    # dump.
+    with suppress(Exception):
         return _check_round_trip(value, _dump(value))
     # The full dump does not rebuild the model. The second try leaves out the unset fields that have their defaults.
     data = _dump(value)
@@ -112,11 +118,16 @@ def _omit_defaults(model: Any, mapping: dict[str, Any]) -> None:
 
 
 def _can_omit(model: Any, name: str) -> bool:
-    """Return whether the class alone gives an unset field its value, in any process and at any time."""
+    """Return whether an unset field can be left out, because the reader's class would give it the same value.
+
+    That holds for an unchanged constant default, an empty built-in container, and a nested model whose own fields can
+    all be left out. Any other ``default_factory``, such as one for the current time, might give another value.
+    """
     field = _pydantic_fields(type(model))[name]
     value = vars(model).get(name)
     if field.default_factory is None:
-        is_tag = get_origin(field.annotation) is Literal and len(get_args(field.annotation)) == 1  # a union needs it
+        # A field with a single literal value may be the tag by which a union tells its members apart, so it is kept.
+        is_tag = get_origin(field.annotation) is Literal and len(get_args(field.annotation)) == 1
         return not is_tag and is_same(value, field.default)
     if field.default_factory in (list, dict, set, frozenset, tuple):
         return not value
@@ -156,7 +167,10 @@ def _marked_object(value: Any, *, may_omit: bool) -> Any:
 
 
 def add_marks(value: Any, data: Any) -> Any:
-    """Add marks to the data of a value, in place, and return it. Celery validates them too, so a model must ignore them."""
+    """Add marks to the data of a value, in place, and return the data.
+
+    A Celery worker validates the data without removing the marks, so only a model that ignores extra keys gets one.
+    """
     for model, mapping in _models_with_data(value, data):
         unset = [name for name in _unset_fields(model) if _key_in(mapping, type(model), name) in mapping]
         if unset and _ignores_extra_keys(model):
@@ -165,7 +179,7 @@ def add_marks(value: Any, data: Any) -> Any:
 
 
 def _key_in(mapping: Mapping[str, Any], cls: type, name: str) -> str:
-    """Return the key of a field in `mapping`. A dump by the option ``pydantic`` has names instead of aliases."""
+    """Return the key of a field in `mapping`: its alias, or its name, as in a dump by the task option ``pydantic``."""
     key = _input_key(cls, name)
     return key if key in mapping else name
 
@@ -182,7 +196,10 @@ def validate_marked(validate: Callable[[Any], Any], data: Any) -> Any:
 
 
 def _models_with_data(value: Any, data: Any) -> Iterator[tuple[Any, dict[str, Any]]]:
-    """Yield each pydantic model in a value with its part of the value's data. The members of a set have no position."""
+    """Yield each pydantic model in a value, with the dict that stands for it in the value's `data`.
+
+    Models inside a set are left out, because without positions they cannot be matched to their data.
+    """
     cls = type(value)
     parts: Iterable[tuple[Any, Any]] = ()
     if getattr(cls, "__pydantic_root_model__", False):
@@ -262,7 +279,10 @@ def _describe_problem(problem: Mapping[str, Any]) -> str:
 
 
 def _with_input_keys(value: Any, dump: Any) -> Any:
-    """Rename the keys of a dump by field name to those that validation reads, which need not be the output aliases."""
+    """Return a dump whose keys are field names with the keys that validation reads instead, at every depth.
+
+    Dumping by alias would not do that, because a field may have different aliases for input and for output.
+    """
     cls = type(value)
     if cls in _SCALARS:
         return dump

@@ -1,4 +1,10 @@
-"""The built-in serializers, and decoding of message bodies subject to an accept list."""
+"""The built-in serializers, and decoding of message bodies subject to an accept list.
+
+An *accept list* has the names or content types of the serializers that an app may read, as in ``accept_content``. It
+may also have the name of a *key ring*, which is the app's list of encryption keys. The registry belongs to the whole
+process, so its ``encrypted`` serializer, `WITHOUT_KEYS`, has no keys, and is replaced with the key ring that the accept
+list names.
+"""
 
 from __future__ import annotations
 
@@ -52,8 +58,10 @@ RUNS_CODE = frozenset({"pickle", "application/x-python-serialize", "backend+pick
 ACCEPT_DEFAULT: frozenset[str] = frozenset({"json"})
 """The default accept list. It excludes formats that run code (pickle) or need an extra."""
 NODE_DECOMPRESSED_MAX = 16 * 1024 * 1024
-"""Maximum decompressed body size in a process that runs no tasks. Crashes are not counted there, so a small body that
-expands to gigabytes of objects would kill one node after another.
+"""Maximum decompressed body size in a process that runs no tasks.
+
+A message that keeps crashing a child becomes a dead letter, but a crash while a node decodes it is not counted. Without
+this limit, a small body that expands to gigabytes of objects would kill one node after another.
 """
 
 
@@ -86,7 +94,8 @@ class PickleSerializer:
 def _contains_json_hook(value: Any) -> bool:
     """Return whether `value` contains dict subclasses with ``__json__``, such as signatures.
 
-    The msgpack library would bypass that hook and read their underlying storage.
+    The msgpack library would bypass that hook and read their underlying storage. The same walk also checks that every
+    other object in `value` can be converted, so it does not stop at the first hook.
 
     Raises:
         TypeError: msgpack cannot represent a value unchanged.
@@ -236,6 +245,7 @@ class YamlSerializer:
         try:
             data = bytes(yaml.dump(value, Dumper=dumper).encode("utf-8"))
         except Exception as exc:  # representers meet user objects
+            # `describe_encode_error` quotes the text of any error but a TypeError, so a blank one leaves the text out.
             raise EncodeError(
                 describe_encode_error(
                     value,

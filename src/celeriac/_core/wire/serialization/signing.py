@@ -38,7 +38,10 @@ _SEPARATOR = b"\0\1"
 _PARTS = 5
 """Signer, signature, content type, charset, body."""
 _STORED = b"\xc1celeriac stored value\0"
-"""No serializer starts a body with this, so the signatures of messages and of stored values are not interchangeable."""
+"""The prefix that is put before a stored value when it is signed.
+
+No serializer starts a body with it, so the signature of a message is never valid for a stored value, or the reverse.
+"""
 
 
 def _library(name: str) -> Any:
@@ -200,6 +203,7 @@ class SignedSerializer:
         return b64encode(self._own.name.encode()) + _SEPARATOR + b64encode(signature)
 
     def _verify(self, signed: bytes, data: bytes, mismatch: str) -> None:
+        """Check `signed`, which `_sign` has returned, against `data`. `mismatch` ends the error's text."""
         try:
             name, signature = map(b64decode, signed.split(_SEPARATOR))
             signer = name.decode()

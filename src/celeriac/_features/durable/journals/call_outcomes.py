@@ -1,9 +1,10 @@
 """The outcomes of the tasks and workflows that a durable task has sent with `durable.call`.
 
-A call of a group has one member for each task or workflow in it, and thousands of them may end at the same time. If
-each wrote its outcome to the caller's journal, they would all conflict. Each member therefore has a key of its own in
-the state store. Only a member that finds all outcomes stored updates the journal and wakes the calling task, which then
-reads them.
+A call of a group has one *member* for each task or workflow in it, and any other call has one. Thousands of members may
+end at the same time. If each wrote its outcome to the caller's *journal*, the one value that records the caller's
+progress, they would all conflict. Each member therefore has a key of its own in the state store. Only a member that
+finds all outcomes stored updates the journal and wakes the calling task, which then reads them. The caller may send a
+failed member again, and each sending is an *attempt*, counted from 0.
 
 The same key has the *settlements* of the messages that have ended the member, which keep those messages from running
 again (`celeriac._features.durable.member_ends`). They outlast the outcome, because such a message may return from a lost
@@ -66,7 +67,7 @@ class MemberOutcome(Struct, frozen=True, gc=False, array_like=True):
     is_of_replacement: bool = False
     """Whether a task of the member had replaced itself, so that it has run more tasks than its caller has sent."""
     failed_id: str = ""
-    """See `MemberEnd.failed_id`."""
+    """The id of the task whose own error this is. It is empty for a value, and for the error of a chord."""
 
 
 class StoredSettlement(Struct, frozen=True, array_like=True):
@@ -116,6 +117,7 @@ def deliver_outcome(
         BackendUnavailable: The state store cannot be reached.
         BrokerUnavailable: The task could not be woken.
     """
+    # The journal is not read here. The object only encodes the value in the format of recorded values.
     codec = StoredJournal(app, caller.task_id)
     try:
         payload = codec.encode(value)
@@ -180,7 +182,11 @@ def _put(
 
 
 def _with_outcome(member: _Member, outcome: MemberOutcome, settlement: StoredSettlement | None) -> _Member:
-    """A value is never replaced, and an error only by a value or by the error of a later attempt."""
+    """Return the value of a member's key with a new outcome and its settlement.
+
+    A stored value is never replaced. A stored error is replaced only by a value, or by the error of a later attempt. A
+    closed key takes no outcome, but still takes the settlement.
+    """
     old = member.outcome
     if old is None:
         keeps_old = False
@@ -258,7 +264,12 @@ def delete_outcomes(app: AppLike, sent_call: SentCall) -> None:
 
 
 def resume_member(app: AppLike, caller: Caller) -> bytes | None:
-    """Delete and return the error of a member whose failed tasks are about to be retried. Raises BackendUnavailable."""
+    """Delete the key of a member whose failed tasks an operator is about to retry. Raises BackendUnavailable.
+
+    Returns:
+        The deleted data, for `restore_error`. None if nothing was deleted, as when the member has succeeded or its
+        error is that of another attempt.
+    """
     store = _store_of(app)
     key = _key(caller.call_id, caller.member)
     (data,) = store.get_many([key])
@@ -285,7 +296,8 @@ def recover_call(stored: StoredJournal, key: str) -> None:
     """
     app = stored.app
     progress = stored.journal.open_steps[key]
-    # While members are stopping, results prove nothing: a last step shows as REVOKED while an earlier one still runs.
+    # The caller has revoked the members, and is waiting for them to stop. Their results prove nothing then: the last
+    # step of a member shows as REVOKED while an earlier one still runs.
     if progress.stopping_since is not None:
         return
 
@@ -305,7 +317,7 @@ def recover_call(stored: StoredJournal, key: str) -> None:
 
 def _has_revoked_task(app: AppLike, task_ids: Sequence[str]) -> bool:
     facts = app._celeriac.result_consumer.facts()
-    if facts is None or facts.addressed:
+    if facts is None or facts.addressed:  # there are no results, or only their senders can read them
         return False
     return any(
         record is not None and record.state == REVOKED for record in app._celeriac.result_consumer.read_many(task_ids)
@@ -317,7 +329,10 @@ def _store_of(app: AppLike) -> AtomicKvStore:
 
 
 def offer_id_of(sent_call: SentCall) -> str:
-    """Return the id of a call's `CallOffer`. Logs show it, so it must not reveal the id of the call."""
+    """Return the id of a call's *offer*, the stored messages that another task sends for the caller (`offers.py`).
+
+    Logs show this id, so it must not reveal the id of the call, which is a secret.
+    """
     return hashlib.blake2b(sent_call.id.encode(), digest_size=16).hexdigest()
 
 
@@ -339,6 +354,7 @@ def _encode(app: AppLike, key: str, member: _Member, *, is_encrypted: bool) -> b
 
 
 def _readable_member(app: AppLike, key: str, data: bytes | None) -> _Member:
+    """Like `_decode`, but treat data that cannot be read as an absent key."""
     with suppress(JournalLost):
         return _decode(app, key, data)
     return _Member()

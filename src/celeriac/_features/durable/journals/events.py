@@ -1,9 +1,10 @@
 """Sending an event to a durable task.
 
-An event is added to the mailbox in the task's journal, where it stays until a wait reads it, so it may arrive before
-the task waits for it. If the task is already waiting for it, the sender also publishes a wakeup. An event that is sent
-in a database transaction must take effect only if that commits. It is therefore sent as a message for the built-in task
-``celery.notify``, and a worker adds it.
+An *event* is a named value for one task, which reads it with `durable.wait_for`. It is added to the *mailbox*, the list
+of unread events in the task's journal in the state store. It stays there until a wait reads it, so it may arrive before
+the task waits for it. If the task is already waiting for it, the sender also publishes a *wakeup*, a message that runs
+the task again. An event that is sent in a database transaction must take effect only if that commits. It is therefore
+sent as a message for the built-in task ``celery.notify``, and a worker adds it.
 
 That message may wait behind a backlog, or for a worker, until the deadline of the wait has passed. Its row in the broker
 is the proof that the event was committed, so a wait looks for such *undelivered* events before it times out. The ids of
@@ -40,8 +41,9 @@ from celeriac._features.durable.rules import Event, Journal
 from celeriac._settings.serializers import accepted_content, sealing_of
 
 _PLACE = ("event",)
-"""The place for which an event is sealed. It is the same for all events, because the sealed data names the recipient.
+"""The label for which an event is sealed, that is, signed or encrypted if the app does that.
 
+A label keeps sealed data from being used elsewhere. One is enough for all events, because the data names the recipient.
 The event is sealed by itself, so the message that carries it need not be encrypted.
 """
 _SERIAL_END = 10**12
@@ -49,7 +51,11 @@ _SERIAL_END = 10**12
 
 
 def notify(app: AppLike, recipient: Recipient, name: str, value: Any, *, key: str | None = None) -> bool:
-    """Implement `AsyncResult.notify`."""
+    """Send an event, and return whether it is new. Implements `AsyncResult.notify`.
+
+    `key` is the user's idempotency key. `rules.with_event` returns None, and the event is not new, if one with this
+    name and key was sent before, or if the task will never run again.
+    """
     stored = find_stored(app, recipient.task_id, recipient.task)
     try:
         rules.check_name(name)
@@ -79,7 +85,8 @@ def _add(stored: StoredJournal, recipient: Recipient, event: Event) -> bool:
     def add(journal: Journal) -> Journal | None:
         nonlocal is_added
         new_journal = rules.with_event(journal, event)
-        is_added = new_journal is not None or event in journal.events  # a write whose reply was lost
+        # `add` runs again if the reply to its write was lost. It then finds this very event, which still counts as new.
+        is_added = new_journal is not None or event in journal.events
         if new_journal is None:
             return None
         return replace(new_journal, task=journal.task or recipient.task or "")
@@ -106,7 +113,9 @@ def _send_as_message(stored: StoredJournal, recipient: Recipient, event: Event) 
     options: dict[str, Any] = {"queue": queue}
     options["task_id"] = _message_id(recipient.task_id, secrets.randbelow(_SERIAL_END))
     options["headers"] = ServedTask(served_task).as_headers()
-    if app._celeriac.producer.facts().lanes == "ordered":  # or two children could add a task's events in either order
+    # Where the broker can keep messages in order, it is asked to. Otherwise two children could add the events of one
+    # task in either order.
+    if app._celeriac.producer.facts().lanes == "ordered":
         options["order_key"] = {"durable_task": recipient.task_id}
 
     call = make_call(app, resolve_options_by_name(app, NOTIFY_TASK), (), {"event": event_text}, options, None)

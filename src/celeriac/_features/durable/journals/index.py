@@ -1,12 +1,15 @@
 """The index through which operators list the unfinished durable tasks.
 
-A key-value store cannot list its journals, so the tasks are also entered in the sorted keys of the state store, by
-their start time. A task is added before each suspension is written, and removed after it has ended. The index may
+Each durable task has a *journal* with its progress, but a key-value store cannot list its journals. The tasks are
+therefore also entered in the sorted keys of the state store, by their start time. A task is added before each
+*suspension* is written, which is when it ends a run in order to wait, and removed after it has ended. The index may
 therefore have entries of tasks that have ended, which a listing removes, but it never misses a suspended task. A task
 that never waits causes no write here, and is not listed.
 
-A task that runs in the name of other calls, such as a step of a workflow, has a further entry under each of them. A
-revocation of such a call finds the task there and wakes it, because its timer may not be due for hours.
+A task *runs in the name of* another call if the revocation of that call also revokes the task, as that of a workflow
+revokes its steps. This module calls those calls the task's *owners* (`Journal.revoked_with`; `Journal.owner` is
+unrelated). The task has a further entry under each owner. A revocation finds the task there and wakes it, because the
+delayed message that would otherwise run it again may not be due for hours.
 
 The two kinds of key are these, and the value of both is the task's id and name:
 
@@ -79,6 +82,7 @@ def scan_index(app: AppLike, after: bytes = INDEX_PREFIX, limit: int = 500) -> l
 
     while len(entries) < limit:
         count = limit - len(entries)
+        # Appending a zero byte gives the smallest key that sorts above `after`.
         keys = index.scan_sorted((after + b"\0", _INDEX_END), count)
         values = index.read_sorted(keys) if keys else ()
         for key, value in zip(keys, values, strict=True):
@@ -93,7 +97,8 @@ def scan_index(app: AppLike, after: bytes = INDEX_PREFIX, limit: int = 500) -> l
 
 def read_journals(app: AppLike, entries: Sequence[IndexEntry]) -> dict[bytes, StoredJournal]:
     """Return the journals of the unfinished tasks by key, and remove the other entries. Raises like `scan_index`."""
-    unreadable_ids: set[str] = set()  # such as those of another app, with other keys
+    # A journal that cannot be read, such as one that another app has encrypted, may be unfinished. Its entry is kept.
+    unreadable_ids: set[str] = set()
     journals = _unfinished_journals(app, entries, unreadable_ids)
     stale_entries = [entry for entry in entries if entry.key not in journals and entry.task_id not in unreadable_ids]
     if stale_entries:
@@ -148,13 +153,16 @@ def owned_journals(app: AppLike, owners: Sequence[str]) -> Iterator[StoredJourna
 
 
 def unfinished_owners(app: AppLike, owners: Sequence[str]) -> set[str]:
-    """Return those of some calls that have one of the `owned_journals`. Raises BackendUnavailable."""
+    """Return the `owners` in whose name one of the `owned_journals` runs. Raises BackendUnavailable."""
     found = {owner for stored in owned_journals(app, owners) for owner in stored.journal.revoked_with}
     return found.intersection(owners)
 
 
 def _scan_prefixes(index: SortedStore, prefixes: Sequence[bytes]) -> Iterator[list[bytes]]:
-    """Yield batches of the keys with some sorted prefixes of equal length. One request can rule out many prefixes."""
+    """Yield batches of the keys that begin with one of `prefixes`, which must be sorted and of equal length.
+
+    The whole range from the first prefix to the last is scanned, so that one request can rule out many prefixes.
+    """
     if not prefixes:
         return
 

@@ -1,5 +1,9 @@
 """Finding out what the messages in a queue mean for their durable tasks, without running them.
 
+A durable task that waits ends its run, and goes on with a later message, a *continuation*. That is either the *timer*,
+which is sent with a delay, or a *wakeup*, which is sent when the wait ends early. The task's *journal* in the state
+store says which message may run it, and `rules.admit` gives the verdict for one message, its *admission*.
+
 A wait that ends early, for example because its event has arrived, leaves its timer in the queue until that is due. Such
 a timer is *spent*, and a worker will discard it. Operators should not see it as a waiting task, and deleting it must
 not end the task. This module compares messages with their journals by the same rules as a worker, and writes nothing.
@@ -29,6 +33,7 @@ _CARRYING = frozenset({Admission.RUN, Admission.WAIT, Admission.RESEND})
 
 def is_continuation(message: Message) -> bool:
     """Return whether a message is a timer or a wakeup of a durable task."""
+    # Only a continuation has a copy id. The properties are encoded, so this searches their bytes for its name.
     return COPY_BYTES in message.properties
 
 
@@ -39,6 +44,7 @@ def is_timer(view: PeekedMessage) -> bool:
 
 def is_durable(message: Message) -> bool:
     """Return whether a message is marked as that of a durable task."""
+    # The first message of a durable task has the property `SENT_PROPERTY`, if its sender knew that the task is durable.
     return is_continuation(message) or _SENT_BYTES in message.properties
 
 
@@ -49,6 +55,7 @@ class DurableMessages:
         self._now = app._celeriac.times.wall()
         self._messages = [message for message in messages if is_durable(message)]
         self._journals: dict[str, list[StoredJournal]] = {}
+        """The journals by task id. An id has several if tasks with different names share it."""
         ids = [*{message.id for message in self._messages}]
         if ids:
             for stored in journals_of(app, ids):
@@ -59,7 +66,7 @@ class DurableMessages:
         return is_continuation(message) and self._admit(message)[0] is Admission.DISCARD
 
     def is_duplicate(self, message: Message) -> bool:
-        """Return whether one of the messages is a second call of a task that has begun, and does not depend on it."""
+        """Return whether one of the messages is a second call of a task that has begun and goes on without it."""
         return is_durable(message) and self._admit(message)[0] is Admission.DUPLICATE
 
     def carried(self) -> list[StoredJournal]:
@@ -69,6 +76,7 @@ class DurableMessages:
             admission, stored = self._admit(message)
             if stored is None or admission not in _CARRYING or stored in journals:
                 continue
+            # A journal has an owner from the task's first run on, and is over once the body can never run again.
             if stored.journal.owner is not None and not stored.journal.is_over:
                 journals.append(stored)
         return journals

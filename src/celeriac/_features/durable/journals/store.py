@@ -1,5 +1,9 @@
 """Finding, reading and changing the journals of durable tasks in the state store, and waking their tasks.
 
+A *journal* is the value that records the progress of one durable task. Its older steps move to immutable *pages*, which
+have keys of their own. The journal of a waiting task also holds its *continuation*, the message that runs the task
+again. To *wake* the task is to publish a copy of that message.
+
 Several processes write to one journal: the task's run, the senders of events, the tasks that it has called, and
 operators. Each change is therefore a *transition*, a function from the old journal to the new one, and is written with
 `compare_and_set`. If another process has written first, the transition is applied again to the newer journal.
@@ -14,9 +18,9 @@ give one id to several tasks:
   replacements that have led to it. A durable replacement takes over the journal of the task that it replaces. Its
   higher nesting shows that the recorded steps are not its own, so it starts without them.
 
-A journal is sealed as a whole, because its deadlines and the order of its entries decide as much as its values do. A
-page is not signed: it would outlive its signer's certificate. Its name is its digest instead, which the journal's
-signature covers.
+In an app that signs or encrypts, a journal is *sealed*, that is, signed or encrypted for its key. It is sealed as a
+whole, because its deadlines and the order of its entries decide as much as its values do. A page is not signed: it
+would outlive its signer's certificate. Its name is its digest instead, which the journal's signature covers.
 
 An eager run or a plain call has a journal too, but only in memory (`UnstoredJournal`).
 """
@@ -102,7 +106,11 @@ def journal_key(task_id: str, task: str = "") -> str:
 
 
 def _is_plain_mailbox(stored: bytes) -> bool:
-    """Return whether a program without a key has sent events to a task that has not begun. No step is lost with them."""
+    """Return whether data that lacks its seal is the journal of a task that has not begun.
+
+    A program without the app's keys writes such a journal when it sends an event. It has no steps, so it can be ignored
+    instead of being reported as lost.
+    """
     with suppress(msgspec.MsgspecError):
         return _decode_journal(stored).owner is None
     return False
@@ -143,6 +151,7 @@ class StoredJournal:
         """Whether `read_pages` has found that the pages have expired with the result."""
 
         self._is_task_encrypted = is_encrypted
+        """What the caller knows of the task, or None. `is_encrypted` and `encrypts` describe the journal instead."""
         self._key = journal_key(task_id, further_task)
         self._place: Place = ("journal of the durable task", self._key)
         self._sealing = sealing_of(app.conf)
@@ -184,7 +193,8 @@ class StoredJournal:
     def encrypts(self) -> bool:
         """Whether the next write is encrypted, if the app has keys.
 
-        The first run decides that. The sender of an earlier event cannot know whether the call is encrypted, and assumes it.
+        The first run of the task decides that, and the journal then stays encrypted. Before that run, the journal has
+        no `owner`. The sender of an event cannot know then whether the task is encrypted, and assumes that it is.
         """
         if self.journal.owner is None:
             return self._is_task_encrypted is not False
@@ -252,6 +262,7 @@ class StoredJournal:
     def _write(self, journal: Journal) -> bool:
         """Replace the journal, unless another process has changed it. Return whether it was replaced."""
         old_journal = self.journal
+        # `_paged` may move these steps out of the journal, and `self.steps` has to have them all the same.
         steps = journal.steps
         if self._data is not None:
             sealing.require_key(self._sealing, self._place, self._data)
@@ -320,6 +331,7 @@ class StoredJournal:
         return f"page:{page}:{self._key}"
 
     def _remember(self, journal: Journal, data: bytes | None) -> None:
+        """Make `journal` this object's copy. If a replacement has taken it over, forget the replaced task's steps."""
         if journal.nesting != self.journal.nesting:
             self.steps = {}
         self._is_read = True
@@ -492,6 +504,7 @@ def journals_of(app: AppLike, task_ids: Sequence[str], unreadable: set[str] | No
                 yield first_journal
                 yield from _further_journals(first_journal)
             except (JournalLost, ImproperlyConfigured) as error:
+                # A refused login is both misconfigured and unavailable. It says nothing about this one journal.
                 if isinstance(error, BackendUnavailable):
                     raise
                 if unreadable is not None:
@@ -501,7 +514,7 @@ def journals_of(app: AppLike, task_ids: Sequence[str], unreadable: set[str] | No
 
 
 def new_copy(continuation: Message) -> Message:
-    """Return a continuation with a new copy id."""
+    """Return a continuation with a new *copy id*, the property that tells apart the messages for one wait."""
     properties = {**decode_mapping("properties", continuation.properties), COPY_PROPERTY: new_id()}
     return replace(continuation, properties=encode_mapping("properties", properties))
 

@@ -1,4 +1,13 @@
-"""The progress of a durable task, for display."""
+"""The progress of a durable task, for display.
+
+A durable task records each of its *durable calls*, which are its steps, loops and waits, in a *journal* in the state
+store. This module turns a journal into a `JournalView` for commands and the console. A "step" here is any durable call,
+and a plain "call" is a `durable.call`, which waits for other tasks, its *members*. The journal has a `RecordedStep` for
+a step that has ended for good, and an `OpenStep` for any other. Both become a `JournalEntry`.
+
+A *continuation* is a message that runs a waiting task again. Its *ticket* is the id of the wait that it belongs to, and
+its *copy id* tells it from the other continuations of that wait.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +47,10 @@ class JournalEntry(Struct, frozen=True):
     ended_at: float | None = None
     """None until the outcome is final."""
     outcome: StepOutcome | None = None
-    """Provisional without `ended_at`: it becomes final if the body continues, and is dropped if the task fails."""
+    """How it has ended. Without `ended_at`, the outcome is provisional.
+
+    It then becomes final if the body catches the error and continues, and is dropped if the task fails.
+    """
     until_at: float | None = None
     """The deadline of a wait that has not ended, if the task has given it one, or the time of its next retry."""
     task_ids: tuple[str, ...] = ()
@@ -57,9 +69,12 @@ class JournalEntry(Struct, frozen=True):
     A placeholder in angle brackets stands for one that is encrypted, hidden, or in a format such as pickle.
     """
     left_at: float | None = None
-    """When the task left it without a final outcome, as by failing. None while it goes on, and once that is final."""
+    """When the task left this step without a final outcome, as by failing.
+
+    It is None while the step goes on, and once it has a final outcome.
+    """
     is_hidden: bool = False
-    """Whether `text` is a placeholder because of ``task_hidden_arguments`` or encryption, or would be."""
+    """Whether ``task_hidden_arguments`` or encryption hides its value, so that `text`, if set, is a placeholder."""
     is_in_handler: bool = False
     """Whether the body has made it while it handled an error, as an undo."""
     has_failed_members: bool = False
@@ -110,7 +125,10 @@ class JournalView(Struct, frozen=True):
         return bool(self.retry_ticket and self.retry_ticket.encode() in continuation.headers)
 
     def is_owned_by(self, continuation: Message) -> bool:
-        """Return whether a continuation has run the task, or is the retry of one that has. A timer has not."""
+        """Return whether a continuation has run the task last, or is the retry of one that has.
+
+        That is not so for the delayed continuation of a wait that is still going on.
+        """
         return bool(self.owner and self.owner.encode() in continuation.properties)
 
 
@@ -118,6 +136,7 @@ class _Texts(Struct, frozen=True):
     """Turns the values of one task into bounded text, without showing encrypted ones or unpickling any."""
 
     is_wanted: bool
+    """Whether the caller has asked for texts. If not, no value is decoded, and its text is None."""
     placeholder: str | None = None
     """If set, the text shown in place of every value."""
     hidden: HiddenArguments | None = None
@@ -145,6 +164,8 @@ class _Texts(Struct, frozen=True):
             (value,) = load_body(payload.data, payload.content_type, accept=_SHOWN_FORMATS)
             if self.hidden is not None:
                 value = self.hidden.in_value(value)
+            # A call that returns errors instead of raising them has an error record in place of each failed member's
+            # value. For a group the value is a list of those, and for a single member it is the record itself.
             is_one_error = is_error or (failed_members and not isinstance(value, list))
             if is_one_error:
                 return _error_text(value)
@@ -204,6 +225,7 @@ def read_journal(app: AppLike, task_id: str, *, with_texts: bool = False) -> Jou
         stored.read_pages()
 
     texts = _texts_of(stored, is_wanted=with_texts)
+    # Records of the kind "done" are the answers of `durable.done` and `durable.changed`, and are not shown.
     entries = {key: _recorded_entry(key, step, texts) for key, step in stored.steps.items() if step.kind != "done"}
     entries |= {key: _open_entry(journal, key, progress, texts) for key, progress in journal.open_steps.items()}
 
@@ -314,7 +336,7 @@ def describe_wait(journal: JournalView | None) -> str:
         return "waits for " + " or ".join(f'"{name}"' for name in wait.events) + until
     if wait.retry:
         return f'waits for retry {wait.retry} of the step "{wait.name}"{until}'
-    if wait.kind == "step":
+    if wait.kind == "step":  # apart from a retry, a step can only wait for its rate limit
         return f'waits for a limit of the step "{wait.name}"'
     action = "sleeps in the step" if wait.kind == "sleep" else "waits for the tasks of the call"
     return f'{action} "{wait.name}"{until}'

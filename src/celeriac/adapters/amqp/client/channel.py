@@ -126,7 +126,7 @@ class AmqpChannel:
         self.connection = connection
         self.number = number
         self.epoch = epoch
-        """The epoch of the connection that the channel was opened on."""
+        """The connection's epoch when the channel was opened. The epoch is a number that grows with each reconnect."""
         self.is_open = True
         self.error: AmqpError | None = None
         """The error that closed the channel, unless its owner closed it."""
@@ -155,7 +155,10 @@ class AmqpChannel:
         return self.connection.exchange(self, requests, timeout_s)
 
     def send(self, frames: bytes, timeout_s: float | None = None, answers: Sequence[PendingReply] = ()) -> None:
-        """Write frames without waiting. `answers` absorbs any replies to them. May be called from `on_event`.
+        """Write frames without waiting. May be called from `on_event`.
+
+        If the server replies to these frames, `answers` must have a `PendingReply` for each reply, even if no thread
+        waits for it. Otherwise the reply could be taken for that of a later request, or be logged as unexpected.
 
         Raises StoreUnavailable, or the error that closed the channel.
         """
@@ -196,7 +199,8 @@ class AmqpChannel:
     def sync(self, timeout_s: float | None = None) -> None:
         """Wait until the server has processed everything sent so far. Raises as `call`.
 
-        AMQP has no ping. This sends basic.qos, which also lifts the prefetch limit for consumers that start later.
+        AMQP has no ping, so this sends basic.qos and waits for the reply. As a side effect, consumers that start later
+        on this channel have no prefetch limit, unless another basic.qos precedes them.
         """
         self.call(methods.basic_qos(self.number, 0), spec.Basic.QosOk, timeout_s)
 
@@ -244,7 +248,8 @@ class AmqpChannel:
     def _pop_awaited(self, kind: Kind | None) -> PendingReply | None:
         """Remove and return the oldest request that expects this kind of reply.
 
-        Replies of different kinds can overtake each other: RabbitMQ's channel sends qos-ok, but its queue consume-ok.
+        The oldest request of all may be the wrong one, because replies of different kinds can overtake each other. In
+        RabbitMQ, for example, qos-ok comes from the channel's process, and consume-ok from the queue's.
         """
         # By position, because other threads append meanwhile.
         for position in range(len(self.awaited)):

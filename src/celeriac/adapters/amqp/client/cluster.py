@@ -1,7 +1,12 @@
 """The choice of a node, shared by all connections of a process to one cluster.
 
-There is one rule: a node is left if it fails a probe, another node then passes it, and the first fails it again. Closing
-a connection requeues its deliveries, so an election or an overload, which affects all nodes alike, must not cause that.
+In this module, a *node* is one server of a RabbitMQ cluster. A node that is cut off from the majority of the cluster
+still accepts connections, but cannot confirm a message for a quorum queue. A *probe* detects that by publishing such a
+message (`probe.py`). To *leave* a node is to fail all connections to it, so that they reconnect to another one.
+
+There is one rule: a node is left if it fails a probe, another node then passes a probe, and the first node fails again.
+The rule is this strict because closing a connection requeues its deliveries. A leader election or an overload affects
+all nodes alike, and must not cause that.
 
 A node is probed after a request to it has timed out. A connection that only receives makes no requests and cannot tell
 an empty queue from a node in the minority, so its node is probed at intervals.
@@ -55,7 +60,9 @@ class ClusterMonitor:
         self.has_choice = len(set(address.endpoints)) > 1
         """Whether the address names several nodes. Otherwise nothing is probed."""
         self._failed_at: dict[Endpoint, float] = {}
+        """The monotonic time at which each node last failed."""
         self._refused_until = 0.0
+        """The monotonic time until which nothing is probed, because the server refused a probe. 0 if it never has."""
         self._reset_state()
         _all_monitors.add(self)
 
@@ -64,6 +71,7 @@ class ClusterMonitor:
         self._lock = threading.RLock()
         self._connections: weakref.WeakSet[ClusterConnection] = weakref.WeakSet()
         self._suspects: set[Endpoint] = set()
+        """The nodes to which a request has timed out, and which the thread probes in its next turn."""
         self._wakeup = threading.Event()
         self._is_running = False
 
@@ -81,7 +89,7 @@ class ClusterMonitor:
         self._failed_at[endpoint] = time.monotonic()
 
     def register(self, connection: ClusterConnection) -> None:
-        """Apply the rule to a connection. Call this when it has connected, and when it starts to receive."""
+        """Have a connection failed when its node is left. Call this when it connects, and when it starts to receive."""
         if not self.has_choice:
             return
         with self._lock:
@@ -155,7 +163,7 @@ class ClusterMonitor:
             self._refused_until = time.monotonic() + _REFUSED_S
 
     def _examine(self, endpoint: Endpoint, probe: NodeProbe) -> None:
-        """Apply the rule to one node. Raises as `NodeProbe.check`."""
+        """Probe one node, and leave it if the rule in the module's docstring says so. Raises as `NodeProbe.check`."""
         if probe.check() is not Health.FAILING:
             return
 

@@ -1,6 +1,19 @@
 """The low-level half of an AMQP connection: reading, dispatching events to channels, writing and teardown.
 
-The socket changes on reconnection and may be read by other threads, so callers wait on a separate, stable descriptor.
+`AmqpConnection` is the base class of `SharedAmqpConnection` (`shared.py`), which adds connecting, opening channels and
+waiting for replies, and which calls many of the private methods here.
+
+All threads of a process share the connection, and two roles have to be told apart:
+
+- The *reading thread* is whichever thread reads the socket at the moment. Any thread that waits for a reply may take
+  this role, but only one at a time (`ReadCoordinator`). It passes each event to the *owner* of its channel, which is
+  the code that opened the channel. It also wakes the *watchers*, the threads that wait for any event at all.
+- The *reader*, as in `has_reader` and `_reader_thread`, is a fixed thread that waits for input in an event loop, as
+  that of a worker's node does. The socket changes on reconnection and may be read by other threads, so the reader waits
+  on a separate, stable descriptor (`ConnectionWakeup`).
+
+A connection ends in two steps. Any thread may *fail* it, which records the error and shuts the socket down. The reading
+thread then *tears it down*, which closes the socket and ends the channels.
 """
 
 from __future__ import annotations
@@ -105,7 +118,10 @@ class AmqpConnection:
         self.has_reader = False
         """True while a dedicated thread reads all input. Other callers of `poll_events` then only wait."""
         self.holds_claims: Callable[[], object] = bool
-        """Returns whether closing would requeue tasks. Such a connection is given up only for missed heartbeats."""
+        """Returns whether closing would requeue tasks. Such a connection is given up only for missed heartbeats.
+
+        The consumer of task queues sets this. The default, `bool`, returns False.
+        """
 
         self.heartbeat_s = address.heartbeat_s
         self.timeouts = AdaptiveTimeout(address.timeout_s, address.connect_timeout_s)
@@ -117,6 +133,7 @@ class AmqpConnection:
         """Reset to the unconnected state."""
         self._sock: AmqpSocket | None = None
         self._established: OpenedConnection | None = None
+        """The socket with the results of its handshake, kept so that another connection object can take it over."""
         self._parser = FrameParser()
         self._fatal_error: AmqpError | None = None
         """Why the connection has failed or was closed. Any thread may set this; the reading one then tears down."""
@@ -139,6 +156,7 @@ class AmqpConnection:
         self._reading = ReadCoordinator(self._read, self._writing)
         """Elects the one thread that may dispatch events and tear down the connection."""
         self._mutex = self._reading.mutex
+        """Guards changes to the socket attribute and the channels. Unlike `_writing`, it is held only briefly."""
         self._reader_thread = 0
         """The thread that waits on the descriptor. It needs no wakeup for events that it reads itself."""
         self._opening = self.new_lock()
@@ -346,6 +364,7 @@ class AmqpConnection:
         wakeup = self._wakeup
         if wakeup is None:
             return
+        # The reader needs no wakeup for events that it has dispatched itself, as the current reading thread.
         is_news_to_reader = error is not None or self._reading.owner != self._reader_thread
         if is_news_to_reader:
             wakeup.notify()
@@ -528,6 +547,7 @@ class AmqpConnection:
         self.agreed_heartbeat_s = 0.0
 
     def _install(self, opened: OpenedConnection) -> None:
+        """Start using a socket that has completed its handshake, under a new epoch."""
         self._endpoint, sock, self._parser, handshake = opened
         with self._mutex:
             self._established = opened._replace(handshake=handshake._replace(events=()))

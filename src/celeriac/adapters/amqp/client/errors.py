@@ -99,7 +99,10 @@ _BY_REASON: tuple[tuple[int, str, type[Exception], str], ...] = (
 _DENIED = re.compile(
     r"(?:(?P<permission>configure|write|read) )?access to (?P<kind>queue|exchange|topic) '(?P<name>.*?)' in (?!.* backend )"
 )
-"""The reply for a missing permission. One that mentions a backend is about the login, such as an expired token."""
+"""Matches the reply for a missing permission, such as ``read access to queue 'mail' in vhost '/' refused``.
+
+A reply that also mentions an authentication backend is about the login, such as an expired token, and does not match.
+"""
 _PERMISSIONS = {
     (40, 10): {"exchange": "configure or write or read"},  # exchange.declare; the last two for an alternate exchange
     (40, 30): {"exchange": "write or read"},  # exchange.bind
@@ -111,7 +114,10 @@ _PERMISSIONS = {
     (60, 40): {"exchange": "write", "topic": "write"},  # basic.publish
     (60, 70): {"queue": "read"},  # basic.get
 }
-"""By class and method, the permission that is checked on each kind of resource. Older servers do not name it."""
+"""By the class id and method id of a request, the permission that the server checks on each kind of resource.
+
+Older servers do not name the missing permission in their reply, so the error message takes it from here.
+"""
 
 
 def error_from_reply(code: int, reason: str, peer: str, method: tuple[int, int] = (0, 0)) -> AmqpError:
@@ -142,7 +148,11 @@ def error_from_reply(code: int, reason: str, peer: str, method: tuple[int, int] 
 
 
 def is_not_permitted(exc: BaseException) -> bool:
-    """Return whether a declaration failed for lack of permission, perhaps followed by not finding the queue."""
+    """Return whether a declaration failed for lack of permission.
+
+    After a denial, the caller may have tried to use an existing queue instead, and not have found one. The denial is
+    then the context of `exc`.
+    """
     return isinstance(exc, AccessRefused) or isinstance(exc.__context__, AccessRefused)
 
 
@@ -169,5 +179,8 @@ def connection_error(text: str, *, maybe_done: bool) -> StoreUnavailable:
 
 
 def is_deleted(error: Exception) -> bool:
-    """Return whether a queue does not exist. A classic queue on a lost node is refused with the same code."""
+    """Return whether the server refused a request because the queue does not exist.
+
+    The code is not enough to tell, because a classic queue on a lost node of the cluster is refused with the same code.
+    """
     return isinstance(error, ChannelRefused) and error.code == NOT_FOUND and "no queue" in error.reason

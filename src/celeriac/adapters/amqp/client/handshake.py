@@ -109,6 +109,7 @@ class _HandshakeIO:
         self._parser = parser
         self._deadline = deadline
         self.rest: list[Event] = []
+        """The events that have been received and not consumed yet."""
 
     def exchange(self, data: bytes, expects: type[_R]) -> _R:
         try:
@@ -179,6 +180,7 @@ def _choose_mechanism(address: AmqpAddress, offered: Sequence[str], peer: str) -
 
 
 def _answer(mechanism: str, endpoint: Endpoint) -> bytes:
+    """Return the credentials in the form of a SASL mechanism. EXTERNAL has none, as it uses the TLS certificate."""
     if mechanism == "PLAIN":
         return f"\0{endpoint.user}\0{endpoint.password}".encode()
     if mechanism == "AMQPLAIN":
@@ -208,6 +210,7 @@ def _negotiate_heartbeat(offered_s: int, wanted_s: float) -> float:
 
 
 _SHARE_MIN_S = 0.05
+"""The least time that one server gets for its attempt, when several servers share the timeout."""
 
 
 class OpenedConnection(NamedTuple):

@@ -85,6 +85,7 @@ class HeartbeatSender:
         for connection in connections:
             shortest_s = min(shortest_s, connection.agreed_heartbeat_s or shortest_s)
             if now - connection.last_tick_at > _EXTERNAL_TICK_S or connection.agreed_heartbeat_s <= _EXTERNAL_TICK_S:
+                # Either no other thread sends its heartbeats, or its interval is too short for one tick a second.
                 connection.heartbeat_tick()
         return shortest_s / _CHECKS_PER_INTERVAL
 
@@ -97,7 +98,7 @@ after_fork(heartbeat_sender.forget_parent)
 
 _FACTOR_MAX = 8
 _REPLY_MAX_S = 20.0
-"""The cap on a grown reply timeout. A node that waits longer risks being reported as stuck by its lease renewer."""
+"""The cap on a grown reply timeout. A worker's node that waits longer risks being reported as stuck."""
 _KEPT_S = 60.0
 """How long timeouts stay raised after one expired. A quick reply to a small request does not reset them."""
 _CONNECT_FACTOR_MAX = 4
@@ -108,8 +109,12 @@ such as the delay queues, and gets them as long as it keeps replying.
 
 
 class AdaptiveTimeout:
-    """The timeouts of a connection, kept across reconnects. Thread-safe: an update lost in a race recurs at the next
-    wait.
+    """The timeouts of a connection, kept across reconnects.
+
+    There are three: for one reply, for the handshake, and for total silence of the server. Each is a configured time
+    multiplied by a factor. If `grows` is set, the factor doubles when the timeout expires, up to a maximum.
+
+    Thread-safe without a lock: if an update is lost in a race, the next wait makes it again.
     """
 
     def __init__(self, reply_timeout_s: float, handshake_timeout_s: float) -> None:

@@ -25,8 +25,14 @@ def new_connection_lock(peer: Callable[[], str]) -> ConnectionLock:
 class ReadCoordinator:
     """Leader/follower election among the threads that wait on a connection.
 
-    A waiting thread reads for all if no other does. When its own reply arrives, another waiting thread takes over. The
-    leader calls `read` with the longest time to wait, and only the leader receives its exceptions.
+    Only one thread at a time may read the socket. A waiting thread becomes this *leader* if there is none, and reads
+    the replies of all threads. The other waiting threads are *followers*, and sleep. When the leader's own reply has
+    arrived, it wakes a follower to take over.
+
+    Args:
+        read: Reads and dispatches input, given the longest time to wait in seconds. Only the leader calls it, so only
+            the leader receives its exceptions.
+        writing: The connection's write lock.
     """
 
     def __init__(self, read: Callable[[float], None], writing: ConnectionLock) -> None:
@@ -37,14 +43,15 @@ class ReadCoordinator:
         self.owner = 0
         """The id of the reading thread, or 0."""
         self._followers: list[PendingReply] = []
-        """What the sleeping threads wait for that are willing to take over the reading."""
+        """The awaited reply of each sleeping thread that is willing to become the leader."""
         self._watchers: list[PendingReply] = []
         """One entry for each thread in `watch`, which waits for any event instead of a particular reply."""
 
     def try_lead(self, call: Callable[..., T], *args: Any) -> T | None:
         """Return ``call(*args)`` as the reading thread, or None if this thread cannot become that now.
 
-        One function takes and gives up the role, for the reason given at `ConnectionLock`.
+        This is not a context manager, because a KeyboardInterrupt can be raised at the start of any function. One
+        function has to both take and give up the role, or the role could stay taken (see `ConnectionLock`).
         """
         me = threading.get_ident()
         # This thread may already be reading or writing, as when a signal handler has interrupted it. A writer must not

@@ -1,4 +1,4 @@
-"""A test of whether one node of a cluster is in contact with the majority.
+"""A test of whether one node (server) of a RabbitMQ cluster is in contact with the majority of the nodes.
 
 A node in the minority accepts connections, sends heartbeats and answers for existing queues as usual. What it cannot do
 is confirm a message for a quorum queue, so the probe publishes one. It has a connection of its own, because a resource
@@ -53,6 +53,7 @@ class NodeProbe:
         self._endpoint = endpoint
         self._opened: OpenedConnection | None = None
         self._renewal_at = 0.0
+        """The Unix time at which to reconnect, so that the credential provider supplies a new password or token."""
         self._is_blocked = False
 
     def check(self) -> Health:
@@ -68,7 +69,8 @@ class NodeProbe:
         health = Health.FAILING
         try:
             opened = self._opened or self._connect()
-            # The server reads nothing from a blocked connection, so the previous message is still outstanding.
+            # The server reads nothing from a blocked connection, so the previous message is still unconfirmed. In that
+            # case no other is sent, and the check waits for the confirm of that message.
             if not self._is_blocked:
                 self._publish(opened)
             health = self._await_confirm(opened)

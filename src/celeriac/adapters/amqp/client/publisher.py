@@ -1,5 +1,10 @@
 """Publishing with publisher confirms, so that the caller learns the outcome of each message.
 
+The server numbers the messages of a channel from 1, and confirms each by that number, its *tag*. A negative confirm, or
+*nack*, means that a queue has refused the message. A message that reaches no queue is *returned* to the publisher, and
+then confirmed. The *window* is the number of messages of one call that may be unconfirmed at a time. A long call writes
+at most half a window at once, and goes on as soon as no more than half a window is unconfirmed.
+
 Objects that use the same server share a publisher through a process-wide registry. A broker registers its publisher, whose
 connection it keeps alive, so that the result backend needs no connection of its own for sending.
 """
@@ -34,7 +39,7 @@ _WRITE_BYTES = 1 << 17
 _RECENT_USE_S = 0.02
 _STALLED_CHANNELS_MAX = 3
 """After this many channels in a row without a confirm, the connection is replaced too. Behind a load balancer, that is
-the only way to another node.
+the only way to reach another node of the cluster.
 """
 _BLOCKED_PROBE_S = 1.0
 
@@ -58,6 +63,7 @@ class Unroutable(ChannelRefused):
         super().__init__(text, code, reason)
         self.unsent = tuple(unsent)
         self.refused = self.unsent
+        """The same positions, under the name by which code outside this adapter reads them."""
 
 
 class Nacked(StoreUnavailable):
@@ -79,7 +85,10 @@ class _Batch:
         self.missing = 0
         """The number of written messages that are not confirmed yet."""
         self.enough = 0
-        """`awaited` resolves when `missing` falls to this number: 0 after the last write, and half a window before."""
+        """`awaited` resolves when `missing` falls to this number.
+
+        It is half a window while there are messages left to write, and 0 after the last write.
+        """
         self.awaited = PendingReply()
         self.returned: dict[int, BasicReturn] = {}
         """By position in `items`, the server's return of each message that was routed to no queue."""
@@ -251,10 +260,10 @@ class AmqpPublisher:
             self.connection.drop(confirms.channel)
 
     def _replace_stalled(self, confirms: _ConfirmChannel) -> None:
-        """Give later calls a new channel. Calls that wait on this one may still get their confirms.
+        """Give later calls a new channel after a timeout. Calls that wait on the old one may still get their confirms.
 
-        A channel that first used a quorum queue while its leader was silent waits a minute for that node, long after
-        another has been elected.
+        If the leader of a quorum queue is silent when a channel first uses that queue, the channel waits a minute for
+        that leader, long after another has been elected. A new channel finds the new leader.
         """
         connection = self.connection
         endpoint = connection.endpoint
@@ -373,7 +382,11 @@ class AmqpPublisher:
                 batch.awaited.resolve()
 
     def _returned(self, confirms: _ConfirmChannel, event: BasicReturn) -> None:
-        """Attribute a return to the first pending message after the previous return that has its destination and body."""
+        """Find the message that the server has returned, and record the return in its batch.
+
+        A return has no tag, but returns arrive in the order of publishing. So the message is the first unconfirmed one
+        after the previous return that has the same destination and body.
+        """
         destination = (event.exchange, event.routing_key)
         for tag in range(confirms.returned_tag + 1, confirms.next_tag):
             found = confirms.pending.get(tag)

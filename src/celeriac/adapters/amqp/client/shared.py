@@ -2,6 +2,10 @@
 
 A thread that waits for a reply reads the socket, unless another thread already does, and dispatches events for all
 channels (the leader/follower pattern). No reader thread is needed, and a reply costs no thread switch.
+
+A program may still dedicate a thread to reading, as a worker's node does. That thread, the *reader*, waits on `fileno`
+in its event loop and calls `poll_events`. The base class in `connection.py` has the reading, the writing and the
+attributes that they need. In this module, a *node* is otherwise one server of a RabbitMQ cluster.
 """
 
 from __future__ import annotations
@@ -54,8 +58,9 @@ class _Caller(threading.local):
 class SharedAmqpConnection(AmqpConnection):
     """A connection that opens on first use and reopens after each loss, with a new `epoch`.
 
-    Channels belong to one epoch. All methods are thread-safe and shielded from task time limits, and every wait has a
-    timeout.
+    The epoch is the number of times that the object has connected. A channel belongs to one epoch, and ends with it.
+    All methods are thread-safe, and every wait has a timeout. The methods are `shielded`: the exception of a task's
+    time limit is deferred until they return.
 
     Channel owners receive events (`on_event`) on whichever thread is reading. A callback may send, but must not wait
     for the server.
@@ -68,7 +73,9 @@ class SharedAmqpConnection(AmqpConnection):
             self.heartbeat_s = heartbeat_s
 
         self.spare: SharedAmqpConnection | None = None
-        """A connection to the same servers whose socket is taken over, if unused, instead of opening a new one."""
+        """Another connection object for the same servers. If its socket is open and unused, `open` takes that socket
+        over instead of connecting. The other object then connects again at its next use.
+        """
         self.cluster = monitor_for(address)
         self.is_receiving = False
         """Whether the connection waits for deliveries. See `start_receiving`."""
@@ -87,9 +94,11 @@ class SharedAmqpConnection(AmqpConnection):
         return self._endpoint if self.is_open else None
 
     def start_receiving(self) -> None:
-        """Have the node probed at intervals until `close`, because a missing delivery causes no timeout.
+        """Declare that the connection waits for deliveries, so that its node is probed at intervals until `close`.
 
-        From now on the socket is in use even without a channel, so it is no `spare`.
+        A node that is cut off from its cluster just sends no deliveries, which causes no timeout, so only a probe can
+        notice it (`cluster.py`). From now on the socket also counts as used even without a channel, so no other
+        connection object takes it over as its `spare`.
         """
         if not self.is_receiving:
             with self._mutex:
@@ -275,7 +284,8 @@ class SharedAmqpConnection(AmqpConnection):
     def wait_for_reply(self, awaited: PendingReply, deadline: float, bound_s: float) -> None:
         """Wait until `awaited` is resolved, possibly with an error.
 
-        The wait is divided into steps of half the silence limit. A step without the reply ends in one of three ways:
+        The *silence limit* is how long the server may send nothing at all while a request is outstanding. The wait is
+        divided into steps of half that limit. A step without the reply ends in one of three ways:
 
         - The server has sent nothing at all for the silence limit, and no alarm explains that. The connection is
           failed, unless it holds tasks and has heartbeats.
@@ -344,7 +354,11 @@ class SharedAmqpConnection(AmqpConnection):
                         del self._channels[channel.number]
 
     def drop(self, channel: AmqpChannel, why: BaseException | None = None) -> None:
-        """Close a channel without waiting, so that an unclaimed delivery does not stay on it. Never raises."""
+        """Close a channel without waiting for the reply. Never raises.
+
+        The server then requeues any message that it still delivers on the channel. If `why` is a StoreUnavailable,
+        later uses of the channel raise it.
+        """
         if isinstance(why, StoreUnavailable):
             channel.error = why
         with suppress(*STORE_ERRORS):

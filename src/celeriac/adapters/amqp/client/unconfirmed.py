@@ -25,14 +25,21 @@ _LOST = "tasks or results that were sent with confirm_publish=False may be lost:
 
 
 class UnconfirmedPublisher:
-    """Writes messages to a channel of its own on the connection of `publisher`. Thread-safe."""
+    """Writes messages to a channel of its own on the connection of `publisher`. Thread-safe.
+
+    To publish, call `ready_channel` and pass its result to `write`. Without confirms, the server reports a missing
+    queue or exchange only later, so that raises no error. It is logged, and sets `was_refused`.
+    """
 
     def __init__(self, publisher: AmqpPublisher) -> None:
         self._publisher = publisher
         publisher.publish_unconfirmed = self._publish
         self._connection = publisher.connection
         self.was_refused = False
-        """Whether the server has missed a queue or an exchange. The caller resets this when it declares them again."""
+        """Whether the server has returned a message or closed the channel, as for a missing queue or exchange.
+
+        The caller resets this when it declares its queues and exchanges again. Until then, no other refusal is logged.
+        """
         self._reset_state()
         _publishers.add(self)
 
@@ -91,7 +98,7 @@ class UnconfirmedPublisher:
         try:
             channel.sync()
         except STORE_ERRORS as exc:
-            if isinstance(exc, StoreUnavailable):  # `_on_event` has logged a refusal
+            if isinstance(exc, StoreUnavailable):  # any other error is a refusal, which `_on_event` has already logged
                 log.warning(_LOST, exc, extra={"action": "amqp_unconfirmed_lost"})
 
     def _flush_at_exit(self) -> None:

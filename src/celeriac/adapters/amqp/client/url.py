@@ -180,6 +180,7 @@ def _parse_endpoint(url: Url, merged_options: Mapping[str, Any], with_tls: bool)
     user = url.user or str(merged_options.get("username") or merged_options.get("userid") or "")
     password = url.password if url.password is not None else merged_options.get("password")
     if password is None:
+        # RabbitMQ's default user "guest" has the password "guest".
         password = DEFAULT_USER if not user or user == DEFAULT_USER else ""
     host = url.host or str(merged_options.get("hostname") or merged_options.get("host") or "localhost")
     return Endpoint(host, int(port), user or DEFAULT_USER, str(password))

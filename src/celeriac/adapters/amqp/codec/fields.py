@@ -73,6 +73,7 @@ def _encode_table(table: Mapping[str, Any], depth: int) -> bytes:
 
 
 def _path_separator(exc: EncodeError) -> str:
+    """Return what goes between a key and the error from its value, to form a path such as ``['a']['b']: reason``."""
     return "" if str(exc).startswith("[") else ": "
 
 
@@ -124,6 +125,7 @@ def _encode_decimal(value: Decimal) -> bytes:
     if not isinstance(exponent, int) or not -_SCALE_MAX <= exponent <= 0:
         raise EncodeError(f"{value} cannot be represented as an AMQP decimal")
     number = int("".join(map(str, digits)) or "0")
+    # `sign` is 1 for a negative value, whose magnitude may be larger by one in a signed 32-bit integer.
     if number - sign >= _INT32_LIMIT:
         raise EncodeError(f"{value} has too many digits")
     return b"D" + _DECIMAL.pack(-exponent, -number if sign else number)

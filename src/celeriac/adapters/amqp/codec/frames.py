@@ -1,4 +1,13 @@
-"""An incremental frame parser that turns the bytes received from a server into batches of events."""
+"""An incremental frame parser that turns the bytes received from a server into batches of events.
+
+A *method*, which is an AMQP request or reply, is one frame. A message is several frames on one channel: a method frame
+such as basic.deliver, a *content header* with the size of the body and the properties, and any number of body frames.
+Frames of other channels may come in between, so the parser assembles one message for each channel.
+
+Deliveries have a fast path. All deliveries to one consumer with the same exchange and routing key have the same
+*source*, and their method frames differ only in the delivery tag and the redelivered flag. The parser caches the
+constant bytes of each source (`_Source`), and then takes a whole message with a few comparisons.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +35,7 @@ _SOURCES_MAX = 1000
 """Maximum number of cached (consumer, destination) pairs. A connection normally sees few."""
 
 _DELIVERY = b"\x00\x3c\x00\x3c"
+"""This and the next four are the first bytes of a method's payload: the class id (60 for basic) and the method id."""
 _GET_OK = b"\x00\x3c\x00\x47"
 _RETURNED = b"\x00\x3c\x00\x32"
 _ACK = b"\x00\x3c\x00\x50"
@@ -135,7 +145,9 @@ class _PartialMessage:
 
     def __init__(self, kind: type, fields: tuple[Any, ...]) -> None:
         self.kind = kind
+        """The class of the event to create: `Deliver`, `GetOk` or `BasicReturn`."""
         self.fields = fields
+        """The fields of that event between the channel and the header, from the method frame."""
         self.header: bytes | None = None
         self.size_bytes = 0
         self.received_bytes = 0
@@ -170,6 +182,8 @@ def _build_source(channel: int, consumer_tag: bytes, destination: bytes) -> _Sou
     method = b"".join((_DELIVERY, bytes((len(consumer_tag),)), consumer_tag))
     begin = _frame(_METHOD, channel, len(method) + TAG_BYTES + len(destination)) + method
     middle = destination + _between(FRAME_END, _HEADER, channel)
+    # In the format, "Q?" is the delivery tag and the flag. "IHxxQ" is the payload size of the header frame, the class
+    # id, two unused bytes and the size of the body.
     layout = Struct(f">{len(begin)}sQ?{len(middle)}sIHxxQ")
 
     return _Source(

@@ -37,6 +37,8 @@ def method_frame(channel: int, class_id: int, method_id: int, args: bytes = b"")
 
 
 def _frame(channel: int, index: int | None, args: bytes) -> bytes:
+    """Encode a method frame. As in pika, `index` has the class id in its upper 16 bits, and then the method id."""
+    # The frame has its kind (1 for a method), the channel, the size of the payload, the payload and an end marker.
     return _start(1, channel, len(args) + 4, index) + args + b"\xce"
 
 

@@ -1,4 +1,9 @@
-"""Encoding and decoding of the message properties in a content header."""
+"""Encoding and decoding of the message properties in a content header.
+
+A *content header* is the frame that precedes the body of a message. Its payload has the class id, an unused weight, the
+size of the body, 16 flags that say which properties are present, and then the values of those properties.
+`decode_properties` takes that whole payload, whereas `encode_properties` returns only the flags and the values.
+"""
 
 from __future__ import annotations
 
@@ -137,7 +142,8 @@ def decode_properties(header: bytes) -> tuple[int, Properties]:
 def ends_with_correlation_id(header: bytes) -> bool:
     """Return whether the correlation id is the last property of a valid content header."""
     flags: int = _HEAD.unpack_from(header)[-1]
-    return flags % (2 * _CORRELATION_ID) == _CORRELATION_ID  # later properties have the lower bits
+    # Later properties have lower bits. The remainder keeps the bit of the correlation id and all lower ones.
+    return flags % (2 * _CORRELATION_ID) == _CORRELATION_ID
 
 
 def _decode_values(header: bytes, flags: int) -> tuple[Mapping[str, Any], int]:

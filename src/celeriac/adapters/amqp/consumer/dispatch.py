@@ -1,5 +1,18 @@
 """Dispatch of incoming deliveries: each is recorded, classified and routed to the ready queue or elsewhere.
 
+RabbitMQ cannot change a message that it has delivered. To record something about one, a worker publishes a *copy* and
+acknowledges the original. The terms of this module follow from that:
+
+- The *marks* (`DeliveryMarks`) are what a copy records: its attempts and crashes, whether its task was running, and its
+  copy id.
+- To *relay* a delivery is to replace it with a copy in a *hold queue*, which only one node consumes: its *owner*. If
+  the owner dies, the server forwards the copy to the task queue (`relay.py`). On its way, the copy may pass a *front
+  queue*, from which busy nodes *fetch* it, so that it need not wait behind a backlog (`front_queues.py`).
+- A crash may leave both a message and its copy. To *claim* a delivery means here to record in the state store that this
+  copy was taken. A copy is *superseded* if another one that is at least as new was taken.
+- The *table* (`UnackedTable`) has all unacknowledged deliveries of this process. A *feed* (`QueueFeed`) is the state of
+  its consumption from one queue.
+
 The states of a delivery in a worker node are in capitals. The arrows to the right margin remove it from the table::
 
     arrival
@@ -166,13 +179,14 @@ def history_after(marks: DeliveryMarks, was_held: bool, returns: int) -> int:
     Args:
         marks: The marks of the copy that arrived.
         was_held: It comes back from a hold queue, so its worker was lost.
-        returns: How often the server has requeued this copy, unless this process requested it.
+        returns: How often the server has requeued this copy. The caller passes 0 if this process requeued it itself.
     """
     history = marks.history
     if was_held:
         cause = Cause.WORKER_LOST if marks.running else Cause.REDELIVERED
         history = after(history, cause)
     elif returns:
+        # Each return counts as a start. A history is ``starts * CAUSES + cause``, and `after` adds the last start.
         history = after(history + (returns - 1) * CAUSES, Cause.REDELIVERED)
     return history
 
@@ -194,9 +208,12 @@ def choose_disposition(*, is_done: bool, left_s: float, was_delayed: bool) -> Di
 
 
 def is_orphan_needless(*, has_ended: bool, is_from_hold_queue: bool) -> bool:
-    """Return whether a relayed copy is discarded, if its original has been settled or has stayed in its place.
+    """Return whether an orphan is discarded when it arrives.
 
-    One that has left the hold queue may have been claimed by another node, and then supersedes that original.
+    An orphan is a relayed copy for which no delivery waits, because the original was settled first, or stayed in its
+    place after the relay seemed to have failed. It is needless if the task has ended, or if it comes straight from this
+    node's hold queue. But an orphan that has left the hold queue may have been claimed by another node meanwhile. It
+    then supersedes the original, and may be the only copy that can still run.
     """
     return has_ended or is_from_hold_queue
 
@@ -230,8 +247,10 @@ class DeliveryDispatcher:
         self.done: list[tuple[InboundChannel, int]] = []
         """The (channel, delivery tag) pairs to acknowledge."""
         self.urgent: list[tuple[UnackedDelivery, InboundChannel]] = []
-        """Deliveries to relay at once, each with its channel. If this node died holding them, those from a front queue
-        would lose their precedence, and those near the delivery limit might be dropped by the server.
+        """Deliveries to relay at once, each with the channel on which it arrived.
+
+        Another channel shows that the delivery has been relayed since. If this node died holding these deliveries,
+        those from a front queue would lose their precedence, and the server might drop those near its delivery limit.
         """
 
         self.error: AmqpError | None = None
@@ -274,7 +293,11 @@ class DeliveryDispatcher:
         now: float,
         is_fetched: bool = False,
     ) -> None:
-        """Decode a message that has arrived at the monotonic time `now`, and add it to the table."""
+        """Decode a message that has arrived at the monotonic time `now`, and add it to the table.
+
+        A copy that this node has relayed is not a new delivery, and takes the place of its original instead.
+        `is_fetched` says that the message comes from a front queue.
+        """
         feed = consumer.feed
         deaths: Sequence[DeathRecord] = ()
         head = None
@@ -283,7 +306,8 @@ class DeliveryDispatcher:
         else:
             message, marks, deaths, delivery_count = decode_message(frame.header, frame.body, feed.queue)
 
-        # A copy that expired in the hold queue, because this node was slow, arrives through the task queue.
+        # This applies to every queue, and not only to hold queues. If this node was slow, its relayed copy has expired
+        # in the hold queue, and arrives through the task queue.
         if marks.copy and self._adopt_relayed_copy(message, marks, inbound, consumer, frame):
             return
 
@@ -379,7 +403,8 @@ class DeliveryDispatcher:
 
         delivery.crashes = count_crashes(marks.crashes, marks.running, owner, self.instance)
         delivery.history = history_after(marks, was_held=owner is not None, returns=unexplained_requeues)
-        # Only a copy in the hold queue shows the next owner that the task was running.
+        # The mark says that the task runs here only if the copy is in this node's hold queue. On a copy from any other
+        # queue, it refers to an earlier owner.
         delivery.is_running = marks.running and delivery.consumer.feed.is_hold
         return marks.suspect or marks.running or owner is not None or unexplained_requeues > 0
 
@@ -397,7 +422,11 @@ class DeliveryDispatcher:
             self.wake_listener()
 
     def offer(self, delivery: UnackedDelivery) -> None:
-        """Dispatch a delivery that is due. If it may have a copy on the server, it is treated as a redelivery."""
+        """Dispatch a delivery that is due.
+
+        If a failed publish may have left a copy of it on the server (`may_be_copied`), another node may run that copy.
+        The delivery is then treated as a redelivery: it is claimed first, and marked as a possible repeat.
+        """
         if delivery.may_be_copied:
             delivery.may_be_copied = False
             delivery.is_suspect = self.is_node
@@ -413,7 +442,8 @@ class DeliveryDispatcher:
         delivery.needs_claim = False
         if result.is_repeat:
             _mark_as_repeat(delivery)
-            # If this node has requeued it, another has had it since.
+            # A message that this node requeued unstarted is normally no suspect. But the store shows that another node
+            # has had it since, and may have started its task.
             delivery.is_suspect |= delivery.was_requeued_here
         self.dispatch(disposition, delivery)
 
@@ -482,7 +512,8 @@ class DeliveryDispatcher:
     def _count_in_turn(self, ready_queue: deque[UnackedDelivery]) -> int:
         """Count the ready deliveries that arrived before the queue's oldest delivery that still needs a claim.
 
-        Only these are handed out from a queue with a single active consumer, so that none overtakes that delivery.
+        A queue with a single active consumer delivers to one consumer at a time, to keep its tasks in order. Only these
+        deliveries are handed out from such a queue, so that none overtakes the delivery that waits for its claim.
         """
         queue = ready_queue[0].message.queue
         unclaimed_keys = [

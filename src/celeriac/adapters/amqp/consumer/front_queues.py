@@ -1,9 +1,12 @@
 """Front queues, which let interrupted tasks bypass a backlog.
 
-A copy can only be appended to a queue, whose end may be hours away. It therefore goes to the task queue's front queue
-first and stays there for two seconds before the server forwards it. Nodes that are working through a backlog poll the
-front queue and run its messages first. Polling is optional: idle nodes and Celery's workers receive the message from
-the task queue.
+A task that a crash has interrupted returns as a newly published copy of its message. A copy can only be appended to a
+queue, whose end may be hours away. Each task queue therefore has a small second queue, its *front queue*. The copy goes
+there first, and stays for two seconds before the server forwards it to the task queue. Nodes that are working through a
+backlog poll the front queue and run its messages first. Polling is optional: idle nodes and Celery's workers receive
+the message from the task queue.
+
+A *feed* (`QueueFeed`) is the state of this process's consumption from one queue.
 """
 
 from __future__ import annotations
@@ -38,6 +41,7 @@ _FETCHED_MAX = 256
 _REDECLARE_S = 5.0
 """How long a front queue is assumed to exist. It is usually empty, so an operator may delete it."""
 _LEADER_S = 2.0
+"""How long a new front queue may take to accept a consumer. A quorum queue accepts none until it has a leader."""
 _BACKOFF_MAX_S = 3600.0
 
 
@@ -71,12 +75,14 @@ class FrontQueues:
 
         with self._declaring:
             until, pause_s = self._backoff.get(task_queue, (0.0, _REDECLARE_S / 2))
-            # A standby must not fetch the tasks of a queue that has a single active consumer.
+            # A temporary task queue (`needs_consumer`) gets no front queue. Nor does a queue with a single active
+            # consumer, because the other consumers only stand by, and must not fetch its tasks.
             if feed.needs_consumer or feed.is_single_active or not self._dispatcher.is_node or now < until:
                 return False
             if now < self._declared_until.get(task_queue, 0.0):
                 return True
 
+            # An entry, even an expired one, shows that an earlier declaration has passed the checks of a first one.
             had_leader = self._declared_until.pop(task_queue, None) is not None
             why = "it does not answer; delete it if this persists"
             try:
@@ -117,7 +123,8 @@ class FrontQueues:
             return
 
         feeds = [push.feeds[queue] for queue in queues if queue in push.feeds and queue not in push.paused]
-        # A consumer without deliveries implies an empty queue, so an idle node sends no requests.
+        # If a queue has a consumer here and that consumer holds no deliveries, the queue is empty. Such queues are
+        # skipped, so that an idle node sends no requests.
         feeds = [
             feed
             for feed in feeds
@@ -138,6 +145,7 @@ class FrontQueues:
             table.backlogs = frozenset(feed.task_queue for feed in backlogs)
 
     def _find_backlogs(self, feeds: Sequence[QueueFeed]) -> list[QueueFeed]:
+        """Update the load of each feed, fetch from the front queues of those with a backlog, and return those feeds."""
         task_counts = self._counts([feed.task_queue for feed in feeds])
         for feed, counts in zip(feeds, task_counts, strict=True):
             feed.load = QueueLoad(counts.messages, has_other_consumers=counts.consumers > len(feed.consumers))
@@ -153,6 +161,7 @@ class FrontQueues:
             return self._declarer.counts(names)
 
     def _fetch(self, task_feed: QueueFeed, count: int) -> None:
+        """Get up to `count` messages from a front queue, and add them to the ready deliveries of its task queue."""
         table = self._table
         push = self._push
         with table.lock:

@@ -1,8 +1,15 @@
 """A node's hold queues: one for each task queue from which it has held a delivery for a long time.
 
+RabbitMQ limits how long a consumer may hold a delivery. A node therefore replaces an old delivery with a copy in a
+*hold queue*, which only this node consumes (`celeriac.adapters.amqp.consumer.relay`).
+
 Hold queues are durable, so they survive a server restart. They have a short time to live, after which the server
 forwards their messages to the task queue, so a dead node's work is available again within that time. If the time is
-long enough, the last two seconds are spent in the front queue (`celeriac.adapters.amqp.consumer.front_queues`).
+long enough, the last two seconds are spent in the *front queue*, from which busy nodes fetch a message ahead of their
+backlog (`celeriac.adapters.amqp.consumer.front_queues`).
+
+A *feed* (`QueueFeed`) is the state of this process's consumption from one queue. In the feed of a hold queue, `source`
+is the name of that hold queue.
 """
 
 from __future__ import annotations
@@ -60,9 +67,9 @@ class HoldQueues:
         self._stored: set[str] = set()
         """Names of the hold queues for which the server has confirmed a message."""
         self._doubtful: set[str] = set()
-        """Names of the hold queues that may be unusable."""
+        """Names of the hold queues to which a publish has failed. Each is checked for a leader before its next use."""
         self._leaderless: list[str] = []
-        """Names of the hold queues that were abandoned while empty."""
+        """Names of the empty hold queues that were replaced for lack of a leader. They are deleted at shutdown."""
 
         self._failed: dict[str, int] = {}
         """Per task queue, how many declarations of its hold queue in a row have ended in an internal server error."""
@@ -132,6 +139,7 @@ class HoldQueues:
         return True
 
     def _refuse(self, task_queue: str, exc: Exception) -> None:
+        """Go without a hold queue for a task queue: for a while if the server had no room, and otherwise for good."""
         is_logged = task_queue in self._refused_until
         self._refused_until[task_queue] = time.monotonic() + (REFUSED_S if is_queue_limit(exc) else math.inf)
         if is_logged:
@@ -172,6 +180,7 @@ class HoldQueues:
             extra={"action": "amqp_hold_queue_unavailable", "queue": feed.source},
         )
 
+        # The name of a hold queue contains this node's owner id, so a new name needs a new id.
         feed.source = hold_queue_name(self._dispatcher.rename(), feed.task_queue)
         feed.consumers = ()
         self._declare(feed.source, feed.task_queue)
@@ -188,6 +197,7 @@ class HoldQueues:
         )
         self._declarer.declare_all([transit_queue(name, ttl_s, onward, _UNUSED_S)])
         if name not in self._stored:
+            # The queue may be new, and the server loses the messages of a new quorum queue if it is killed at once.
             self._declarer.flush()
 
     def _has_leader(self, name: str) -> bool:
@@ -274,5 +284,5 @@ class HoldQueues:
 
 
 def _is_consumed(feed: QueueFeed, inbound: InboundChannel) -> bool:
-    """Return whether the feed has a consumer on this channel."""
+    """Return whether the feed has a consumer that was started since the last reconnect, which changes the epoch."""
     return bool(feed.consumers) and feed.epoch == inbound.channel.epoch

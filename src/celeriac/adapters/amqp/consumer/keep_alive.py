@@ -1,11 +1,17 @@
 """Protection of the queues without a consumer from the policy ``expires``, which deletes them with their messages.
 
-A classic queue counts as used when it is counted, a quorum queue only when a message is requested from it. That has a
-cost, and AMQP does not show whether a policy makes it necessary. Workers therefore share a queue that nobody uses,
-`SENTINEL`. Its age is a time for which an unused queue is known to survive, and the others are used twice as often.
+The policy deletes a queue that has not been used for some time, so a worker uses these queues at intervals, in a
+*round*. To *use* a classic queue, it is enough to ask for its message count. A quorum queue counts as used only when a
+message is requested from it. That message then has to go back. It is either returned, or the queue is *rotated*: the
+message is replaced by a copy at the end, because each return counts towards the queue's delivery limit.
+
+That has a cost, and AMQP does not show whether there is such a policy, or what its time is. Workers therefore share a
+queue that nobody uses, the *sentinel*. Its age is a time for which an unused queue is known to survive. Half of that
+age is the *safe time*, within which each of the other queues is used again.
 
 Most of these queues exist only once they have been needed, and the server logs each request for a missing queue as an
-error. A worker therefore uses only those that it finds in the catalog (`celeriac.adapters.amqp.catalog`).
+error. A worker therefore uses only those that it finds in the *catalog*, a record on the server of the queues that
+Celeriac has created (`celeriac.adapters.amqp.catalog`).
 """
 
 from __future__ import annotations
@@ -37,10 +43,15 @@ log = logging.getLogger("celeriac.amqp")
 
 SENTINEL = "celeriac.unused"
 _CREATED_AT = "x-max-length"
-"""The argument that holds the Unix time of the sentinel's creation, because reading a message would be a use."""
+"""The queue argument that holds the Unix time of the sentinel's creation. Its usual meaning is irrelevant here.
+
+The time cannot be kept in a message, because reading that message would be a use of the sentinel.
+"""
 _PAUSE_MIN_S = 3.0
 _PAUSE_MAX_S = 600.0
-"""Limits the pause, because a policy that is added later deletes at once what has been unused for longer."""
+"""The longest pause between rounds. A policy that is added later at once deletes each queue that has been unused for
+longer than the policy's time, however old the sentinel is.
+"""
 _RETRIES = 4
 """How often a failed round is repeated within one pause."""
 DELAY_GROUPS = (*(delays.QUEUES[levels.start : levels.stop] for levels in delays.TIERS), celery_delays.QUEUES)
@@ -84,9 +95,15 @@ class QueueKeepAlive:
         """Per missing or forbidden queue, the monotonic time of the next request. The server logs each as an error."""
 
     def run_round(self, feeds: Sequence[QueueFeed], is_stopping: Callable[[], bool]) -> float:
-        """Use the queues that belong to `feeds`, and return the seconds until the next round."""
+        """Use the queues that belong to the worker's task queues, and return the seconds until the next round.
+
+        Args:
+            feeds: The state of the worker's consumption from each of its task queues.
+            is_stopping: Returns whether the worker is stopping, in which case the remaining queues are skipped.
+        """
         if not self._safe_s:
-            # A starting worker's own queues come first, since the number of queues may be limited.
+            # The first call only waits. The server may limit the number of queues, so a starting worker must be able to
+            # create its own queues before this creates the sentinel.
             self._safe_s = _PAUSE_MIN_S
             return _PAUSE_MIN_S
 
@@ -134,7 +151,10 @@ class QueueKeepAlive:
         self._safe_s = max(_PAUSE_MIN_S, (time.time() - created_at) / 2)
 
     def _declare_sentinel(self, created_at: int) -> int:
-        """Return the time of its creation, which the server names in its refusal if that is not `created_at`."""
+        """Declare the sentinel with the creation time `created_at`, and return its actual creation time.
+
+        If the sentinel exists with another time, the server refuses the declaration and names that time in its error.
+        """
         declaration = DeclareQueue(SENTINEL, arguments={"x-queue-type": "quorum", _CREATED_AT: created_at})
         try:
             self._declarer.declare_all([declaration])
@@ -156,13 +176,15 @@ class QueueKeepAlive:
             queue = feed.task_queue
             uses[front_queue_name(queue)] = self._get_and_return
             uses[delays.due_queue(queue)] = self._get_and_return
+            # A dead-letter queue has the type of its task queue. The parked queue is a quorum queue if any of those is.
             if feed.kind == "quorum":
                 uses[PARKED] = self._rotate_dead_letters
                 uses[dead_queue(queue)] = self._rotate_dead_letters
             else:
                 uses[dead_queue(queue)] = self._count
 
-            # A busy or paused worker cancels its consumer.
+            # A consumer keeps the task queue in use, but a busy or paused worker cancels its consumers. A temporary
+            # queue (`needs_consumer`) is left alone.
             if not feed.consumers and not feed.needs_consumer:
                 uses[queue] = self._rotate_tasks if feed.kind == "quorum" and self._has_policy else self._count
         return uses
@@ -232,6 +254,7 @@ class QueueKeepAlive:
         return self._declarer.counts([name])[0]
 
     def _use_delays(self, queues: Sequence[str], last_queue: str) -> None:
+        """Use each queue of a group of delay queues. If the group's last queue is missing, counting it raises first."""
         self._count(last_queue)
         # On RabbitMQ 4, a task that was returned would reach its queue as a redelivery.
         use = self._get_and_return if server_version(self._connection.server) < (4,) else self._browser.rotate_delayed
@@ -240,7 +263,11 @@ class QueueKeepAlive:
             raise StoreUnavailable(f"queue {failed[0]} does not answer")
 
     def _get_and_return(self, name: str) -> None:
-        """Use a queue that forwards a message at its delivery limit. A task that so arrives early is delayed again."""
+        """Use a queue by getting one message and returning it.
+
+        The return counts towards the delivery limit, so this is only for queues that forward a message at that limit,
+        and do not drop it. If a delayed task reaches its task queue early in this way, a worker delays it again.
+        """
         channel = self._get_channel
         if channel is None or not channel.is_open:
             channel = self._connection.open_channel()

@@ -3,6 +3,18 @@
 A maintenance thread handles heartbeats, requeueing, relays and reconnecting. It blocks on the server so that the node's
 thread does not have to. The two threads share only the table's lock, which neither holds while waiting. The node leaves
 work for the maintenance thread (`DeliveryDispatcher.pending_work`, surplus deliveries) and wakes it.
+
+The terms of this module:
+
+- A *feed* (`QueueFeed`) is the state of the consumption from one queue. The *table* has all unacknowledged deliveries.
+- The *window* of a consumer is its prefetch limit: the server pushes messages until that many are unacknowledged. To
+  *narrow* a queue is to cancel its consumers and return the deliveries that the node has not taken.
+- To *relay* a delivery is to replace it with a copy in a *hold queue*, which only this node consumes (`relay.py`). That
+  keeps the server from timing the delivery out. The copy can also be *marked* as running, so that the next node counts
+  a crash if this one dies.
+- A *suspect* is a redelivered message whose task may have been running in a node that died. It is marked before it
+  starts. A *front queue* offers such interrupted tasks to busy nodes ahead of their backlog (`front_queues.py`).
+- A queue with a *single active consumer* delivers to one consumer only. Its other consumers are *standbys*.
 """
 
 from __future__ import annotations
@@ -112,7 +124,10 @@ _CANCEL_S = 1.0
 _OWNER_CHECK_S = 0.25
 """How often to check whether a missing previous owner has reconnected."""
 _IN_TURN_RELAYS = 13
-"""A single active consumer relays reserved deliveries this many times later: by default, a third of consumer_timeout."""
+"""The multiple of `relay_s` after which a single active consumer relays a delivery that the node has not taken.
+
+By default, that is a third of the server's consumer_timeout.
+"""
 _WAIT_STEP_S = 0.05
 """How often a blocking `take` looks for deliveries that became ready without a frame from the server."""
 _UNRECORDED_S = 5.0
@@ -389,6 +404,7 @@ class NodeConsumer:
             raise error
 
         if self._relay.missing:
+            # Some deliveries wait for the decision whether the node that held them before is dead.
             return _OWNER_CHECK_S
         return FRONT_POLL_S if self._table.held else _INTERVAL_S
 
@@ -406,7 +422,12 @@ class NodeConsumer:
         self._relay.relay_urgent()
 
     def _withdraw_lost_claims(self) -> None:
-        """Do this before reconnecting, because the server may be down, and the claims must be gone when it is back."""
+        """Remove from the state store the claims on copies that the server may have lost in a crash.
+
+        Such a claim records that a copy was taken, and would make a worker discard the message that the copy replaced
+        (`celeriac.adapters.amqp.dedupe`). This step comes before reconnecting, because the server may be down, and the
+        claims must be gone when it is back.
+        """
         with self._table.lock:
             self.push.process_incoming()
         self._relay.withdraw_lost_claims()
@@ -424,7 +445,8 @@ class NodeConsumer:
         with self._table.lock:
             self.push.process_incoming()
             self._relay.holds.process_incoming()
-            # A node that has stopped taking must still return these.
+            # `take` also makes the due deliveries ready. But a node that has stopped taking must still return them to
+            # the server, and `_narrow` returns only ready ones.
             self.dispatcher.dispatch_due(time.time())
         self.push.flush_acks()
         for inbound in (*self.push.inbound_channels, self._relay.holds.inbound):
@@ -445,7 +467,8 @@ class NodeConsumer:
         queues = self.queues
         paused = self._state.known_paused(sorted(queues))
         with self._starting:
-            if queues is self.queues:  # otherwise the answer may leave out a paused queue
+            # If the queues have changed during the request, the answer may leave out a paused one, and is ignored.
+            if queues is self.queues:
                 has_resumed = not self.push.paused <= paused
                 self.push.paused = paused
                 self.are_pauses_outdated = False
@@ -457,9 +480,9 @@ class NodeConsumer:
     def _narrow(self) -> None:
         """Cancel the consumers of each queue whose deliveries do not start here, and return those to the server.
 
-        To *narrow* a queue is to shrink its prefetch window in this way. It applies to a queue that was given up, and
-        to one whose deliveries wait too long for a slot. A queue that keeps its consumers returns only the interrupted
-        tasks that were fetched from its front queue and have not started.
+        This applies to a queue that was given up, and to one whose deliveries wait too long for a slot. A queue that
+        keeps its consumers returns only the interrupted tasks that were fetched from its front queue and have not
+        started.
         """
         for feed in list(self.push.feeds.values()):
             if self._is_given_up(feed) or self._has_surplus(feed):
@@ -481,10 +504,12 @@ class NodeConsumer:
             return not any(delivery.is_handed_out and delivery.message.queue == feed.queue for delivery in deliveries)
 
     def _may_narrow(self, feed: QueueFeed) -> bool:
+        """Return whether a queue can do without its consumers, and the node is not waiting for its next delivery."""
         is_wanted = feed.queue in self.push.wanted and not feed.ready
         return feed.can_narrow and not is_wanted
 
     def _has_surplus(self, feed: QueueFeed) -> bool:
+        """Return whether the ready deliveries of a queue have waited for a slot so long that they should go back."""
         if not self._may_narrow(feed):
             return False
 
@@ -522,7 +547,7 @@ class NodeConsumer:
         self._settler.release_unwanted(self._relay.unwanted())
 
     def _relay_old(self) -> None:
-        """Relay the old deliveries, and those that a quorum queue would keep if their node failed now."""
+        """Relay the old deliveries, those that need the mark of a running task, and those of cancelled consumers."""
         unmarked = self._unmarked()
         if unmarked:
             self._relay.move(unmarked, is_running=True)
@@ -548,7 +573,11 @@ class NodeConsumer:
     def _needs_early_relay(self, delivery: UnackedDelivery) -> bool:
         """Return whether narrowing has left a delivery with a cancelled consumer of a quorum queue.
 
-        At a stop it stays in its task queue, because a rejection reaches a policy's dead-letter exchange only from there.
+        If the RabbitMQ server that this node is connected to were lost, a quorum queue would not requeue what a
+        cancelled consumer holds. Such a delivery is therefore relayed early.
+
+        The exception is a queue that the node no longer consumes, as when it stops. That delivery stays in its task
+        queue, because a rejection reaches a policy's dead-letter exchange only from there.
         """
         feed = delivery.consumer.feed
         return delivery.consumer.is_cancelled and feed.may_be_quorum and feed.queue in self.queues
@@ -564,7 +593,11 @@ class NodeConsumer:
                 self.push.cancel(feed, self._connection.address.timeout_s)
 
     def _keeps_place(self, held: UnackedDelivery) -> bool:
-        """Return whether an old delivery stays in its queue, where a standby would find it in its turn."""
+        """Return whether an old delivery is not relayed yet, so that it keeps its position in its queue.
+
+        This applies to the untaken deliveries of a single active consumer. If this node dies, a standby then receives
+        them in their original order.
+        """
         is_reserved = held.consumer.feed.is_single_active and not held.is_handed_out
         return is_reserved and time.monotonic() < held.received_at + _IN_TURN_RELAYS * self.relay_s
 

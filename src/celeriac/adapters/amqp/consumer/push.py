@@ -1,8 +1,14 @@
 """The consumers of task queues, to which the server pushes messages.
 
+The server pushes messages to a consumer until its *window*, the prefetch limit, is full of unacknowledged deliveries.
+The window of a consumer cannot change. To *widen* the window of a queue, this module therefore adds another consumer,
+and to *narrow* it, it cancels all of them. A *feed* (`QueueFeed`) has the consumers of one queue, and its *ready*
+deliveries, which the next `take` can return. The *demand* is the number of deliveries that the node asks for.
+
 Each queue has its own channel, so a refused consumer, which closes its channel, does not affect other queues.
-A consumer is never replaced: a quorum queue does not requeue what a cancelled consumer held when its node is lost
-(RabbitMQ 4.2). `celeriac.adapters.amqp.consumer.prefetch` decides when consumers are added and cancelled.
+A consumer is never replaced by one with another window. A quorum queue does not requeue what a cancelled consumer held
+if the RabbitMQ server of that consumer is lost (RabbitMQ 4.2). `celeriac.adapters.amqp.consumer.prefetch` decides when
+consumers are added and cancelled.
 """
 
 from __future__ import annotations
@@ -33,8 +39,9 @@ from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, Stor
 log = logging.getLogger("celeriac.amqp")
 
 _CHECK_S = 0.25
-"""A delivery that waits for a check is expected to become ready within this time."""
+"""How soon a delivery is expected to become ready if it must be checked first, for example for being a duplicate."""
 _IN_FLIGHT_S = 0.2
+"""How long a cancellation waits for the deliveries that the server may already have sent."""
 _UNTAKEN_MAX = 512
 """A window does not widen past this many deliveries that cannot be taken yet, or it would take in the whole queue."""
 _STALLED_TIMEOUTS = 3
@@ -72,7 +79,11 @@ class PushConsumer:
         self._topology = topology
         self._numbers = itertools.count(1)
         self._limiting_feeds: Sequence[QueueFeed] = ()
-        """The feeds whose windows cut the last `take` short. Its deliveries may be settled before the next one."""
+        """The feeds whose full windows made the last `take` return less than its demand.
+
+        The next `take` widens them. It could not find them by itself, because the deliveries may have been settled by
+        then, so that the windows no longer look full.
+        """
 
     # ---------------------------------------------------------------- taking
 
@@ -106,6 +117,7 @@ class PushConsumer:
         else:
             self._limiting_feeds = ()
         if self._limiting_feeds:
+            # Wake the node, so that it calls `take` again and these windows are widened.
             self.connection.notify()
         return deliveries
 
@@ -188,7 +200,10 @@ class PushConsumer:
         return time.monotonic() >= feed.retry_at
 
     def _plan(self, queues: Sequence[str], demand: int) -> dict[QueueFeed, int]:
-        """Return the feeds that get another consumer, each with its window. The caller passes them to `_subscribe`."""
+        """Return the feeds that get another consumer, each with its window. The caller holds the table's lock.
+
+        This sets `is_changing` on those feeds. The caller must pass the result to `_subscribe`, which resets it.
+        """
         feeds = [
             feed
             for feed in map(self._feed, queues)
@@ -291,7 +306,8 @@ class PushConsumer:
     def _discard_channel(self, feed: QueueFeed) -> None:
         """Give a queue a new channel, unless the old one still has deliveries.
 
-        A channel tracks queues by name, and may learn of the old queue's deletion while already consuming the new one.
+        A queue that was deleted and declared again needs this. The server's channel tracks queues by name, and may
+        learn of the old queue's deletion while it is already consuming the new one.
         """
         with self._table.lock:
             inbound = feed.inbound
@@ -377,7 +393,10 @@ class PushConsumer:
         inbound.channel.calls(requests, timeout_s)
 
     def _await_deliveries(self, inbound: InboundChannel, consumers: Sequence[AmqpConsumer], timeout_s: float) -> None:
-        """Wait briefly for the windows to fill. A quorum queue counts what is under way at a cancellation as delivered."""
+        """Wait briefly for the windows to fill, so that no message is under way when the consumers are cancelled.
+
+        A quorum queue counts a message that is under way at a cancellation as delivered.
+        """
         deadline = time.monotonic() + _IN_FLIGHT_S
         while time.monotonic() < deadline:
             inbound.sync(timeout_s)

@@ -1,7 +1,11 @@
 """Rejected messages, for the dead-letter exchange that the owner of a queue has set up.
 
-The server forwards a message that is rejected in its task queue, whether an argument or a policy names the exchange. It
-cannot do that for one that was moved to a hold or front queue, so the node publishes that one as the server would.
+A task can reject its message. If the queue has a dead-letter exchange, from a queue argument or from a policy on the
+server, the server then forwards the message to that exchange. But it does so only for a delivery from the task queue
+itself. The node may instead hold a copy from one of Celeriac's own queues: a hold queue, which keeps the messages of
+long tasks, or a front queue, which interrupted tasks pass. The node publishes such a message as the server would.
+
+This is separate from Celeriac's own *dead letters*, which are kept in the queue ``<queue>.dead``.
 """
 
 from __future__ import annotations
@@ -31,7 +35,10 @@ _NOT_FORWARDED = "rejected message %s of queue %s has not reached the dead-lette
 
 
 def exchange_of_policy(options: Mapping[str, Any]) -> DeadLetterExchange | None:
-    """Return the dead-letter exchange that the transport options name. Raises StoreMisconfigured."""
+    """Return the dead-letter exchange that the transport options name. Raises StoreMisconfigured.
+
+    AMQP does not show a policy, so the user has to repeat its exchange in these options.
+    """
     name = options.get("amqp_dead_letter_exchange")
     routing_key = options.get("amqp_dead_letter_routing_key")
     if name is None and routing_key is None:
@@ -59,14 +66,15 @@ class Rejections:
     def needs_dead_letter(self, held: UnackedDelivery) -> bool:
         """Return whether a rejected message is also stored as a dead letter. Call it after `forward`.
 
-        The server drops what its exchange cannot route, so the first rejection is stored. A message that returns from
-        the exchange proves the route, and a retry loop must not leave a dead letter in every round.
+        The server drops a message that the dead-letter exchange cannot route, so a message is stored at its first
+        rejection. A message that was rejected in this queue before has come back through the exchange, which proves
+        that the route works. It is not stored again, or a retry loop would leave a dead letter in every round.
         """
         if not (held.is_in_task_queue or held.is_forwarded):
-            return True
+            return True  # neither the server nor `forward` sends it to an exchange
         queue = held.consumer.feed.task_queue
         if self._exchange(held) == DeadLetterExchange("", dead_queue(queue)):
-            return False
+            return False  # the exchange itself leads to Celeriac's dead-letter queue
         try:
             return not was_rejected(deaths_in(json_to_table(held.message.headers)), queue)
         except (DecodeError, EncodeError):
@@ -80,6 +88,7 @@ class Rejections:
 
         connection = self._publisher.connection
         connection.open()
+        # Whether the server continues the counts in the header `x-death` if a publisher has set it.
         server_counts_on = server_version(connection.server) < _OWN_COUNTS_VERSION
 
         try:

@@ -3,8 +3,9 @@
 RabbitMQ closes the channel of a consumer that holds a delivery for too long, and it does not count how often a consumer
 died with one. A relay solves both: a copy goes to a durable queue that only this node consumes, and the original is
 acknowledged once the copy arrives. The hold queue has a short time to live and forwards expired messages to the task
-queue. A dead node's work is therefore available again within that time, and each copy's marks records whether it was
-running.
+queue. A dead node's work is therefore available again within that time. Each copy has *marks*, which record whether its
+task was running, so that the next node can count the crash. That node first checks that the hold queue's *owner*, the
+node that consumed it, is really dead and has not only lost its connection.
 
 A crash between the copy and the acknowledgement leaves both messages in the broker. A delivery that may be such a
 duplicate is therefore *claimed* before it runs: the state store records which copy of the message was taken last. That
@@ -39,6 +40,7 @@ log = logging.getLogger("celeriac.amqp")
 _BATCH = 200
 _STUCK = {"action": "amqp_not_copied"}
 _COPY_S = 2.0
+"""How long to wait by default for a copy to arrive from the hold queue."""
 _LOCK_TIMEOUT_S = 5.0
 """How long the node's thread waits for another thread that is relaying."""
 _DEAD_S = 1.5
@@ -73,7 +75,7 @@ class HoldRelay:
         """How many pending items `work` takes at a time: 1 after a failure."""
         self._declarer = Declarer(connection)
         self.missing: list[UnackedDelivery] = []
-        """Deliveries whose previous owners are not consuming their hold queues at present."""
+        """Deliveries whose previous owners are not consuming their hold queues at present, but may still reconnect."""
         self._unclaimed: list[tuple[Disposition, UnackedDelivery]] = []
         """Pending work that waits for the state store to come back."""
 
@@ -135,7 +137,11 @@ class HoldRelay:
         return rest
 
     def withdraw_lost_claims(self) -> None:
-        """Withdraw the claims in `UnackedTable.lost_claims`. While the store fails, they stay there."""
+        """Withdraw the claims in `UnackedTable.lost_claims`. While the store fails, they stay there.
+
+        These are claims on copies that the server may have lost in a crash. Such a claim would supersede the message
+        that the copy replaced, which may be the only one left.
+        """
         lost_claims = self._table.lost_claims
         if not lost_claims or not self._deduplicator.can_claim:
             return
@@ -152,6 +158,7 @@ class HoldRelay:
         """Return a failed batch to the front of the pending work, or a single failed item to the end."""
         pending_work = self._dispatcher.pending_work
         with self._table.lock:
+            # A delivery that has become ready or was handed out has been processed before the batch failed.
             left = [
                 (disposition, held)
                 for disposition, held in batch
@@ -249,10 +256,15 @@ class HoldRelay:
                 self._dispatcher.discard_if_superseded(one, result.claim.copy)
 
     def relay_urgent(self) -> list[UnackedDelivery]:
-        """Relay and return the deliveries in `DeliveryDispatcher.urgent`. After a store error they are relayed when old."""
+        """Relay and return the deliveries that must not wait until they are old (`DeliveryDispatcher.urgent`).
+
+        They come from a front queue, or are close to the server's delivery limit. After a store error they are no
+        longer urgent, and are relayed at the usual age.
+        """
         dispatcher = self._dispatcher
         with self._working:
             with self._table.lock:
+                # A delivery with another channel than at its arrival has been relayed meanwhile.
                 urgent = [
                     (held, inbound)
                     for held, inbound in dispatcher.urgent
@@ -288,6 +300,7 @@ class HoldRelay:
 
     def _move(self, wanted: Sequence[UnackedDelivery], is_running: bool) -> None:
         table = self._table
+        # `copy` is the id of a copy that is already in flight, or empty. `ensure_queue` may create the hold queue.
         movable = [one for one in wanted if not one.copy and not one.is_stuck and self.holds.ensure_queue(one)]
 
         with table.lock:

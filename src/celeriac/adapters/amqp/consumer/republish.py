@@ -16,7 +16,7 @@ The terms of this module:
 - A *follow-up* is a message that the outcome of a task causes, such as a retry or the next step of a chain. The
   delivery of that task is its *parent*.
 - The *lineage* of a parent is a value that is the same for every copy of that parent. The copy ids of its follow-ups
-  are derived from it.
+  are derived from it. It goes into their *root*, the part of a copy id that all copies of one message share.
 - A *suspect* is a message whose task may have been running when an earlier consumer died. The mark passes from each
   copy to the next, so that a node records the start of the task before it runs it, and a further crash is counted.
 
@@ -145,7 +145,8 @@ class Republisher:
     def publish_again(self, letters: list[DeadLetter]) -> None:
         """Publish kept failures, and remove from the list what is stored. Raises as `publish`."""
         now = time.time()
-        # Without priorities, whose mistakes were for the sender to report.
+        # The routes are found without the priorities. A priority for a queue that has none causes a warning, which was
+        # for the original sender to give. `_encode_again` still writes the priority into each message.
         addressed = [replace(letter.message, priority=None, eta_at=None) for letter in letters]
         routes = self._topology.routes(addressed, now)
         try:
@@ -190,7 +191,8 @@ class Republisher:
                 left = [message for at, message in enumerate(messages, first) if at in unsent]
                 first += len(messages)
                 if isinstance(exc, Nacked):
-                    # Follow-ups with the same task id are repeated together, because their copy ids number them.
+                    # The copy id of a follow-up contains its position among those with the same task id. To get the
+                    # same positions at the next attempt, all follow-ups with the id of a refused one stay in the list.
                     ids = {message.id for message in left}
                     left = [message for message in messages if message.id in ids]
                 messages[:] = left
@@ -226,6 +228,8 @@ class Republisher:
     def _lineage(self, parent: UnackedDelivery, *, is_repeat: bool) -> str | None:
         """Return the lineage of a parent, or None if duplicates of its follow-ups cannot be recognized."""
         copy = parent.copy_id
+        # If the sender gave the parent no copy id, each consumer chooses a root for it, a *late root*. An earlier run
+        # then had another lineage, so the copy ids of its follow-ups cannot be reproduced.
         may_have_had_other_root = is_repeat and copy.has_late_root
         if may_have_had_other_root or not self._deduplicator.can_claim:
             return None
@@ -268,7 +272,7 @@ class Republisher:
     def move(self, moves: Sequence[CopyRequest]) -> set[UnackedDelivery]:
         """Publish copies, and return the deliveries whose copies a full queue has refused.
 
-        Raises StoreUnavailable, BrokerRejected.
+        If the refused copy is a dead letter, `Nacked` is raised instead. Raises StoreUnavailable, BrokerRejected.
         """
         refused = self._move([move for move in moves if move.held not in self._stored])
         self._stored.difference_update(move.held for move in moves)
@@ -297,9 +301,10 @@ class Republisher:
     def returns_as_new(self, delivery: UnackedDelivery) -> bool:
         """Return whether an unstarted delivery goes back to its queue as a new message.
 
-        A requeued message or a copy may be a duplicate, so its next consumer has to claim it in the state store, and
-        would hold it for as long as the store is down. During such an outage, an original message that has never been
-        started is therefore published as a new one, which needs no claim.
+        A requeued message or a copy may be a duplicate, so its next consumer has to *claim* it: to record in the state
+        store that it takes this copy. That consumer would hold it for as long as the store is down. During such an
+        outage, an original message that has never been started is therefore published as a new one, which needs no
+        claim.
         """
         if not self._deduplicator.is_store_down or delivery.consumer.feed.is_single_active:
             return False
@@ -308,7 +313,7 @@ class Republisher:
         return is_original and not (delivery.history or delivery.needs_claim or is_periodic)
 
     def send(self, moves: Sequence[CopyRequest], names: Sequence[str]) -> None:
-        """Publish copies under the ids in `names`. Raises as `move`."""
+        """Publish copies under the ids in `names`. Raises as `move`, and `Nacked` whenever a full queue refuses one."""
         dead_letters = [
             (move.held.consumer.feed.task_queue, move.death_info.parked)
             for move in moves
@@ -358,7 +363,8 @@ class Republisher:
         if goes_by_front:
             route = Route("", front_queue_name(task_queue))
         elif not move.to and eta_at is not None and eta_at > now:
-            # A copy whose only purpose is the delay would come straight back from the task queue.
+            # If the delay queues are unavailable, `routes` normally falls back to the task queue. A copy whose only
+            # purpose is the delay would come straight back from there, so `must_delay` raises an error instead.
             delayed = replace(_addressed_to_task_queue(held), eta_at=eta_at)
             (route,) = self._topology.routes((delayed,), now, must_delay=move.only_delays)
 
@@ -371,12 +377,19 @@ class Republisher:
 
 
 def _original_marks(message: Message) -> DeliveryMarks | None:
-    """Return the marks that tell a new message from earlier ones, unless its caller uses the property that holds them."""
+    """Return marks with a new copy id, which tells this message from earlier ones with the same task id.
+
+    Marks are stored in the property ``app_id``. Returns None if the caller has set that property itself.
+    """
     return None if b'"app_id"' in message.properties else DeliveryMarks(copy=original_copy())
 
 
 def _may_have_published(history: int) -> bool:
-    """Return whether an earlier run may have published follow-ups. Only the cause of the last one is known."""
+    """Return whether an earlier run may have published follow-ups.
+
+    The history has the number of earlier starts, but only the cause that ended the last one. With more than one earlier
+    start, the answer is therefore always True.
+    """
     return attempt_of(history) > 2 or cause_of(history) in _UNSETTLED
 
 
@@ -410,7 +423,8 @@ def _encode_outgoing(message: Message, route: Route, marks: DeliveryMarks | None
         number = amqp_priority(priority, maximum)
         highest = max(_PRIORITY_MAX, maximum)
         is_too_high = isinstance(priority, int) and number > highest
-        # Where mistakes are tolerated, a queue without priorities has had a warning of its own.
+        # With Celery's compatibility package, `get_converter` is not None, and a mistake only causes a warning. For a
+        # queue without priorities, the topology has already warned, so there is no second warning here.
         if is_too_high and (maximum or get_converter() is None):
             text = f"priority is {priority}; queue {message.queue!r} supports priorities from 0 to {highest}"
             refuse_or_warn(BrokerRejected(text), "it counts as the queue's highest")

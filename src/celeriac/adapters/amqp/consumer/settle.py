@@ -5,6 +5,10 @@ drops a message after twenty of them, so there a copy is published to the end in
 something must be recorded: an interrupted run, a delay, or a dead letter. The copy of an interrupted task bypasses a
 backlog (`celeriac.adapters.amqp.consumer.front_queues`). A message that its task has rejected is rejected on the server
 too (`celeriac.adapters.amqp.consumer.rejections`).
+
+To *move* a delivery is to publish such a copy and acknowledge the original. Separately, a node *relays* the deliveries
+that it holds for long: it copies them to a *hold queue* that only it consumes. A copy that is *in flight* is such a
+copy that has not arrived yet. The *table* (`UnackedTable`) has all unacknowledged deliveries of this process.
 """
 
 from __future__ import annotations
@@ -48,8 +52,12 @@ class AmqpSettler:
         self._dispatcher = dispatcher
         self._copies = copies
         self._has_kept = False
+        """Whether `keep_locally` has logged a delivery before."""
         self.await_copies: Callable[[Sequence[UnackedDelivery]], object] = len
-        """The callback that waits a short, bounded time for in-flight copies of the given deliveries."""
+        """The callback that waits a short, bounded time for in-flight copies of the given deliveries.
+
+        The broker sets this callback and the next. The default, `len`, only stands for one that does nothing.
+        """
         self.wake_maintenance: Callable[[], object] = lambda: None
         """The callback that requests a maintenance round."""
 
@@ -141,8 +149,10 @@ class AmqpSettler:
         self._end([(one, _LATER) for one in held])
 
     def keep_locally(self, disposition: Disposition, held: UnackedDelivery, why: Exception) -> bool:
-        """Keep an early delivery in the process after its copy failed. Return False if the copy should be retried
-        instead.
+        """Keep a delivery that is not due yet in the process, after its move to the delay queues has failed with `why`.
+
+        Returns False, and does nothing, if the caller should try again instead: the store was only unavailable, or the
+        delivery needs more than a delay, such as the check for duplicates.
         """
         needs_only_delay = disposition is Disposition.DELAY and not held.needs_claim
         if not needs_only_delay or isinstance(why, (BrokerUnavailable, BackendUnavailable)):
@@ -260,6 +270,8 @@ class AmqpSettler:
 
     def _requeue(self, back: Sequence[UnackedDelivery]) -> None:
         with self._table.lock:
+            # The server marks a requeued message as redelivered, as it does after a crash. The note tells this process
+            # that the task has not run. A delivery whose task may have run elsewhere gets no such note.
             for held in back:
                 if not (held.is_suspect or held.may_be_copied):
                     self._table.note_returned(held)
@@ -287,6 +299,7 @@ class AmqpSettler:
 
 _NOT_COPIED = {"action": "amqp_not_copied"}
 _UNSTARTED = Release()
+"""Equal to any release without a delay, a crash or an interrupted run. `_LATER` is equal to it too."""
 _LATER = Release()
 """A sentinel, compared by identity: release the delivery when it is due instead of at once."""
 
@@ -307,7 +320,8 @@ def _is_plain_release(verdict: Verdict) -> bool:
 def _is_unchanged(held: UnackedDelivery, verdict: Verdict) -> bool:
     """Return whether a delivery goes back with nothing to record."""
     is_unstarted_release = verdict is not _LATER and verdict == _UNSTARTED
-    # After a crash, a requeued message would be taken for one that was started yet again.
+    # A delivery with crashes needs a copy too. If it were requeued, the next node would take the redelivery for a sign
+    # that its task was started yet again.
     return is_unstarted_release and not held.needs_copy and not held.crashes
 
 
@@ -357,6 +371,7 @@ def _copy_request(held: UnackedDelivery, verdict: Verdict, has_backlog: bool) ->
         return CopyRequest(held, crashes, death_info=death_info)
 
     if isinstance(verdict, Release):
+        # A task that was or may have been interrupted goes through the front queue, to bypass the backlog.
         is_urgent = has_backlog and (held.is_suspect or held.needs_copy or bool(verdict.interruption))
         return CopyRequest(
             held,

@@ -3,6 +3,18 @@
 A receipt is valid while its delivery is in the table. A delivery is removed when it is settled, or when its channel
 closes and the server requeues it. Each channel's delivery tags are tracked, so that deliveries are acknowledged in as
 few frames as possible.
+
+The fields of these classes record the state of mechanisms that other modules implement:
+
+- RabbitMQ cannot change a delivered message, so a worker records something about one by publishing a *copy* and
+  acknowledging the original. What the copy records are its *marks* (`DeliveryMarks`), which include its *copy id*.
+- To *relay* a delivery is to replace it with a copy in a *hold queue*, which only this node consumes (`relay.py`). The
+  copy is *in flight* until it arrives here. It then takes the place of the original in the same `UnackedDelivery`.
+- A *front queue* offers interrupted tasks to busy nodes ahead of their backlog (`front_queues.py`).
+- A *suspect* is a redelivered message whose task may have been running in a node that died.
+- A crash may leave both a message and its copy. To *claim* a delivery means here to record in the state store that this
+  copy was taken. The claim *supersedes* the other copies that are not newer, which are then discarded
+  (`celeriac.adapters.amqp.dedupe`).
 """
 
 from __future__ import annotations
@@ -93,7 +105,7 @@ Fingerprint = tuple[str, str, str]
 
 
 class QueueFeed:
-    """The state of this process's consumption from one queue."""
+    """The state of this process's consumption from one queue: a task queue, or its hold queue or front queue."""
 
     __slots__ = (
         "arguments",
@@ -136,18 +148,19 @@ class QueueFeed:
         self.arguments: Mapping[str, Any] = {}
         """The arguments for basic.consume."""
         self.epoch = -1
-        """The epoch of the connection on which the queue is known to exist."""
+        """The connection's epoch, which grows with each reconnect, when the queue was last known to exist, or -1."""
 
         self.kind = "classic"
         self.may_be_quorum = False
         """Also true if `kind` is only assumed, because this user may not declare the queue."""
         self.load = QueueLoad()
+        """What the server last reported about the queue's messages and consumers."""
         self.has_priorities = False
         self.exchange = ""
         """The exchange that the app binds the task queue to."""
         self.dead_letter_exchange: DeadLetterExchange | None = None
         self.is_single_active = False
-        """Whether cancelling the consumer would hand the queue to a standby."""
+        """Whether the queue delivers to one consumer only. Cancelling it hands the queue to another, a standby."""
 
         self.ready = ready
         """Deliveries that have not been taken yet. Shared by all feeds of a task queue."""
@@ -163,7 +176,11 @@ class QueueFeed:
         self.retry_at = 0.0
         """The monotonic time at which to retry after a refusal."""
         self.was_cancelled = False
-        """Whether the server cancelled the consumer, because the queue was deleted or its node is down."""
+        """Whether the queue has to be declared again before it gets a consumer.
+
+        The server has cancelled a consumer, because the queue was deleted or its node is down. Or it has refused a
+        consumer, or closed the channel.
+        """
 
     def describe(self, known: KnownQueue, exchange: str) -> None:
         """Take over the properties of the task queue, which the app binds to `exchange`."""
@@ -332,13 +349,16 @@ class UnackedDelivery(Struct, gc=False, eq=False):
     """One delivery that has not been settled."""
 
     key: int
+    """Its key in the table and in its receipt. Keys grow in the order of arrival, and a relay does not change them."""
     message: Message
     head: Head | None
+    """The headers that the node needs, if the fast decoder has already read them."""
     marks: DeliveryMarks
     header: bytes
     """The raw content header."""
     inbound: InboundChannel
     tag: int
+    """The server's delivery tag on the channel `inbound`."""
     consumer: AmqpConsumer
     redelivered: bool
     received_at: float
@@ -350,11 +370,14 @@ class UnackedDelivery(Struct, gc=False, eq=False):
     is_running: bool = False
     """Whether the currently held copy is marked as running."""
     copy: str = ""
-    """The id of the copy in flight to the hold queue, or an empty string."""
+    """The id of the copy in flight to the hold queue, or an empty string. The copy that is held now is `copy_id`."""
     is_start_recorded: bool = False
     """Whether it is a suspect that was marked as running before it started."""
     owner: str = ""
-    """The process that ran it before, until it is known whether that died or only lost its connection."""
+    """The id of the node that ran it before, until it is known whether that node died or only lost its connection.
+
+    Otherwise it is empty.
+    """
     is_stuck: bool = False
     """Whether the server refuses copies of it."""
     needs_claim: bool = False
@@ -370,7 +393,10 @@ class UnackedDelivery(Struct, gc=False, eq=False):
     history: int = 0
     """Earlier starts of its task (see `celeriac._core.model.marks.attempts`)."""
     needs_copy: bool = False
-    """Whether the task was started here without an outcome. Only a copy can carry that back to the server."""
+    """Whether it has state that its message lacks, such as a start in this node without an outcome.
+
+    Requeueing it would lose that state, so it can go back to the server only as a copy.
+    """
     is_forwarded: bool = False
     """Whether a copy has reached the dead-letter exchange of its queue."""
     lineage: str | None = None
@@ -430,12 +456,15 @@ class UnackedTable:
         self.orphans: dict[str, bool] = {}
         """Ids of in-flight copies that no delivery waits for any more, each with whether its task has ended."""
         self.unconfirmed: dict[str, tuple[InboundChannel, int] | None] = {}
-        """Ids of unconfirmed copies. If one has already arrived, its value is the original to acknowledge on confirm.
+        """Ids of relayed copies that the server has not confirmed yet.
+
+        The value is None until the copy arrives. After that it is the channel and the delivery tag of the original,
+        which is acknowledged when the confirm comes.
         """
         self.lost_claims: deque[ClaimRequest] = deque(maxlen=_DONE_MAX)
         """The claims on copies that were lost with their channel, and that the server may have lost too."""
         self.backlogs: frozenset[str] = frozenset()
-        """Task queues that have a backlog and a front queue."""
+        """Task queues that have a backlog and a front queue. `FrontQueues.poll_backlogs` sets this."""
         self.keys = count(secrets.randbits(_KEY_BITS))
         """The unused delivery keys."""
 

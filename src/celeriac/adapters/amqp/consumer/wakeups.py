@@ -6,10 +6,11 @@ when one of its queues needs a new consumer. Each cause of that reaches it in on
 - Input from the server makes the descriptor readable, whichever thread reads it: a delivery, a cancelled consumer (the
   queue was deleted, or has moved to another node), and the end of a channel or of the connection.
 - Another thread that changes something without such input calls `SharedAmqpConnection.notify`. It does so when it has
-  checked a delivery or has begun to keep it, has reconnected, has found a queue resumed, or has removed the consumers of
-  a queue.
+  finished checking a delivery (for being a duplicate, for example), has begun to *keep* one in the process until it is
+  due, has reconnected, has found a queue resumed, or has removed the consumers of a queue.
 - Before each wait, the node asks for the times that are known (`AmqpWakeups.next_due_at` and `AmqpWakeups.idle_s`): a
-  kept delivery becomes due, or a refused consumer may be tried again. That also finds what its own thread has changed.
+  kept delivery becomes due, or a consumer that the server refused may be tried again. This also finds what the node's
+  own thread has changed.
 """
 
 from __future__ import annotations
@@ -64,10 +65,15 @@ class AmqpWakeups(Wakeups):
             self._connection.poll_events(0.0, is_reader=True)
         self.node.process_hold_queues()
         push = self.node.push
+        # `is_waiting` means that a delivery or an event has arrived. `needs_demand` means that a queue has no consumer
+        # with room for another message, so that nothing arrives until `take` adds one.
         return push.is_waiting or push.needs_demand(push.wanted) or not self._connection.is_open
 
     def has_changed(self) -> bool:
-        """Return whether `take` should be called even though the descriptor is not readable."""
+        """Return whether `take` should be called even though the descriptor is not readable.
+
+        For a caller that does not listen, this returns True once every `_POLL_S`.
+        """
         node = self.node
         if node.is_listening:
             return node.push.is_waiting or node.push.needs_demand(node.queues)
@@ -82,7 +88,9 @@ class AmqpWakeups(Wakeups):
         node = self.node
         # Without the lock, an event that another thread is processing would be neither in its channel nor in the table.
         with node.dispatcher.table.lock:
-            retry_s = node.push.next_retry_s()  # first, or a retry that becomes due meanwhile would be missed by both
+            # `next_retry_s` sees only future retries, and `has_changed` only due ones. In the opposite order, a retry
+            # that becomes due between the two calls would be missed by both.
+            retry_s = node.push.next_retry_s()
             if not node.is_listening or self.has_changed():
                 return 0.0
         return min(retry_s, _IDLE_MAX_S)

@@ -1,4 +1,9 @@
-"""Conversion between broadcast messages (see `celeriac._core.wire.broadcast`) and the AMQP form that Celery uses for them."""
+"""Conversion between broadcast messages (see `celeriac._core.wire.broadcast`) and Celery's AMQP form of them.
+
+The bus carries remote control and events as bytes. Usually those bytes are an *envelope*: one JSON object with the body
+in base64, the content type, the headers and the properties. On RabbitMQ, Celery sends these parts in the fields of an
+AMQP message instead, so an envelope is taken apart for sending, and put together again on arrival.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +28,7 @@ RAW_CONTENT_TYPE = "application/x-celeriac"
 _ENVELOPE_PREFIX = b'{"body": "'
 """The first bytes of a broadcast envelope."""
 _SHORT_BODY = b"\x00"
+"""The stand-in for the real body while an envelope is parsed."""
 _PERSISTENT = 2
 _LENGTH_BYTES = 4
 

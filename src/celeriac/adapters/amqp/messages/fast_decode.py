@@ -5,6 +5,10 @@ the ids, the task's name, the arguments, the sender, the custom headers and the 
 have one *shape*. If their values also have the same lengths, they have one *layout*, and one call cuts all values out.
 
 Any other message yields None and is left to the general decoder in `celeriac.adapters.amqp.messages.tasks`.
+
+A *content header* is the frame with the properties of a message, including its table of headers. The decoder tries the
+known layouts first. If none fits, it walks a tree of the known shapes, matching one constant and skipping one value at
+a time. If that fails too, it may *learn* the shape, by decoding this message in full.
 """
 
 from __future__ import annotations
@@ -92,7 +96,7 @@ class _Shape(Struct, frozen=True, gc=False):
     template: bytes
     """The headers as JSON, with ``%b`` for each value."""
     text_template: bytes
-    """The same with quotes, for text that needs no escapes."""
+    """The same with ``"%b"``. If all values are text that needs no escapes, their bytes can be inserted as they are."""
     readers: Sequence[Callable[[bytes], Any]] | None
     """The function that decodes each value of the table, or None if all are text."""
     pick_fields: Callable[[list[Any]], tuple[Any, ...]]
@@ -104,6 +108,7 @@ class _Shape(Struct, frozen=True, gc=False):
     head: Head
     """The head of a message with empty values and no links."""
     has_varied_limits: bool
+    """Whether the header ``timelimit`` is a value. The time limits in `head` then do not apply to each message."""
 
 
 class _Layout(Struct, frozen=True, gc=False):
@@ -113,6 +118,7 @@ class _Layout(Struct, frozen=True, gc=False):
     constants: tuple[bytes, ...]
     """The bytes between the values, including all length prefixes."""
     cut_constants: Callable[[bytes], tuple[bytes, ...]]
+    """Returns the bytes at the positions of the constants. A header has this layout if they equal `constants`."""
     cut_values: Callable[[bytes], tuple[bytes, ...]]
 
 
@@ -142,6 +148,7 @@ class FastDecoder:
         self._layouts: dict[int, tuple[_Layout, ...]] = {}
         """By the size of a content header, the latest layouts of that size."""
         self._value_tags = dict(_VALUE_TAGS)
+        """A copy of `_VALUE_TAGS`, in which ``timelimit`` becomes a value after too many distinct `_time_limits`."""
         self._time_limits: set[tuple[float | None, float | None]] = set()
         self._shape_count = 0
         self._shape_misses = count()
@@ -300,6 +307,8 @@ def _assemble(
         shape.properties,
     )
 
+    # The fields of the head that come from constants, such as the retries, are taken from the shape. If the time
+    # limits are a value, they have to be decoded from this message.
     shared = decode_head(message) if shape.has_varied_limits else shape.head
     expires_at = None if expires is None else parse_header_timestamp(expires, "expires")
     is_linked = shared.linked or body[_LINKS] != NO_LINKS
@@ -339,7 +348,11 @@ def _read_all(readers: Sequence[Callable[[bytes], Any]], encoded: Sequence[bytes
 
 
 def _read_marks(app_id: bytes) -> DeliveryMarks | None:
-    """Return the marks in an `app_id`, or None if it is foreign or announces more."""
+    """Return the delivery marks (attempts, crashes and copy id) that Celeriac has stored in an `app_id`.
+
+    Returns None if the general decoder is needed: another producer wrote the `app_id`, or it announces the header
+    ``x-celeriac``.
+    """
     marks, has_extra = parse_app_id(app_id.decode()) or (None, False)
     return None if has_extra else marks
 
@@ -359,7 +372,16 @@ def _read_other(tag: int, value: bytes) -> Any:
 
 
 def _split_table(data: bytes, value_tags: dict[str, bytes]) -> tuple[list[bytes], dict[str, int]]:
-    """Return the constants in table entries and the delivery mode after them, and each value's name and type tag."""
+    """Split the entries of a header table into constants and values.
+
+    Args:
+        data: The encoded entries, followed by the one byte of the delivery mode.
+        value_tags: Which headers count as values, in the form of `_VALUE_TAGS`.
+
+    Returns:
+        The constants, and the type tag of each value by its header's name. Each constant ends with the type tag of the
+            value that follows it, except for the last one, which ends with the delivery mode.
+    """
     constants = []
     tags = {}
     names = set()

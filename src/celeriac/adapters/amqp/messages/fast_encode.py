@@ -1,5 +1,10 @@
 """The fast path for encoding AMQP task messages with the usual header order (see `celeriac.adapters.amqp.messages.segments`).
 
+A `Message` has its headers as JSON, and AMQP needs them as a field table. Usually only four of them differ from one
+message to the next: `id`, `root_id`, `argsrepr` and `kwargsrepr`. The runs of headers before, between and after those
+are *segments*. This module finds the four values in the JSON text without parsing it, and takes the converted segments
+from caches.
+
 Any other message yields None and is left to the general encoder in `celeriac.adapters.amqp.messages.tasks`.
 """
 
@@ -36,6 +41,7 @@ class _Surround(NamedTuple):
 # A cache for each position of a segment. The fourth is always empty, because `kwargsrepr` follows `argsrepr` directly.
 _to_first, _to_second, _to_third, _, _to_last = map(SegmentCache, range(5))
 _KWARGS = b"\x0akwargsreprS"
+"""The start of the table entry for `kwargsrepr`: the length of the name, the name, and the type tag of a string."""
 _KWARGS_TEXT = b'","kwargsrepr":"'
 _TO_ARGS = b',"argsrepr":"'
 _TO_ID = b',"id":"'
@@ -50,7 +56,8 @@ def encode_properties_fast(
 ) -> bytes | None:
     """Encode the properties of a message that its headers fully describe, or return None for any other message.
 
-    `number` is the AMQP priority. Raises EncodeError if `marks` does not fit into `app_id`.
+    `number` is the AMQP priority. `marks` are Celeriac's record of earlier deliveries, which is stored in the property
+    `app_id`. Raises EncodeError if they do not fit into it.
     """
     task_id = message.id.encode("utf-8", "replace")
     app_id = b"" if marks is None else encode_app_id(marks)
@@ -65,6 +72,7 @@ def encode_properties_fast(
         return None
 
     size = _length(len(table))
+    # These bytes are the property `correlation_id`, which holds the task id.
     message_id = bytes((len(task_id),)) + task_id
     return b"".join((surround.before, size, table, surround.modes, message_id, surround.reply_to, app_id))
 
@@ -125,6 +133,7 @@ def _build_table(message: Message, task_id: bytes) -> bytes | None:
     last = _to_last[headers[to_last:-1]]
     if first is None or second is None or third is None or last is None:
         return None
+    # If the message's fields differ from its headers, only the general encoder can preserve both.
     if first.task != message.task or second.eta_at != message.eta_at:
         return None
 

@@ -1,8 +1,9 @@
 """Conversion between AMQP header tables and the JSON headers of a `Message`.
 
-Table types that JSON lacks (timestamps, decimals, bytes) become typed values, as in extended JSON. A typed value that a
-table would alter, such as a datetime with microseconds or in another time zone, stays a mapping in the table, so that
-it survives the round trip.
+Table types that JSON lacks (timestamps, decimals, bytes) become *typed values*, as in Celery's extended JSON: mappings
+such as ``{"__type__": "decimal", "__value__": "1.5"}``. In the other direction, a typed value becomes the native table
+type. But if a table would alter it, as it would a datetime with microseconds or in another time zone, it stays a
+mapping in the table, so that it survives the round trip.
 """
 
 from __future__ import annotations

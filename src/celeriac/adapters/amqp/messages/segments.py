@@ -47,12 +47,18 @@ class Segment(NamedTuple):
     """A segment as table entries, reaching from the preceding variable value to the next."""
 
     text: bytes
+    """The encoded entries, followed by the name and the type tag of the next variable header, if there is one."""
     task: str = ""
+    """The value of the header `task`, if this segment has it."""
     eta_at: float | None = None
+    """The value of the header `eta` in POSIX seconds, if this segment has it."""
 
 
 class SegmentCache(dict[bytes, "Segment | None"]):
-    """A cache of the converted segments of one position. None marks an invalid segment."""
+    """A cache of the converted segments of one position, by their JSON text. None marks an invalid segment.
+
+    Looking up a missing segment converts it.
+    """
 
     def __init__(self, position: int) -> None:
         super().__init__()
@@ -67,7 +73,11 @@ class SegmentCache(dict[bytes, "Segment | None"]):
         return made
 
     def _with_other_scope(self, raw: bytes) -> Segment | None:
-        """Derive a segment from one that differs only in its cancel scope, which is new for every workflow."""
+        """Convert a segment with the header `cancel_scope` through a cached template, or return None.
+
+        That header names the calls whose revocation ends the message. Its value is new for every workflow, so the
+        segment itself is seldom in the cache. The template is the same segment with ``#`` for each byte of the value.
+        """
         scope = _find_cancel_scope(raw)
         if scope is None or b"#" in raw:
             return None

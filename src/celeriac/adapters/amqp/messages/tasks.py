@@ -2,6 +2,11 @@
 
 Celery and Celeriac read each other's messages: the headers go into the header table and the body is unchanged. Fields
 of a `Message` that neither the table nor the properties can express are preserved in the header `x-celeriac`.
+
+The code calls the content of that header the *extra* (`_Extra`). A receiver trusts it only if the property `app_id`
+announces it, because Celery copies unknown headers to a retry, where they are stale. The *marks* in `app_id` are
+Celeriac's record of the message's past: its attempts and crashes, and the id of this copy. *Deaths* are the entries of
+the header `x-death`, in which the server records each time that it has dead-lettered the message.
 """
 
 from __future__ import annotations
@@ -135,7 +140,8 @@ def encode_message(
     try:
         is_transient = message.properties in _ONLY_TRANSIENT
         has_usual_properties = is_transient or not message.properties
-        # The fast path writes no `x-celeriac`. A named priority needs that header, and so does 0, which reads as None.
+        # The fast path writes no `x-celeriac`. A named priority needs that header. So does an explicit 0, because a
+        # receiver takes the AMQP priority 0 for None.
         may_be_fast = has_usual_properties and message.routing is None and (given is None or given == priority != 0)
         if may_be_fast:
             mode = 1 if is_transient else delivery_mode
@@ -170,7 +176,8 @@ def _encode_properties_slow(message: Message, marks: DeliveryMarks | None, deliv
         sent = structs.replace(sent, **given)
 
     ours = marks is not None or parse_app_id(sent.app_id) is not None
-    known = structs.replace(sent, delivery_mode=given.get("delivery_mode"))  # only an explicit mode counts
+    # `known` is compared with the caller's own properties, so it has a delivery mode only if the caller has set one.
+    known = structs.replace(sent, delivery_mode=given.get("delivery_mode"))
     callers_app_id = "" if ours else sent.app_id
     extra = _encode_extra(message, known, callers_app_id)
     if extra is not None and callers_app_id:
@@ -439,8 +446,14 @@ def copy_properties(
 ) -> bytes:
     """Encode the properties for a copy that replaces the message with this content header.
 
-    The copy drops what would do harm: `x-death`, which goes into the marks and `x-celeriac`; `expiration`; and `user_id`,
-    which the broker would check against the publishing user. An undecodable header table is dropped too.
+    The copy omits three things that would do harm:
+
+    - `x-death`, because the server drops a message that it takes to be in a cycle. Its entries go into `x-celeriac`,
+      except for those of delay queues and Celeriac's own queues.
+    - `expiration`, because the server would drop the copy after that time.
+    - `user_id`, which the server would check against the publishing user.
+
+    An undecodable header table is dropped too.
 
     Args:
         header: The payload of the original's content header.

@@ -1,6 +1,9 @@
 """The ``rpc://`` result backend, which sends each result over RabbitMQ to the process that sent the task.
 
 A process has one result queue per server address, shared by all its backend objects.
+A *reply* is the message that carries a result to that queue. The process receives replies through its *mailbox*
+(`ResultMailbox`), which passes them to the waiting threads. The mailbox's *listener* (`listener.py`) consumes the
+queue. It caches the received results, because the server deletes them once they are acknowledged.
 """
 
 from __future__ import annotations
@@ -45,6 +48,7 @@ _REFUSED_S = 3.0
 _REFUSAL_RESET_S = 30.0
 """A refusal that comes this long after the previous one counts as a first refusal."""
 _NOT_OF_ADDRESS = ("broker", "reply_queue_type", "result_formats")
+"""The options that are not passed on to `AmqpAddress.parse`, because they are no connection settings."""
 
 
 class ReplyLayout(Struct, frozen=True):
@@ -119,7 +123,9 @@ class ReplyStore:
         self.layout = layout
         self.mailbox = _mailbox(layout)
         self._own: AmqpPublisher | None = None
+        """A publisher of this store's own, created only if no broker in this process has one for the same server."""
         self._users: set[object] = set()
+        """One token for each open `RpcBackend` that uses this store."""
         self._refusals: dict[str, _Refusals] = {}
         """The queues that refuse results."""
 
@@ -297,8 +303,9 @@ class RpcBackend(Backend):
                 continue
             if reply_to == listener.queue:
                 listener.declare_reply_queue()
-            # Two kinds of record always need a confirm. A state that is not final could otherwise be overtaken by a
-            # later one from another connection, and a record for this process's own queue by its next read.
+            # Two kinds of record always need a confirm. Without one, a state that is not final could be overtaken by a
+            # later state that is sent over another connection. And a record for this process's own queue might not
+            # have reached that queue when this process next reads it.
             confirms |= record.state not in READY_STATES or reply_to == listener.queue
             properties, body = encode_reply(record, layout.is_persistent, layout.formats)
             items.append(Outgoing("", reply_to, properties, body, mandatory=False))

@@ -7,6 +7,11 @@ duplicates are harmless.
 
 To learn whether everything in the queue has arrived, the listener sends a *fence*: an empty message to its own queue,
 which arrives after all earlier ones. A fence also proves that the server and the queue still exist.
+
+The listener has no thread. Its owner, a `ResultMailbox` (`celeriac.adapters.base.listener`), calls it on the threads
+that wait for results: first `connect` and `attach`, and then `read_available` whenever `fileno` is readable, and
+`run_timers` at the time that it last returned. `subscribe` numbers the requests of those threads. A thread that must
+see all existing results waits until `answered` has reached its number.
 """
 
 from __future__ import annotations
@@ -221,22 +226,32 @@ class RpcResultListener:
         self._decoder = ReplyDecoder(formats)
 
         self._expires_s = max(_EXPIRES_S_MIN, expires_s or _EXPIRES_S)
+        """How long the queue may be unused before the server deletes it."""
         self._is_expiring = bool(expires_s)
+        """Whether the results in the queue expire after that time too."""
         self._reached_until = 0.0
-        """The monotonic time until which the queue is known to exist."""
+        """The monotonic time until which the queue is known to exist. To *reach* the queue is to declare it.
+
+        It is 0 only if the queue has never been declared. If the queue may be gone, this is set to a past time instead.
+        """
         self._poll_at = 0.0
         """When to next check, before a task is sent, that the connection is alive."""
         self._reaching = DeclarationLock(self.connection)
 
         self._channel: AmqpChannel | None = None
+        """The latest channel, on which the queue was declared."""
         self._consumer_channel: AmqpChannel | None = None
         """The channel that receives results. `declare_reply_queue` may have opened a newer one since."""
         self._consumes = False
+        """True from `attach` until `disconnect` or `close`."""
         self._events: deque[tuple[int, ChannelEvent]] = deque()
-        """Events read by any thread, each with its subscription number."""
+        """Events read by any thread, each with the number of its channel (see `_subscription`)."""
 
         self._subscription = 0
-        """The number of the latest channel, which tells its events from those of earlier ones."""
+        """The number of the latest channel, which tells its events from those of earlier ones.
+
+        Despite its name, it has nothing to do with the numbers that `subscribe` returns.
+        """
         self._consumer_count = 0
         self.answered = 0
         """The number of the last `subscribe` request that is complete."""
@@ -364,6 +379,7 @@ class RpcResultListener:
             self.acknowledge()
 
         if self.connection.is_blocked:
+            # During a resource alarm no fence can come back, so the open requests are completed without one.
             self._fences.clear()
             self.answered = self._asked
             return now + _POLL_S
@@ -407,6 +423,7 @@ class RpcResultListener:
         else:
             self._process_events()
             if self._channel is not self._consumer_channel:
+                # `declare_reply_queue` has replaced a closed channel, and the new one has no consumer yet.
                 self.disconnect()
 
     def _process_events(self) -> None:

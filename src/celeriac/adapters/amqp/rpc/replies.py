@@ -24,6 +24,7 @@ _TRANSIENT = 1
 _PERSISTENT = 2
 _FENCE = "celeriac.fence"
 _OWN_MARK = b"\0celeriac\0"
+"""Begins a body that names its own state and content type (`celeriac.adapters.base.records`)."""
 _EMPTY_TABLE_BYTES = 4
 _FLAGS_AT = 12
 """The offset of the properties in a content header."""
@@ -49,6 +50,10 @@ def encode_reply(record: Record, persistent: bool, formats: ResultFormats = JSON
 
 @lru_cache
 def _properties_before_id(content_type: str, encoding: str, compression: str, persistent: bool) -> bytes:
+    """Encode the properties of a reply without the value of the last one, the correlation id, which is the task id.
+
+    The stand-in "-" sets the flag of that property, and is then cut off.
+    """
     properties = Properties(
         content_type=content_type,
         content_encoding=encoding,
@@ -61,7 +66,11 @@ def _properties_before_id(content_type: str, encoding: str, compression: str, pe
 
 
 def fence(number: int) -> bytes:
-    """Return the properties of a fence: an empty message to the own queue that arrives after all earlier messages."""
+    """Return the properties of the fence with this number.
+
+    A *fence* is an empty message that a process sends to its own reply queue. It arrives after all earlier messages, so
+    its arrival shows that the process has received every result that was in the queue.
+    """
     return encode_properties(Properties(delivery_mode=_TRANSIENT, message_id=str(number), type=_FENCE))
 
 
@@ -94,6 +103,8 @@ class ReplyDecoder:
             return None
 
         record = record_of(task_id, body, self._formats)
+        # `record_of` infers the content type from the body. The reply's own content type takes precedence over that,
+        # unless the body names its type itself.
         if body.startswith(_OWN_MARK) or properties.content_type in {"", record.content_type}:
             return record
         return Record(task_id, record.state, record.payload, content_type=properties.content_type)
@@ -102,7 +113,8 @@ class ReplyDecoder:
         """Return the task id and the properties in a content header.
 
         The id is usually the last property, and all before it is the same in each reply. A header of that form is
-        remembered, so that the next one only has to be compared. The `correlation_id` of the result may then be stale.
+        remembered, so that the next one only has to be compared. The returned properties are then those of an earlier
+        reply, so use the returned id and not their `correlation_id`.
         """
         if header[_FLAGS_AT : -self._id_bytes] == self._before_id:
             return header[-self._id_bytes :].decode("utf-8", "ignore"), self._properties

@@ -3,6 +3,13 @@
 A waiting message is the key ``kombu/QUEUE/msg/NAME``, as in Celery. Celery takes any key there, so a claim moves the
 message to ``kombu/QUEUE/held/NAME``. The empty key ``kombu/QUEUE/lease/NAME~TIME`` says when the lease ends. One listing
 of key names therefore shows the state of a queue, and a renewal does not copy the message.
+
+``NAME`` is the `Entry.name`, which includes the priority, the due time and the number of deliveries. Each claim appends
+a random token to it, so that the keys of a claim differ from those of any later claim of the same message.
+
+Keys are changed in transactions, to which the client passes *groups* of operations that each succeed or fail as a
+whole. A *large* message, above `TRANSACTION_VALUE_BYTES_MAX`, does not fit into a transaction, and is stored by a
+request of its own.
 """
 
 from __future__ import annotations
@@ -36,7 +43,9 @@ class _Handle(NamedTuple):
     """A claimed message."""
 
     name: str
+    """The rest of its key after ``held/``, with the token of the claim."""
     modify_index: int
+    """Consul's version of that key."""
 
 
 class ConsulBroker(DocumentBroker):
@@ -65,9 +74,10 @@ class ConsulBroker(DocumentBroker):
         return f"{self._root}{escape_queue(queue)}/{rest}"
 
     def _write(self, key: str, data: bytes) -> Operation:
-        """Return the operation that stores a message and reports its index.
+        """Return the operation that stores a message. Its result has the key's `modify_index`.
 
-        A message that is too large for a transaction is stored at once. A crash can then leave two copies of it.
+        A large message is instead stored by this call, and the operation only reads it. That write is not atomic with
+        the transaction, so a crash can leave two copies of the message.
         """
         if len(data) <= TRANSACTION_VALUE_BYTES_MAX:
             return operation("set", key, data)
@@ -86,6 +96,7 @@ class ConsulBroker(DocumentBroker):
 
     def _list(self, queue: str) -> Iterable[Entry]:
         start = self._key(queue, "")
+        # Each key with its kind ("msg", "held" or "lease") and the name after that.
         parts = [(key, *key.removeprefix(start).partition("/")[::2]) for key in self._client.keys(start)]
         leases = {name.rpartition("~")[0]: key for key, kind, name in parts if kind == "lease"}
         for key, kind, name in parts:
@@ -163,8 +174,12 @@ class ConsulBroker(DocumentBroker):
 
 
 def _removal(place: _Place, modify_index: int = 0) -> list[Operation]:
-    """Return operations that delete a listed message, and fail if it was taken or its lease was renewed."""
-    # The operation delete-cas would succeed on a missing key.
+    """Return operations that delete a listed message, and fail if it was taken or its lease was renewed.
+
+    With a `modify_index`, they also fail if the key has been written since it was read.
+    """
+    # The operation delete-cas would succeed on a missing key, so a separate check comes first. A "get" fails on a
+    # missing key. A renewal replaces the lease key, so reading the listed one detects that.
     check = operation("check-index", place.key, index=modify_index) if modify_index else operation("get", place.key)
     lease = [operation("get", place.lease), operation("delete", place.lease)] if place.lease else []
     return [check, operation("delete", place.key), *lease]

@@ -1,7 +1,13 @@
 """The CouchDB broker: ``couchdb://user:password@host:5984/DATABASE``. Celery no longer has one.
 
-A message is a document with the fields ``queue``, ``payload`` and those of `Entry`, and with a random ``claim`` once it
-has been delivered. Every change names the revision that it replaces, so only one consumer wins.
+A message is a document with these fields:
+
+- ``queue`` and ``payload``.
+- ``rank`` and ``stem``, which sort the messages by priority and then by the time of publishing.
+- ``due_ms``, the time at which its delay or its lease ends. It is 0 if the message has never had either.
+- ``deliveries`` and, once it has been delivered, ``claim``, a random value that identifies the last claim.
+
+Every change names the revision that it replaces, so of several consumers that claim a message only one succeeds.
 """
 
 from __future__ import annotations
@@ -78,6 +84,7 @@ class CouchBroker(DocumentBroker):
     def _find(self, selector: Mapping[str, Any], page: int = _PAGE) -> Iterator[Document]:
         """Yield the matching messages without their payloads, in the order of the index."""
         query = {
+            # Any value is at least null, so these conditions only make the query name each field of the index.
             "selector": {name: {"$gte": None} for name in _INDEX} | dict(selector),
             "fields": [*_INDEX, "_id", "_rev", "deliveries", "claim"],
             "sort": _INDEX,
@@ -93,6 +100,7 @@ class CouchBroker(DocumentBroker):
             query["bookmark"] = answer["bookmark"]
 
     def _entries(self, queue: str, due_ms: object, page: int = _PAGE) -> Iterator[Entry]:
+        """Yield the entries of a queue. `due_ms` is a value of that field, or a condition such as ``{"$gte": 0}``."""
         for each in self._find({"queue": _queue_key(queue), "due_ms": due_ms}, page):
             place = _Place(each["_id"], each["_rev"])
             yield Entry(each["rank"], each["stem"], each["due_ms"], each["deliveries"], "claim" in each, place)
@@ -101,7 +109,9 @@ class CouchBroker(DocumentBroker):
         return {entry.stem: entry for entry in self._entries(queue, {"$gte": 0})}.values()
 
     def _ready(self, queue: str, limit: int) -> list[Entry]:
-        # Messages that never had a delay or a lease are indexed by priority, and the others by their time.
+        # The index sorts by `due_ms` first. The fresh messages, which never had a delay or a lease, all have 0 there,
+        # and so come in the order of priority. The others come in the order of their time. The start of each list is
+        # read.
         wanted = min(limit, 2**31) + _SPARE
         fresh = list(islice(self._entries(queue, 0, min(wanted, _PAGE)), wanted))
         timed = max(wanted, _DUE_COMPARED)
@@ -152,6 +162,7 @@ class CouchBroker(DocumentBroker):
         return sum(self._database.save([deletion(*each.place) for each in entries]))
 
     def _queues(self) -> Iterable[str]:
+        # Each request finds the first message of the next queue in the index.
         key = ""
         while (first := next(self._find({"queue": {"$gt": key}}, 1), None)) is not None:
             key = first["queue"]

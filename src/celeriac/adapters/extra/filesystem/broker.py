@@ -3,6 +3,10 @@
 A waiting message is the file ``TIME_ID.QUEUE.msg``, as in Celery. Celeriac appends the priority, the due time and the
 number of deliveries to ``ID``. A consumer claims a file by renaming it into the folder ``.celeriac-claimed``. The lease
 ends at the time in the new name, or at the file's modification time if that is later.
+
+The name of the claimed file is the *handle* of the claim. It has the form ``UNTIL~TOKEN~NAME``: the end of the first
+lease in POSIX milliseconds, a random token, and the name under which the file returns to its queue. A renewal sets the
+modification time, so the handle stays the same.
 """
 
 from __future__ import annotations
@@ -61,7 +65,9 @@ class FileBroker(DocumentBroker):
             base / options.get("processed_folder", "processed") if options.get("store_processed") else None
         )
 
-        # A producer and its consumer may have the two folders swapped, and machines may mount them elsewhere.
+        # A producer and its consumer must find the same state. They may have the two folders swapped, so the state is
+        # in the one that sorts first. Machines may mount the folders elsewhere, so the namespace of its keys is not the
+        # path.
         home = min(self._in, self._out)
         namespace = ""
         if options.get("state") is None:
@@ -102,6 +108,7 @@ class FileBroker(DocumentBroker):
                     if until_ms < after_ms(0):
                         self._release(queue, [claim[0]])
                     else:
+                        # This entry is only counted, and never claimed or read, so it needs no rank and no place.
                         entries.append(Entry(0, claim[0], _NEVER_MS, is_claimed=True))
 
         for name in os.listdir(self._in):
@@ -121,7 +128,8 @@ class FileBroker(DocumentBroker):
         """Claim one file and return it as a list of one. The list is empty while Celery is still writing the file."""
         path = self._in / entry.place
         with path.open("rb") as opened:
-            if path.name.startswith(f"{entry.stem}."):  # Celery writes in place, under a lock
+            # A name without Celeriac's additions was chosen by Celery, which writes its files in place, under a lock.
+            if path.name.startswith(f"{entry.stem}."):
                 try:
                     lock_file(opened.fileno(), TRY_SHARED)
                 except BlockingIOError:

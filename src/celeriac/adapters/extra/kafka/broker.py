@@ -1,6 +1,15 @@
 """The Kafka broker: ``confluentkafka://user:password@host:9092``, on confluent-kafka.
 
 As in Celery, a queue is a topic, a record's value is the JSON envelope, and workers join ``QUEUE-consumer-group``.
+
+Kafka does not acknowledge single records. It assigns each partition to one *member* of the group, which *commits* an
+offset. Celeriac also lists the unfinished records in the metadata of each commit, so a commit has the whole *progress*
+of its partition (`celeriac.adapters.extra.kafka.progress`). This process has one `Member` for each topic that it
+consumes. A member that holds records of a partition that it no longer owns lists them in a *report*.
+
+A *countdown* is a message that is not due yet. A long one is moved to the queue's *delay topic*, whose name ends with
+`DELAYED_SUFFIX` (`celeriac.adapters.extra.kafka.delays`). The methods below treat that topic as a further queue, with
+the same suffix. Dead letters and parked messages, together called *letters*, are in two more topics.
 """
 
 from __future__ import annotations
@@ -105,7 +114,9 @@ class KafkaBroker(SimpleBroker):
         self._delays_poll_at: dict[str, float] = {}
         """By queue, the monotonic time from which its delay topic is read again."""
         self._record_at = 0.0
+        """The monotonic time from which `extend` calls `_record_progress` again."""
         self._purging: set[str] = set()
+        """The queues that this process is purging."""
         self._consumable: set[str] = set()
         """The topics for which the user's rights to consume have been confirmed."""
         self._denials: dict[str, tuple[str, float]] = {}
@@ -153,6 +164,7 @@ class KafkaBroker(SimpleBroker):
     # ---------------------------------------------------------------- topics
 
     def _created_topic(self, queue: str) -> str:
+        """Return the topic of a queue, which is created if necessary."""
         config = self._config
         topic = config.topic_of(queue)
         if topic not in self._existing:
@@ -161,6 +173,7 @@ class KafkaBroker(SimpleBroker):
             elif queue.endswith(DELAYED_SUFFIX):
                 self._delays.create(topic.removesuffix(DELAYED_SUFFIX))
             elif self._current().create(topic, config.partitions, config.topic_config):
+                # A commit creates a group without members, by which `_queues` recognizes the topic as a queue.
                 with suppress(KafkaException, QueueDenied):  # the queue is then listed once it has had a worker
                     self._current().commit(config.listing_group_of(topic), [TopicPartition(topic, 0, 0)])
             self._existing.add(topic)
@@ -179,7 +192,7 @@ class KafkaBroker(SimpleBroker):
         return {SIZE_SETTING: str(max(limits))} if limits else {}
 
     def _queues(self) -> Iterable[str]:
-        # A cluster usually has other topics too.
+        # A cluster usually has other topics too. A topic is a queue if the app declares it, or if its groups show that.
         cluster = self._current()
         config = self._config
         groups = cluster.groups()
@@ -272,7 +285,10 @@ class KafkaBroker(SimpleBroker):
             return list(filter(None, threads.map(notice_of, self._needed_topics(self._configured_queues()))))
 
     def _check_consuming(self, topic: str) -> None:
-        """Raise QueueDenied unless the user may consume a topic. A consumer reports only its first refusal."""
+        """Raise QueueDenied unless the user may consume a topic.
+
+        The driver's consumer reports only the first time that it is refused, so the rights are checked separately.
+        """
         if topic not in self._consumable:
             self._check_topic(topic, ["Read"], exists=True)
             self._consumable.add(topic)
@@ -309,7 +325,8 @@ class KafkaBroker(SimpleBroker):
             return self._members[topic]
 
     def _leases_may_end(self, queue: str) -> bool:
-        # A purge waits for its group, which must not look like an outage.
+        # A purge waits to join the group, which makes its request slow. A slow request is otherwise taken for an
+        # outage, during which no lease ends, and the purge would miss the records whose leases have ended.
         return queue in self._purging or self._outages.leases_may_end()
 
     def _receive(self, queue: str, limit: int, lease_s: float, wait_s: float) -> Sequence[Received]:
@@ -324,6 +341,7 @@ class KafkaBroker(SimpleBroker):
         return got
 
     def _receive_shared(self, queue: str, limit: int, lease_s: float) -> list[Received]:
+        """Claim records from the partitions that this process has now, while other members may have the rest."""
         with self._consuming(queue) as member:
             if queue not in self._inspected:
                 for risk in self._risks(queue):
@@ -370,7 +388,11 @@ class KafkaBroker(SimpleBroker):
         self._gather_delayed()
 
     def _gather_delayed(self) -> None:
-        """Move delayed messages from between finished ones to the end of their topic, where they are consecutive."""
+        """Move delayed messages from between finished ones to the end of their topic, where they are consecutive.
+
+        A commit lists the unfinished records as ranges of offsets, and has room for a limited number of ranges. Each
+        delayed message that waits between finished ones takes a range of its own.
+        """
         if not self._undelivered:
             return
         for topic, member in list(self._members.items()):
@@ -382,7 +404,10 @@ class KafkaBroker(SimpleBroker):
                 super()._hand_back(sorted(held, key=lambda claim: claim.due_at))
 
     def _receive_alone(self, queue: str, limit: int, lease_s: float) -> Sequence[Received]:
-        """Wait for all partitions of a queue. Return no records only if none are left."""
+        """Claim records for a purge or a search of letters, which must see all partitions of the topic.
+
+        It returns no records only once this process has been assigned all partitions, and has read each to its end.
+        """
         ends = self._current().bounds(self._config.topic_of(queue))
         deadline = time.monotonic() + _JOIN_S + self.timeout_s
         renew_at = time.monotonic() + self._lease_s / 3
@@ -429,7 +454,7 @@ class KafkaBroker(SimpleBroker):
         return lost
 
     def _record_progress(self, limit_s: float = _RECORD_S_MAX) -> None:
-        """Copy changed commits to the state store, and delete finished countdowns, which never expire."""
+        """Copy changed commits to the state store, and delete finished records of delay topics, which never expire."""
         deadline = time.monotonic() + limit_s
         changed = [(topic, member) for topic, member in list(self._members.items()) if member.has_progressed]
         random.shuffle(changed)  # the time may not be enough for all
@@ -444,8 +469,9 @@ class KafkaBroker(SimpleBroker):
                 return
 
     def _end_search(self, queue: str, kept: Sequence[Received]) -> None:
-        # Kafka forgets the commits of an idle group after a week, so removed letters must really be deleted. It deletes
-        # only from the start of a partition, so the others move to the end.
+        # Kafka forgets the commits of an idle group after a week, and a letter that was only acknowledged would then
+        # appear again. So removed letters must really be deleted. Kafka deletes only from the start of a partition, so
+        # the letters that stay are first copied to the end.
         topic = self._config.topic_of(queue)
         if topic not in self._members:
             return
@@ -473,12 +499,14 @@ class KafkaBroker(SimpleBroker):
                 raise
             if not bounds:
                 self._delays.warn_once("any tasks in Kafka topic %s are left out: %s", topic, exc)
-            # Every count of a queue reads the letters. Removed ones are deleted, so that needs no group.
+            # Every count of a queue also reads the letters, so a missing right on their group must not fail it. Removed
+            # letters are really deleted, so all records that exist can be taken as waiting, without reading the
+            # commits.
             states = {number: PartitionState(offsets.start) for number, offsets in bounds.items()}
         return bounds, states
 
     def _unfinished(self, topic: str) -> tuple[dict[int, list[int]], dict[int, list[int]], dict[int, range]]:
-        """Return the offsets that are claimed, that have returned and that were never delivered, by partition."""
+        """Return three maps of offsets by partition: claimed, with a claim that has ended, and never delivered."""
         cluster = self._current()
         bounds, states = self._bounds_and_progress(topic)
         holders = {each.holder for state in states.values() for each in state.unfinished.values()}
@@ -537,7 +565,8 @@ class KafkaBroker(SimpleBroker):
         # `delayed[True]` counts the delayed records that a worker holds, and `delayed[False]` those that nobody holds.
         delayed = Counter(position in held for position, data in found.items() if _is_delayed(data))
 
-        # The markers of transactions and aborted records have offsets too. The unread part is assumed to have as many.
+        # Not every offset has a task, because the markers of Kafka's transactions and aborted records have offsets too.
+        # The unread part is assumed to have the same proportion of tasks as the sample.
         task_fraction = len(found) / max(1, sum(map(len, sample.values())))
         unread = sum(len(offsets[share:]) for offsets in fresh.values())
         waiting = len(found.keys() - held) + max(min(1, unread), round(unread * task_fraction))

@@ -1,4 +1,17 @@
-"""The requests to a Kafka cluster that need no membership of a group: topics, sending, offsets and browsing."""
+"""The requests to a Kafka cluster that need no membership of a group: topics, sending, offsets and browsing.
+
+A *commit* is the offset that a consumer group has stored for a partition, together with a short text of metadata.
+Celeriac keeps its shared state in that metadata (`celeriac.adapters.extra.kafka.progress`), in several groups for each
+topic:
+
+- ``GROUP``, which the workers join, has the *progress* of each partition: which of its records are unfinished.
+- ``GROUP.HOLDER`` has the *reports* of the member with the id ``HOLDER``. They list the records that it has claimed or
+  finished in partitions that it no longer owns.
+- ``GROUP.demand`` has the last *announcement* by which a member has asked busy members for their partitions.
+- ``GROUP.queue.TOPIC``, the *listing group*, only shows by its existence that the topic is a queue.
+
+Only the first of these groups has members. In the commits of the others, the offset is always 0.
+"""
 
 from __future__ import annotations
 
@@ -63,6 +76,7 @@ _REJECTED = {
     KafkaError.TOPIC_EXCEPTION: "check its name",
 }
 _FAILED_EARLIER = KafkaError._FATAL  # noqa: SLF001 - as above
+"""The error of a producer that has had a fatal error before, and cannot be used any more."""
 END_OF_PARTITION = KafkaError._PARTITION_EOF  # noqa: SLF001 - as above
 
 
@@ -145,7 +159,9 @@ class KafkaCluster:
         )
 
         self._reporting = threading.Lock()
+        """Held while polling the producer for its confirmations, which the driver calls delivery reports."""
         self._reader: kafka.Consumer | None = None
+        """The consumer that reads records and the bounds of partitions, without claiming anything."""
         self._reading = threading.Lock()
         self._outsiders: dict[str, tuple[kafka.Consumer, float]] = {}
         """By group, an *outsider*, which reads and writes its offsets without joining, and the time of its last use."""
@@ -231,12 +247,12 @@ class KafkaCluster:
             raise topic_denied(topic, *missing)
 
     def require_groups(self, topic: str) -> None:
-        """Raise QueueDenied if the user has no right on the groups that start with that of a topic."""
+        """Raise QueueDenied if the user has no right on a topic's groups. Only the listing group is tested."""
         with self.needing(topic, "Read"):
             self._new_outsider(self.config.listing_group_of(topic), topic).close()
 
     def require_commits(self, topic: str) -> None:
-        """Raise QueueDenied unless the user may also commit in a topic's groups."""
+        """Raise QueueDenied unless the user may also commit in a topic's groups. It commits in the listing group."""
         self.commit(self.config.listing_group_of(topic), [TopicPartition(topic, 0, 0)])
 
     def require_creation(self, topic: str) -> None:
@@ -393,7 +409,8 @@ class KafkaCluster:
         """Return a consumer that does not join its group. Raises KafkaException if that is denied."""
         limits = dict.fromkeys(("session.timeout.ms", "socket.timeout.ms"), int(self.timeout_s * 1000) + 1500)
         consumer = kafka.Consumer({**self.config.consumer(topic), **limits, "group.id": group})
-        # A request about a denied group only times out, so the first ones are short.
+        # A request about a denied group only times out, and the denial arrives as a separate event. The first requests
+        # are therefore short, and the events are checked after each.
         for fraction in _FIRST_WAITS:
             with suppress(KafkaException):
                 consumer.committed([TopicPartition(topic, 0)], timeout=fraction * self.timeout_s)
@@ -426,7 +443,11 @@ class KafkaCluster:
         return states
 
     def save_progress(self, topic: str, reported: Iterable[tuple[int, int]]) -> None:
-        """Copy the committed state of a topic to the state store, with further finished partitions and offsets."""
+        """Copy the committed state of a topic to the state store.
+
+        `reported` has the partitions and offsets of records that were acknowledged only in reports so far. The copy has
+        them as finished.
+        """
         if self._checkpoints is None or (topic_id := self._topic_id(topic)) is None:
             return
         states = self.progress(topic, self.partitions(topic))

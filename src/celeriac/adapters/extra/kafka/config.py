@@ -11,6 +11,7 @@ from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.base.options import parse_flag, parse_seconds_option, refuse_tls_options
 
 DELAYED_SUFFIX = ".celeriac-delayed"
+"""Ends the name of the second topic of a queue, in which its messages with long delays wait."""
 SIZE_SETTING = "max.message.bytes"
 NO_EXPIRY = {"cleanup.policy": "delete", "retention.ms": "-1", "retention.bytes": "-1"}
 """The settings of the topics from which Celeriac deletes records itself."""
@@ -102,7 +103,8 @@ class KafkaConfig:
         }
         settings = self._merged("producer", defaults)
 
-        # `publish` limits the size of new tasks. A worker must be able to move whatever another sender has stored.
+        # A worker must be able to move whatever another sender has stored, so the producer gets the largest limit. The
+        # configured limit, `message_bytes_max`, is applied to new tasks by `publish`.
         settings["message.max.bytes"] = max(self.message_bytes_max, _REQUEST_BYTES_MAX)
         settings["batch.size"] = min(self.message_bytes_max, int(settings.get("batch.size", 1_000_000)))
         return settings

@@ -1,4 +1,10 @@
-"""The topics in which countdowns wait, so that they neither hold back a queue's offset nor expire with its records."""
+"""The topics in which delayed messages wait.
+
+A *countdown* is a message that is not due yet. Waiting in the topic of its queue has two drawbacks. The committed
+offset cannot pass an unfinished record, so the group seems to lag. And the topic deletes its records after
+``retention.ms``, even if they have not run. Long countdowns are therefore moved to the queue's *delay topic*, whose
+records never expire.
+"""
 
 from __future__ import annotations
 
@@ -46,12 +52,13 @@ class DelayTopics:
     def __init__(self, cluster: Callable[[], KafkaCluster]) -> None:
         self._cluster = cluster
         self.exists = _Cache(lambda topic: bool(cluster().partitions(topic + DELAYED_SUFFIX)), _EXISTS_S)
+        """Returns whether the topic of a queue has a delay topic."""
         self._is_usable = _Cache(self._prepare, _KNOWN_S)
         self._settings = _Cache(self._read_settings, _KNOWN_S)
         self._warned: set[tuple[str, str]] = set()
 
     def divert(self, topic: str, items: Sequence[QueueItem]) -> Sequence[QueueItem]:
-        """Store the messages that belong in the delay topic, and return the others."""
+        """Store the messages that belong in the delay topic, and return the others: all, if it cannot be used."""
         rest: list[QueueItem] = []
         delayed: list[tuple[float, bytes]] = []
         for item in items:
@@ -87,11 +94,12 @@ class DelayTopics:
         return belongs
 
     def store(self, topic: str, records: Sequence[tuple[float, bytes]]) -> bool:
-        """Send values, each given after its due time, to the delay topic. Return False if it cannot be used."""
+        """Send `records`, pairs of a due time and a value, to the delay topic. Return False if it cannot be used."""
         if not self._is_usable(topic):
             return False
         try:
-            # In the order in which they finish, they stay one span of a commit.
+            # Sorted by due time, the records finish in the order of their offsets. The unfinished ones then stay
+            # consecutive, and a commit can list them as a single range.
             self._cluster().send(topic + DELAYED_SUFFIX, [value for _, value in sorted(records)])
         except (QueueDenied, StoreRejected) as exc:
             self.avoid(topic, exc)
@@ -108,7 +116,7 @@ class DelayTopics:
         self.exists.set(topic, True)
 
     def _prepare(self, topic: str) -> bool:
-        """Return whether this process could both store any task of the queue in the delay topic and get it back."""
+        """Create the delay topic if necessary. Return whether this process can store any task there and get it back."""
         cluster = self._cluster()
         if not cluster.config.uses_delay_topics:
             return False

@@ -1,10 +1,18 @@
 """One process's membership of a topic's consumer group, and its claims.
 
-The owner of a partition commits each claim and each acknowledgement, and Kafka refuses the commits of a former owner.
-A claim outlasts a rebalance: its holder then writes reports, which the new owner reads.
+Kafka assigns each partition to one member of the group, its *owner*, and assigns them anew in a *rebalance* whenever a
+member joins or leaves. The owner *commits* each claim and each acknowledgement: it stores the partition's offset with a
+list of the unfinished records, as *spans* of consecutive offsets. Kafka refuses the commits of a former owner.
 
-A busy member leaves its partitions only to one that announces demand. The group is then never empty, which matters
-because a server makes the first member of an empty group wait.
+The member that has claimed a record is its *holder*. A claim outlasts a rebalance, so the holder may no longer be the
+owner. It then writes *reports*, which say what it still holds, until when, and what it has finished. The owner reads
+them in a periodic *review*. A record whose claim has ended unfinished has *returned*, and is delivered again. A record
+that was never delivered is *fresh*.
+
+A member is *busy* for as long as its worker does not ask for records, and the records in its partitions then wait. A
+member whose worker does ask announces its *demand*. A busy member leaves the group, and so passes on its partitions,
+only when it sees such an announcement, or after `_BUSY_S_MAX`. The group is then never empty, which matters because a
+server makes the first member of an empty group wait.
 """
 
 from __future__ import annotations
@@ -34,11 +42,11 @@ _REVIEW_S = 0.25
 _LOOKAHEAD = 300
 """The number of delayed records that one `receive` may claim in addition to its limit."""
 _BUFFERED_MAX = 1000
-"""A member that has no demand polls one record in each tick, and pauses its partitions when it has this many."""
+"""A busy member still polls one record in each tick, and pauses its partitions when it has this many."""
 _SPANS_MAX = 200
 """Well below the number that fits into the metadata of a commit."""
 _BUSY_S_MIN = 0.5
-"""After this long without demand, waiting records are left to a member that has no partition."""
+"""A member that has been busy for this long leaves its waiting records to a member that has no partition."""
 _BUSY_S = 2.0
 """After this long, they are left to any idle member. Each rebalance interrupts the whole group."""
 _LONG_BUSY_S = 30.0
@@ -49,6 +57,7 @@ _ANNOUNCE_S = 2.0
 _FIRST_FETCH_S = 0.5
 """For this long after an assignment, a member that has no records may just not have fetched them."""
 _STANDBY_S = 10.0
+"""A member that has had no partition for this long logs a warning."""
 FAILURES = (KafkaException, TimeoutError, *STORE_ERRORS)
 _NOT_THE_OWNER = {
     KafkaError.ILLEGAL_GENERATION,
@@ -117,7 +126,7 @@ class Member:
         self._are_claims_reviewed = False
         """Whether each record that the owned partitions attribute to this member is known to be in `_claims`."""
         self._scattered: dict[int, list[Span]] = {}
-        """The claims in the partitions of other members that have too many spans."""
+        """By partition, the spans that this member holds in a partition of another owner that has too many spans."""
         self._paused: list[TopicPartition] = []
 
         self._asked_at = 0.0
@@ -150,6 +159,7 @@ class Member:
         while not self._closed.wait(_TICK_S):
             try:
                 with self._lock:
+                    # The driver handles a rebalance only during a poll, so ask for one more record than is buffered.
                     self._poll(len(self._fresh) + 1)
                     if len(self._fresh) > _BUFFERED_MAX and self._busy_s() > _BUSY_S and not self._paused:
                         self._paused = [TopicPartition(self._topic, number) for number in self._owned]
@@ -191,14 +201,18 @@ class Member:
         with self._lock:
             if self._busy_s() <= _BUSY_S_MIN:
                 return
-            # Only a change shows that the writer has demand now, whatever its clock says.
+            # The announcement may be an old one, and its time cannot be trusted, because it comes from another clock.
+            # Only a change between two reads shows that a member has demand now.
             is_new = self._seen_demand not in {None, demand}
             self._seen_demand = demand
             if is_new and self._busy_s() > demand.busy_s:
                 self.leave()
 
     def _is_alone(self) -> bool:
-        """Return whether the group has no other member. The owner of a topic's only partition cannot tell."""
+        """Return whether the group has no other member, which is known if this one owns all of several partitions.
+
+        The owner of a topic's only partition cannot tell, and gets False.
+        """
         return 1 < self._partitions == len(self._owned)
 
     def _note_demand(self, got: Sequence[Received]) -> None:
@@ -281,6 +295,7 @@ class Member:
             return got
 
     def _prepare(self, limit: int) -> None:
+        """Join the group if necessary, fetch until `limit` fresh records wait, and make a review if one is due."""
         now = time.monotonic()
         self._asked_at = now
         self._seen_demand = None
@@ -316,7 +331,7 @@ class Member:
 
             if offset != owned.expected:
                 self._skip_to(number, offset)
-            if record.error():
+            if record.error():  # not a record, but the notice that the partition ends here
                 continue
 
             owned.expected = offset + 1
@@ -374,6 +389,8 @@ class Member:
 
         # After an outage, no lease may end. Minus infinity is earlier than the end of every lease.
         now = time.time() if self._leases_may_end() else -math.inf
+        # This member's own spans need a look only if one of its leases has ended, or if they may have records that it
+        # no longer holds. `_review_own` clears the flag again if it finds such a record.
         reviews_own = not self._are_claims_reviewed or min(self._claims.values(), default=math.inf) <= now
         self._are_claims_reviewed = True
         changed = {number for number, owned in self._owned.items() if owned.progress.is_restored}
@@ -382,7 +399,9 @@ class Member:
         for number, owned in self._owned.items():
             owned.progress.is_restored = False
             if not self._fresh and owned.progress.next < owned.expected:
-                owned.progress.next = owned.expected  # the marker of a transaction would count as lag
+                # All fetched records have been delivered, so the remaining offsets hold no task. The marker that ends a
+                # Kafka transaction is one example. They are committed as finished, or they would count as lag.
+                owned.progress.next = owned.expected
                 changed.add(number)
 
             finished: list[int] = []
@@ -405,7 +424,7 @@ class Member:
         offsets = set(span.offsets())
         finished = offsets & report.finished
         finished.update(offset for partition, offset in self._finished if partition == number and offset in offsets)
-        if now > -math.inf:
+        if now > -math.inf:  # otherwise there was an outage, and no claim may end
             # A claim has ended if the holder's lease has, or if its report does not list the record. The record can be
             # delivered again only once its value has been fetched.
             ended = offsets if report.until_at <= now else offsets - report.held
@@ -426,6 +445,7 @@ class Member:
         return finished
 
     def _claim(self, limit: int, lease_s: float, queue: str | None) -> list[Received]:
+        """Claim returned records and then fresh ones, until `limit` of them are due, and commit those claims."""
         got: list[Received] = []
         due = 0
         while due < limit and len(got) - due < _LOOKAHEAD and (self._returned or self._fresh):
@@ -515,7 +535,7 @@ class Member:
             checked(self._consumer.commit(offsets=offsets, asynchronous=False))
 
     def _drop_lost(self, states: dict[int, PartitionState], handles: Sequence[RecordHandle]) -> None:
-        """Forget those of the claims that these states of partitions do not confirm."""
+        """Forget each claim in `handles` if its partition's state no longer shows this member and this delivery."""
         for handle in handles:
             state = states.get(handle.partition)
             if state is not None and state.unfinished.get(handle.offset) != (handle.deliveries, self._id):
@@ -560,7 +580,11 @@ class Member:
             raise
 
     def scattered(self) -> list[tuple[int, int]]:
-        """Return the partitions and offsets of records to move, so that each partition's state still fits a commit."""
+        """Return the partitions and offsets of records to move, so that each partition's state still fits a commit.
+
+        Where a partition has too many spans, these are the records in the shortest three quarters of this member's
+        spans. The caller replaces those that it has not delivered with copies, which are consecutive.
+        """
         found: list[tuple[int, int]] = []
         with self._lock:
             crowded, self._scattered = self._scattered, {}

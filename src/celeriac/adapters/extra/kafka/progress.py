@@ -2,6 +2,9 @@
 
 Kafka keeps one offset for each group and partition, and up to 4,096 characters of metadata beside it. The offset is
 that of the oldest unfinished record, which is all that Celery reads. The metadata describes the records after it.
+
+A *member* is one consumer in the group. Only the member that owns a partition can commit its `PartitionState`. Two
+further values are stored as the metadata of commits, in groups of their own: a `Report` and a `Demand`.
 """
 
 from __future__ import annotations
@@ -103,7 +106,8 @@ class PartitionState:
     def decode(cls, offset: int, metadata: str | None) -> PartitionState:
         """Return the state in a commit, which may also be Celery's. A negative offset means that there is none."""
         stored = _unpack(metadata, tuple[int, int, list[Span]])
-        # A tool that moves the offset may keep the metadata, which then no longer applies.
+        # The metadata starts with the offset for which it was written. A tool that moves the offset may keep the
+        # metadata, which then no longer applies.
         if stored is None or stored[0] != offset:
             return cls(max(0, offset))
         _, next_offset, spans = stored
@@ -162,6 +166,7 @@ class Demand(NamedTuple):
     """A member's announcement that it wants records. All members of a group overwrite the same one."""
 
     sent_at: float = 0.0
+    """Makes each announcement differ from the one before, which is how other members recognize a new one."""
     busy_s: float = math.inf
     """A member that has been busy for this long should leave its partitions."""
 

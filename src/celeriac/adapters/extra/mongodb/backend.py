@@ -127,7 +127,11 @@ class MongoBackend(AtomicKeyValueBackend):
                 self._tasks.bulk_write([pymongo.ReplaceOne({"_id": doc["_id"], **may_change}, doc) for doc in existing])
 
     def _locate(self, ids: Sequence[str]) -> Iterable[tuple[Any, str, dict[str, Any]]]:
-        """Yield the collection, the prefix of record ids and the filter for the tasks and the groups among `ids`."""
+        """Yield what is needed to find `ids`: once for the tasks among them, and once for the saved groups.
+
+        Each item is the collection, a prefix and a filter. The record id of a saved group starts with `SAVED_GROUP`,
+        which the ``_id`` of its document lacks. For tasks, the prefix is empty.
+        """
         for collection, prefix in ((self._tasks, ""), (self._groups, SAVED_GROUP)):
             if keys := [each.removeprefix(prefix) for each in ids if each.startswith(SAVED_GROUP) == bool(prefix)]:
                 yield collection, prefix, {"_id": {"$in": keys}}
@@ -135,7 +139,7 @@ class MongoBackend(AtomicKeyValueBackend):
     def read(self, ids: Sequence[str]) -> Sequence[Record | None]:
         """Return the records in the order of `ids`, with None for unknown or expired ones."""
         with self._calling():
-            # The server deletes expired documents only once per minute.
+            # The server deletes expired documents only once per minute, so the filter has to leave them out.
             live = {"expires_at": {"$not": {"$lte": _now()}}}
             found = {
                 prefix + document["_id"]: document
@@ -156,6 +160,7 @@ class MongoBackend(AtomicKeyValueBackend):
             oldest = datetime.fromtimestamp(time.time() - keep_s, timezone.utc)
             with self._calling(), pymongo.timeout(BULK_S):
                 for collection in (self._tasks, self._groups):
+                    # Only the documents that Celeriac has written have the field `celeriac`.
                     collection.delete_many({"celeriac": None, "date_done": {"$lt": oldest}})
 
     # ---------------------------------------------------------------- keys
@@ -172,6 +177,7 @@ class MongoBackend(AtomicKeyValueBackend):
         self._kv.replace_one({"_id": key}, _entry(key, value, ttl_s), upsert=True)
 
     def _set_if(self, key: str, value: bytes, ttl_s: float | None, version: Any) -> bool:
+        """Write only if the key still has `version`, or is absent for None. Return whether it was written."""
         if version is not None:
             return bool(self._kv.replace_one({"_id": key, "version": version}, _entry(key, value, ttl_s)).matched_count)
         try:

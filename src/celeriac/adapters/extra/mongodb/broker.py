@@ -1,8 +1,14 @@
 """The MongoDB broker: ``mongodb://host/database``.
 
-A waiting message is a document with ``payload``, ``queue`` and ``priority``, as in Celery. A delayed one also has
-``due_at``. Celery takes any document with its ``queue``, so a claim removes that field, and ``due_at`` is then the end
-of the lease. ``home`` keeps the name of the queue.
+A message is a document with ``payload`` and ``priority``, as in Celery. Its other fields show its state:
+
+- A ready message has ``queue``.
+- A delayed message also has ``due_at``, and the name of its queue once more as ``home``.
+- A claimed message has no ``queue``, because Celery takes any document with that field. It has ``home``, the end of the
+  lease as ``due_at``, and a new id for the claim as ``claim``.
+
+One query on ``home`` and ``due_at`` thus finds the messages whose delay or lease has ended. The *handle* of a claimed
+message is the pair of its ``_id`` and its ``claim``.
 """
 
 from __future__ import annotations
@@ -90,6 +96,7 @@ class MongoBroker(SimpleBroker):
 
     def _make_due_ready(self, queue: str) -> None:
         """Make messages ready whose delay or lease has ended."""
+        # If the server has recently not answered, nobody could renew a lease. Only delays end then.
         due = _due(queue) if self._outages.leases_may_end() else _due(queue) | {"claim": None}
         self._messages.update_many(due, {"$set": {"queue": queue}, "$unset": {"home": 1, "due_at": 1, "claim": 1}})
 
@@ -112,6 +119,7 @@ class MongoBroker(SimpleBroker):
         return ()
 
     def _lost(self, handles: Sequence[Any]) -> Collection[Any]:
+        """Return the handles whose documents are gone or no longer have their claim."""
         return set(handles) - {(each["_id"], each["claim"]) for each in self._messages.find(_held(handles), ["claim"])}
 
     def _ack(self, queue: str, handles: Sequence[Any]) -> Collection[Any]:
@@ -128,7 +136,8 @@ class MongoBroker(SimpleBroker):
         return not self._lost([handle]) and super()._move(queue, handle, target, message)
 
     def _count(self, queue: str) -> Depth:
-        # Counting and listing end no lease, because a tool that has just started knows of no outage.
+        # Counting and listing do not call `_make_due_ready`. A tool that has just started knows nothing of a recent
+        # outage, and would end the leases that workers could not renew during it.
         count = self._messages.count_documents
         later = {"home": queue, "due_at": {"$gt": time.time()}}
         ready = count({"queue": queue, "due_at": None}) + count(_due(queue))
@@ -149,9 +158,11 @@ class MongoBroker(SimpleBroker):
 
 
 def _document(queue: str, message: QueueItem) -> dict[str, Any]:
-    # The driver's own ids order the messages of different producers only to the second.
+    # Messages of one priority are delivered in the order of their ids. The driver's own ids order the messages of
+    # different producers only to the second, so this id starts with the time in nanoseconds.
     seconds, nanoseconds = divmod(time.time_ns(), 10**9)
     key = ObjectId((seconds << 32 | nanoseconds).to_bytes(8, "big") + os.urandom(4))
+    # A dead letter, which has no `message`, is stored as bytes. An envelope is stored as text.
     payload = message.data if message.message is None else message.data.decode()
     document = {"_id": key, "payload": payload, "queue": queue, "priority": 9 - message.level}
     return document | {"home": queue, "due_at": time.time() + message.delay_s} if message.delay_s else document

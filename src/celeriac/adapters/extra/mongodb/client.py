@@ -32,6 +32,8 @@ def hosts_of(url: str) -> str:
 
 def tls_arguments(url: str, options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the TLS options as arguments of PyMongo, whose own names are accepted too. Raises StoreMisconfigured."""
+    # `own` collects the options that have PyMongo's names, such as tlsCAFile, and are passed on unchanged. `ours` gets
+    # those with Celeriac's names, such as ssl_ca_certs, which are translated.
     own: dict[str, Any] = {}
 
     def without_own(given: Mapping[str, Any]) -> dict[str, Any]:
@@ -109,7 +111,8 @@ def journaled(collection: Any) -> Any:
 
 def ensure_index(collection: Any, keys: list[tuple[str, int]], **options: Any) -> None:
     """Create an index. A user who may only read the collection does without."""
-    collection.find_one({"_id": ""})  # a silent server must not hold up the caller for `BULK_S`
+    # This read has the normal timeout. Without it, a server that does not answer would hold up the caller for `BULK_S`.
+    collection.find_one({"_id": ""})
     try:
         with pymongo.timeout(BULK_S):
             collection.create_index(keys, **options)

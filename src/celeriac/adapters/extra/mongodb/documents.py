@@ -1,7 +1,12 @@
 """Conversion between records and the documents of Celery's MongoDB backend.
 
-Celery stores the fields of a record as fields of the document, with only ``result`` serialized. Celeriac adds the rest
-of the encoded record as ``celeriac``, so that reading needs no conversion.
+Celery stores the fields of a record as fields of the document, with only ``result`` serialized. Celeriac writes those
+fields too, so that Celery can read them. It also keeps its own encoded record in the field ``celeriac``, so that
+reading needs no conversion. That field has one of two forms:
+
+- The whole record, as bytes.
+- For a task's record in plain JSON, a list of the bytes before and after the result. The result, which may be large, is
+  then stored only in ``result``.
 """
 
 from __future__ import annotations
@@ -50,6 +55,7 @@ def to_document(record: Record, value: bytes, formats: ResultFormats) -> dict[st
 
 
 def _celery_fields(record: Record, value: bytes, formats: ResultFormats) -> dict[str, Any]:
+    """Return the fields that Celery reads, or none if the record is too large or has another serializer."""
     is_group = record.id.startswith(SAVED_GROUP)
     fields = dict[str, Any]()
     if value.startswith(b"{") and record.content_type == JSON.content_type and not is_group:
@@ -67,6 +73,8 @@ def _celery_fields(record: Record, value: bytes, formats: ResultFormats) -> dict
         if serializer is None or serializer.content_type != record.content_type or len(plain) > _COPIED_BYTES_MAX:
             return {}
         meta = serializer.loads(plain)
+        # A saved group is [[group id, parent], members], and each member is [[task id, parent], None]. Celery's
+        # document has only the list of the members' ids. `to_record` builds the nested form from that list again.
         members = meta["result"][1] if is_group else ()
         result = serializer.dumps([each[0][0] for each in members] if is_group else meta["result"])
         fields["result"] = result if serializer.content_encoding == "binary" else result.decode()

@@ -1,7 +1,8 @@
 """The remote calls between a client and ``celeriac serve``: addresses, method names and encoding.
 
-A call is a method of a port. Its arguments and its result are MessagePack, decoded into the types that the port
-declares and never into anything else.
+A *call* here is a request to run one method on the server, and not the call of a task. The methods are those of the
+*ports*, the interfaces of a store, such as `Broker` and `Backend`. Arguments and results are MessagePack, decoded into
+the types that the port declares and never into anything else.
 """
 
 from __future__ import annotations
@@ -117,7 +118,7 @@ class RemoteRequest(msgspec.Struct, frozen=True, array_like=True):
     method: str
     arguments: msgspec.Raw
     skipped_lanes: frozenset[str] | None = None
-    """With each call that claims, so that a restarted server knows them."""
+    """The lanes that claims leave out. They are sent with each claim, so that a restarted server knows them."""
 
 
 Failure = Literal["unavailable", "rejected", "misconfigured"]
@@ -205,6 +206,7 @@ def signature_of(method: str) -> CallSignature:
     function = getattr(METHODS[method].port, method)
     hints = get_type_hints(function)
     names = tuple(inspect.signature(function).parameters)[1:]
+    # The arguments are decoded as one tuple of their types, such as tuple[Sequence[str], int, float] for `take`.
     array: Any = tuple
     arguments = msgspec.msgpack.Decoder(array[tuple(hints[name] for name in names)])
     return CallSignature(names, arguments.decode, msgspec.msgpack.Decoder(hints["return"]).decode)

@@ -1,4 +1,10 @@
-"""The broker and the result backend whose store is in ``celeriac serve``. A transport supplies `RemoteConnection`."""
+"""The broker and the result backend whose store is in ``celeriac serve``.
+
+The server keeps a SQLite store, and each method here is a request to run the same method there. A transport (ZeroMQ or
+Pyro) supplies the `RemoteConnection`. Each broker or backend object is one *session*, which has a random id that is
+sent with every request. The server holds the claims of a session under one lease, whichever connections the session
+uses.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +75,7 @@ class RemoteStore(BaseAdapter):
         self._session = calls.Session(uuid.uuid4().hex, self._address.store, lease_s, self._durability, keep_s)
         self._idle: list[calls.RemoteConnection] = []
         self.skipped_lanes: frozenset[str] | None = None
-        """The lanes that are sent with each claim."""
+        """The lanes that this session's claims leave out. Their names are sent with each request that claims."""
 
     def _after_fork(self) -> None:
         super()._after_fork()

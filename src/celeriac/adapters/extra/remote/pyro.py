@@ -109,7 +109,8 @@ class PyroListener:
                 raise PermissionError(_REFUSED)
             return "welcome"
 
-        # The peer selects the serializer, even before it is authenticated.
+        # The peer selects the serializer, even before it is authenticated, and Pyro's own serializers can create
+        # instances of classes. Every id is therefore mapped to ours.
         for serializer_id in serializers.serializers_by_id:
             serializers.serializers_by_id[serializer_id] = _SERIALIZER
 

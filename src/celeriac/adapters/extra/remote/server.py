@@ -1,6 +1,8 @@
 """The server of ``celeriac serve``, which carries out remote calls on SQLite files.
 
-Whatever must survive the server is in those files. A session is created again by the next request that names it.
+A *session* is the server's side of one broker or backend object of a client, and holds that client's claims under one
+lease. Whatever must survive the server, such as those claims, is in the files. A session that was closed, or lost in a
+restart, is therefore simply created again by the next request that names it.
 """
 
 from __future__ import annotations
@@ -188,6 +190,7 @@ class StoreServer:
             raise StoreMisconfigured(f"the server has no store {name!r}; its URL ends in /{self.address.store}")
         session = _Session(self._directory / f"{name}.db", wanted)
         if name not in self._opened:
+            # Workers could not renew their leases while the server was down, so all sessions get time to do that.
             session.broker.prolong_sessions(_RECONNECT_S)
             self._opened.add(name)
         self._sessions[wanted] = session

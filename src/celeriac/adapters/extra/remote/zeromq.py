@@ -50,7 +50,9 @@ class ZeromqConnection:
     def __init__(self, address: Address, timeout_s: float) -> None:
         try:
             self._connect(address, timeout_s)
-        except StoreMisconfigured:  # a server that dies during the handshake looks the same, but only once
+        except StoreMisconfigured:
+            # A server that dies during the handshake looks like one that refuses the password. Only a wrong password is
+            # refused a second time.
             time.sleep(_CONFIRM_AFTER_S)
             self._connect(address, timeout_s)
 

@@ -1,4 +1,12 @@
-"""A single Redis connection: server discovery (standalone, failover list, Sentinel or Cluster), handshake and commands."""
+"""A single Redis connection: server discovery (standalone, failover list, Sentinel or Cluster), handshake and commands.
+
+A *failover list* is a URL with several independent servers, of which one is used at a time. With such a list or a
+cluster, all connections of a process have to use the same server, which they record in a shared `ServerInUse`. With
+Sentinel, each connection asks the sentinels for the master.
+
+In this module, a *node* is a Redis server, a *slot* is a cluster's hash slot, and `share_s` is the part of the connect
+timeout that one server may use up before the next is tried.
+"""
 
 from __future__ import annotations
 
@@ -162,7 +170,9 @@ class RedisConnection(RedisTransport):
     def check_master(self, *, thoroughly: bool = False, timeout_s: float = _CHECK_TIMEOUT_S) -> MasterCheck:
         """Find out whether another server has taken the place of this one.
 
-        Sends nothing on this connection, which may be subscribed or blocked.
+        Sends nothing on this connection, which may be subscribed or blocked. With Sentinel, it asks the sentinels.
+        Otherwise it compares this server with the one that the process uses. Every `_CHECK_EACH_S` seconds it first
+        tests that one on a temporary connection, which may move the whole process to another server.
 
         Args:
             thoroughly: Query all sentinels, even if the first one names this server.
@@ -292,7 +302,7 @@ class RedisConnection(RedisTransport):
         """Connect to a node and return whether it serves the app's keys. If it names their owner, that is tried next."""
         share_s = search.share_s()
         if self._handshake(target, deadline, share_s).mode != "cluster":
-            if target not in self._nodes.seeds:
+            if target not in self._nodes.seeds:  # it is not in the URL, so it is known only as a node of a cluster
                 raise StoreUnavailable(f"{self.where} is no longer a cluster node")
             # A hash tag in the keys is harmless on a standalone server.
             self.mode = "standalone"

@@ -34,8 +34,10 @@ class KnownNodes:
 
     def __init__(self, address: RedisAddress) -> None:
         self.seeds = address.endpoints
+        """The endpoints in the URL."""
         self._server_id = address.server_id
         self._learned: Mapping[Endpoint, str] = {}
+        """The id of each node that a server has named. It is also shared with the other processes of a worker."""
         self._failed_at: Mapping[Endpoint, float] = {}
 
     def in_order(self) -> list[Endpoint]:

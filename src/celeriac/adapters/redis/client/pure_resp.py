@@ -31,6 +31,7 @@ _KINDS = b"+-:$*_%>"
 """The types of RESP2, and those of RESP3 that HELLO, MGET and subscriptions use."""
 _INCOMPLETE = object()
 _OPENED = object()
+"""What `Reader._element` returns after the header of an *aggregate*: an array, a map or a push message."""
 
 
 class Reader:

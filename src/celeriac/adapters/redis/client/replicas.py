@@ -5,12 +5,14 @@ relies on is therefore followed by WAIT, and counts as done only if enough repli
 that with `SharedRedisConnection.write`.
 
 WAIT covers only the writes of its own connection. A request that repeats an unconfirmed write often changes nothing,
-and may come from another connection. So each WAIT follows a small write of its own. Replicas apply writes in order, so
-one that confirms this write has everything that the request has seen.
+and may come from another connection, so a WAIT after it would prove nothing. Each WAIT therefore follows a small write
+of its own (`_TOUCH`). Replicas apply writes in order, so a replica that confirms this write also has everything that
+the request has read or written.
 
 A WAIT occupies its connection and its thread, which may also have to renew leases. It is therefore short in relation to
 a lease. After one has failed, the connection refuses further writes without sending them: at once during a short pause,
-and after that if another WAIT fails. An absent replica thus leaves one write of each connection in doubt, and not all.
+and after that if another WAIT fails. While a replica is absent, only the first write of each connection therefore has
+an unknown outcome, and the later ones have certainly not been made.
 The exception is `SharedRedisConnection.write_best_effort`, whose caller would not repeat a refused write.
 """
 
@@ -74,7 +76,9 @@ class ReplicaWait:
                 error = translate_error(reply, self._conn.where)
                 if isinstance(error, StoreUnavailable):
                     error.maybe_done = True
-                else:  # a caller may take such an error for a refusal, and repeat the write
+                else:
+                    # The write has been made, but the caller may take this error for a refusal and repeat it. Noting
+                    # the failure keeps such repetitions from being sent.
                     self._note_failure(str(error))
                 raise error
 

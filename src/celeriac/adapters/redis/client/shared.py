@@ -53,13 +53,17 @@ class SharedRedisConnection:
         self.conn = RedisConnection(address, name)
         self._replica_wait = ReplicaWait(self.conn)
         self.generation = 0
-        """Incremented on every connect and for each write after a failed wait, so that callers can invalidate per-connection caches."""
+        """A counter by which callers notice that the server may lack what they have set up, such as declared queues.
+
+        It is incremented on every connect, and for each write after a failed wait for the replicas.
+        """
         self.is_enabled = True
         """Whether it may connect. A broker clears this while it is closed, so that every request fails."""
 
         self._lock = self._new_lock()
         self._used_at = 0.0
         self._trust_s = 0.0 if address.master_name or address.is_failover_list else _TRUST_S
+        """For how long after its last use the connection is used again without a check."""
 
         # Matched by text, because Redis 6.2 reports these errors under another code when a script raises them.
         codes = NOT_SERVING if address.is_failover_list else _NOT_MASTER
@@ -159,7 +163,8 @@ class SharedRedisConnection:
             commands: As for `run`.
             timeout_s: As for `run`.
             data: As for `run`.
-            needs_wait: Tells from the replies whether anyone relies on them. The wait is then a request of its own.
+            needs_wait: A function that gets the replies and returns whether to wait for the replicas at all. If it is
+                given, the wait is a request of its own, and is not sent together with the commands.
 
         Raises:
             StoreUnavailable: As for `run`, or too few replicas have answered. `maybe_done` is set if the commands were sent.
@@ -305,7 +310,8 @@ class SharedRedisConnection:
         The writes that it confirms in that time are lost.
         """
         now = time.monotonic()
-        if now < self._check_at and self.address.master_name:  # the other checks limit their requests themselves
+        # Without Sentinel, `check_master` limits its own requests, so it can be called every time.
+        if now < self._check_at and self.address.master_name:
             return False
         is_suspect = now < self._suspect_until
         check = self.conn.check_master(thoroughly=is_suspect, timeout_s=(deadline - now) / 2)

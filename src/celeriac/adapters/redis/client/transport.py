@@ -103,6 +103,7 @@ class RedisTransport:
 
     def __init__(self) -> None:
         self._kernel_timeouts = False
+        """Whether the socket is blocking and the kernel enforces its timeouts (SO_RCVTIMEO), instead of Python."""
         self._spins = False
         """Whether an exchange busy-polls briefly for its reply before it blocks."""
         self._spin_pause = 0
@@ -224,6 +225,7 @@ class RedisTransport:
                     raise TimeoutError
                 deadline += self._fill(timeout_s) / _SLOWEST_BYTES_PER_S
         except BaseException as exc:
+            # The server disconnects after a protocol error, such as an oversized value. Report that error if it came.
             refusal = _as_protocol_error(replies[-1]) if replies and isinstance(exc, _ENDED) else None
             self._fail(exc if refusal is None else translate_error(refusal, self.where), timeout_s, sent=True)
             raise
@@ -366,7 +368,11 @@ class RedisTransport:
         return self._sock
 
     def _fail(self, exc: BaseException, timeout_s: float, *, sent: bool) -> None:
-        """Disconnect and raise the store exception for a socket failure. The caller re-raises any other exception."""
+        """Disconnect, and raise the store exception for a socket failure.
+
+        It returns if `exc` needs no translation, as with an interrupt, and the caller then re-raises its exception.
+        `sent` says whether a part of the request may have reached the server.
+        """
         self.close()
         if isinstance(exc, StoreUnavailable):
             return

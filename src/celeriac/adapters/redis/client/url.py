@@ -2,6 +2,9 @@
 
 Supported schemes are redis://, rediss://, valkey://, valkeys://, redis+socket://, unix:// and sentinel://. Query
 parameters are transport options.
+
+A URL may name several servers, separated by semicolons. These are the sentinels with sentinel://, and the nodes of a
+cluster with the option ``cluster``. Otherwise they are a *failover list*: independent servers, used one at a time.
 """
 
 from __future__ import annotations
@@ -152,6 +155,7 @@ def _parse(url: str, options: Mapping[str, Any]) -> RedisAddress:
 
     # Query parameters take precedence over transport options.
     merged = {**options, **query}
+    # The database in an option applies only if the URL names none, so `_db` needs it apart from the query's.
     merged["default_db"] = options.get("db", options.get("virtual_host", options.get("default_db")))
     reject_misspelled_options(merged, OPTIONS, "Redis")
 

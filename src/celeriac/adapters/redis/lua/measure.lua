@@ -1,6 +1,6 @@
 -- Count the waiting messages of a queue, and those that were pushed after certain ones.
 -- KEYS: its due set, then its lists.
--- ARGV: how far to search; for each list its last message at an earlier time, or ''; the ready messages of its lanes.
+-- ARGV: how far to search; for each list its last message at an earlier time, or ''; the key of the hash of its lanes' ready messages.
 -- Returns the total and the number in lanes, and for each list its length, its last message or '', and the index of the earlier one or -1.
 local in_lanes = redis.call('HLEN', ARGV[#ARGV])
 local result = {redis.call('ZCARD', KEYS[1]) + in_lanes, in_lanes}

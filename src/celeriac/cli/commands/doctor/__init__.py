@@ -1,4 +1,9 @@
-"""Check a project, its packages, its servers and its waiting work."""
+"""Check a project, its packages, its servers and its waiting work.
+
+The command first parses the source files without running them, and collects their facts in a `Source`. It then imports
+the app, and passes both to the checks in the other modules of this package. Each check yields a `Finding` for each line
+of the report. The *compatibility package* is the distribution that makes ``import celery`` load Celeriac.
+"""
 
 from __future__ import annotations
 
@@ -97,11 +102,13 @@ def doctor(
 ) -> int:
     """Check the project in PATHS, the installed packages that depend on Celery, the servers and the stored calls. No task is run."""
     source = Source()
+    # `own` has the project's files. The other files that are read belong to installed packages that depend on Celery.
     own = dict.fromkeys(file for path in paths or [Path()] for file in _project_files(path.resolve()))
     for file in (*(file for file in _package_files() if file not in own), *own):
         source.read(file, is_own=file in own)
 
-    # The project may print, and the findings repeat the warnings with their places.
+    # Whatever the project prints on import goes to standard error, so that standard output has only the report.
+    # Celeriac's warnings are silenced, because the findings say the same and add the file and the line.
     with redirect_stdout(sys.stderr), warnings.catch_warnings():
         warnings.simplefilter("ignore", CeleriacWarning)
         found = list(dict.fromkeys(_check(invocation, source, servers)))
@@ -146,7 +153,8 @@ def _check(invocation: Invocation, source: Source, servers: _ServerChecks) -> It
     from celeriac.cli.commands.doctor.release_checks import check_release
     from celeriac.cli.commands.doctor.topology_checks import check_outside_counts, check_topology
 
-    # The app comes first, because importing the compatibility package makes the process tolerate mistakes.
+    # The app is loaded and examined before `_check_names` imports the compatibility package. After that import, the
+    # whole process only warns of mistakes that Celeriac otherwise refuses, so the app's errors could be missed.
     loaded = Loaded(invocation)
     examined: list[Finding] = []
     if loaded.app is not None and not (loaded.failure or loaded.is_celery):
@@ -179,13 +187,14 @@ def _check(invocation: Invocation, source: Source, servers: _ServerChecks) -> It
                     loaded.app, source, sample=servers.sample, peek=servers.peek, replay=servers.replay
                 )
 
-    # A refused name or setting also fails the import or the connection, and is reported once.
+    # A name or a setting that is refused in `found` also makes the import or the connection fail. That second error is
+    # left out. It is recognized by quoting the message of the first, or by having the same file and line.
     causes = [one for one in found if one.level == "error" and one.place]
     yield from (one for one in later if not any(c.message in one.message or c.place == one.place for c in causes))
 
 
 def _can_read_work(loaded: Loaded, findings: Sequence[Finding]) -> bool:
-    """Return whether all tasks are loaded as ours, and the servers have answered."""
+    """Return whether the app is a Celeriac app that has loaded completely, and the servers have answered."""
     has_outage = any(one.level == "error" and one.check == "server" for one in findings)
     return not (loaded.failure or loaded.is_celery or has_outage)
 
@@ -211,7 +220,11 @@ def _package_files() -> Iterator[Path]:
 
 
 def _check_names(source: Source, loaded: Loaded) -> Iterator[Finding]:
-    """Check which package ``import celery`` gives and, if it is ours, ask it about each name."""
+    """Check the installed ``celery`` package, and the names that the source files import from it.
+
+    The names can be checked only if ``import celery`` gives the compatibility package. Its function `advice` returns
+    what to use instead of a name of Celery that it does not provide, and None for any other name.
+    """
     # The compatibility package is also a distribution named "celery". Only the suffix of its version tells it apart.
     installed = list(metadata.distributions(name="celery"))
     theirs = [package for package in installed if not package.version.endswith("+celeriac")]
@@ -237,9 +250,11 @@ def _check_names(source: Source, loaded: Loaded) -> Iterator[Finding]:
         instead = advice(name)
         if instead and not any(name == one or name.startswith((f"{one}.", f"{one}(")) for one in seen[place.file]):
             seen[place.file].append(name)
-            # The project may never import this module of a package.
+            # In an installed package this is only a warning, because the project may never import that module.
             yield Finding("error" if is_own else "warning", "name", f"{name} is not available: {instead}", place)
 
+    # Some names are only imported by a module of Celery, such as `timedelta` in `celery.schedules`. The *home* of such
+    # a name is where that module gets it from. Celeriac's code does not use the imported copy, so a mock of it is lost.
     for name, place in source.patched_names:
         is_refused = advice(name) is not None  # this also imports the module, which may define the name itself
         if not is_refused and (home := importlib.import_module("celery._imported").home_of(name)):

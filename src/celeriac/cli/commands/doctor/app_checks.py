@@ -49,9 +49,17 @@ _VERDICTS: dict[str, tuple[Level, str]] = {
     "moot": ("warning", "{0} has no effect: {1}"),
     "harmless": ("note", "{0} is not needed: {1}"),
 }
-"""The level and the text of a finding, by the verdict on a setting. ``{0}`` is its name, ``{1}`` the explanation."""
+"""The level and the text of a finding, by the verdict that `review` gives on a setting.
+
+``refused`` means that the app does not start with the setting, ``later`` that it is not implemented yet, and ``moot``
+that Celeriac does not need it. ``harmless`` is not a verdict of `review`: `_review` uses it for a moot setting whose
+lack of effect harms nobody. In the text, ``{0}`` is the setting's name and ``{1}`` the explanation.
+"""
 _SPELLED_OUT = ("task_acks_late", "broker_url")
-"""The differing defaults that change what happens to every task. The others are only named."""
+"""The settings whose default differs from Celery's in a way that affects every task.
+
+Each gets a note of its own. The other settings with a different default are listed by name in one note.
+"""
 
 
 class Loaded:
@@ -59,13 +67,17 @@ class Loaded:
 
     def __init__(self, invocation: Invocation) -> None:
         self.app: Celeriac | None = None
-        """For an app of the real Celery, one of ours with the same settings."""
+        """The app, or None if none was named or its settings could not be read.
+
+        If ``-A`` names an app of the real Celery, this is a new Celeriac app with the same settings.
+        """
         self.is_celery = False
         """Whether ``-A`` names an app of the real Celery. `tasks` then holds Celery's task objects."""
         self.settings: dict[str, Any] | None = None
         """The settings that the app was given, or None if they could not be read."""
         self.tasks: Mapping[str, Any] = {}
         self.failure: Finding | None = None
+        """The error of the import, if it has failed. `app` is still set if only the import of the tasks has failed."""
 
         if invocation.app_path or invocation.app is not None:
             try:
@@ -82,7 +94,7 @@ class Loaded:
         try:
             self.app = load_app(invocation)
         except CommandError as exc:
-            # If an app of the real Celery was found instead, the cause carries it.
+            # If an app of the real Celery was found instead, the cause is an `AppNotFound` that holds that app.
             theirs = getattr(exc.__cause__, "celery_app", None)
             if theirs is None:
                 raise
@@ -90,6 +102,7 @@ class Loaded:
             self.is_celery = True
             theirs.loader.import_default_modules()
             given = set(map(setting_name, theirs.conf.table(censored=False)))
+            # Here `NOT_LITERAL` only stands for a setting that the app does not have under that name.
             values = {name: theirs.conf.get(name, NOT_LITERAL) for name in given & SETTINGS.keys()}
             self.settings = {name: value for name, value in values.items() if value is not NOT_LITERAL}
             self.app = Celeriac(changes=self.settings, set_as_current=False)
@@ -131,10 +144,13 @@ def check_settings(loaded: Loaded, source: Source) -> Iterator[Finding]:
             yield from _review({name: one.value for name, one in literal.items()}, places.get)
         return
 
+    # `URL_PARTS` are settings such as `broker_host`, which the review reports as having no effect. They do have one in
+    # an app that names its broker only through them, so they are not reviewed in that case.
     used_parts = {name for name in URL_PARTS if loaded.app is not None and is_used_part(loaded.app.conf, name)}
     reviewed = {name: value for name, value in loaded.settings.items() if name not in used_parts}
     yield from _review(reviewed, source.place_of)
 
+    # Look for misspelled names among the app's settings too, except those that `_misspelled` has reported above.
     reported = {one.name for one in written if nearest(one.name, SETTINGS)}
     for name, advice in find_near_misses(sorted(loaded.settings.keys() - reported), loaded.settings):
         yield Finding("warning", "setting", f"{name} is {advice}", source.place_of(name))
@@ -168,8 +184,12 @@ def _review(given: Mapping[str, Any], place_of: Callable[[str], Place | None]) -
 
 
 def _differing_defaults(conf: Mapping[str, Any], given: Mapping[str, Any]) -> Iterator[Finding]:
-    # The environment and the compatibility package also replace defaults.
+    """Yield notes on the settings that the app leaves at a default which differs from Celery's."""
+    # A setting that the app was not given may still have been changed, by the environment or by the compatibility
+    # package. Its value is therefore compared with the default too.
     differences = [one for one in DIFFERENCES if one.name not in given and conf[one.name] == SETTINGS[one.name].default]
+    # With `broker_in_file` off, the default broker is Celery's, so there is no difference to report. The same holds
+    # below for `result_in_broker` and the default result backend.
     if not conf["broker_in_file"]:
         differences = [one for one in differences if one.name != "broker_url"]
 
@@ -195,6 +215,7 @@ def check_servers(app: Celeriac, tasks: Mapping[str, Any], source: Source, timeo
         yield Finding("note", "server", f"servers and queues were not checked: the database {file} does not exist yet")
         return
 
+    # Both checks are generators. They run only at the `yield from`, where their errors are caught.
     for url, findings in (
         (broker_url(app.conf), _check_broker(app, tasks, source, timeout_s)),
         (backend_url(app.conf), _check_backend(app)),
@@ -226,12 +247,13 @@ def _check_backend(app: Celeriac) -> Iterator[Finding]:
 
 
 def _check_broker(app: Celeriac, tasks: Mapping[str, Any], source: Source, timeout_s: float) -> Iterator[Finding]:
+    """Check the broker, the calls that it does not support, and that each queue in use is valid and has a worker."""
     queues: dict[str, Place | None] = {}
     yield from _find_queues(app, tasks, source, queues)
 
     with closing(app._celeriac.operations) as operations:
         if not operations.servers.broker_facts().shared:
-            return
+            return  # the broker exists only in this process, so there is no server and no worker to ask
         yield from _warnings(operations.servers.check_broker(), broker_url(app.conf))
 
         if not operations.servers.has_transactions():
@@ -253,7 +275,7 @@ def _check_broker(app: Celeriac, tasks: Mapping[str, Any], source: Source, timeo
                 yield Finding("error", "queue", f"the queue {queue} cannot be {use}: {exc}", place)
                 del queues[queue]
         if operations.servers.can_administer() and queues:
-            operations.queues.list(list(queues))  # needs the rights to read them
+            operations.queues.list(list(queues))  # called only to raise if the right to read the queues is missing
 
         yield from _check_foreign_state(app)
         idle = operations.workers.unconsumed(queues, timeout_s=timeout_s)
@@ -273,6 +295,11 @@ def _check_broker(app: Celeriac, tasks: Mapping[str, Any], source: Source, timeo
 
 
 def _check_foreign_state(app: Celeriac) -> Iterator[Finding]:
+    """Report state that a change of broker may have left behind, and state that belongs to other brokers.
+
+    The state store keeps state, such as revocations and pauses, under the identity of a broker. This app does not see
+    the state that is stored under another identity.
+    """
     try:
         yield from (Finding("warning", "state", each.text) for each in app._celeriac.operations.health.of_state())
         states = app._celeriac.operations.servers.foreign_state()

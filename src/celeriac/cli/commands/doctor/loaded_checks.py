@@ -17,9 +17,11 @@ from celeriac.app.base import Celeriac
 from celeriac.cli.commands.doctor.app_checks import place_of_task
 from celeriac.cli.commands.doctor.source_checks import Finding, Place, Source
 
+# A sample message body and a sample result, with which the serializers are tested.
 _BODY = ([1, "ä"], {"key": [None, 1.5]}, {"callbacks": None, "errbacks": None, "chain": None, "chord": None})
 _RECORD = {"status": "SUCCESS", "result": [1, "ä"], "traceback": None, "children": [], "task_id": "id"}
 _KOMBU_NAMES = frozenset({"json", "msgpack", "pickle", "yaml"})
+"""The serializers that kombu, Celery's messaging library, registers itself."""
 _KOMBU_PACKAGES = frozenset({"kombu", "yaml"})
 """Where the functions come from that kombu registers itself."""
 
@@ -41,6 +43,7 @@ def _place_of_code(code: Any) -> Place | None:
 
 
 def _check_overrides(app: Celeriac) -> Iterator[Finding]:
+    """Report the methods of Celery that the project has overridden or replaced, but that Celeriac does not call."""
     check = importlib.import_module("celery._overrides.check")
     for one in check.find_overrides(app, [app.conf["worker_pool"], app.conf["worker_autoscaler"]]):
         place = _place_of_code(one.code)
@@ -107,6 +110,8 @@ def _check_kombu_registry(has_shim: bool) -> Iterator[Finding]:
             continue
 
         place = None if is_kombus else _place_of_code(getattr(decoder, "__code__", None))
+        # `reader` is the serializer with which Celeriac decodes this content type. If it is not a built-in one, the
+        # program has registered it with Celeriac too, either directly or through the compatibility package.
         reader = BY_CONTENT_TYPE.get(content_type)
         is_applied = reader is not None and not is_built_in(reader)
         if has_shim and is_applied and content_type in built_in_types:
@@ -119,13 +124,18 @@ def _check_kombu_registry(has_shim: bool) -> Iterator[Finding]:
 
 
 def _check_loggers(has_shim: bool) -> Iterator[Finding]:
-    """Name the loggers of Celery that have a handler and get no record."""
+    """Report the loggers to which the project has added a handler, but to which the worker logs nothing.
+
+    Without the compatibility package, those are the loggers under ``celery``, except the tasks' own. With the package,
+    the worker logs to the loggers of Celery in `written`, and no longer to ``celeriac``.
+    """
     written = importlib.import_module("celery._patches.loggers").WRITTEN if has_shim else ()
     for name, logger in sorted(logging.root.manager.loggerDict.items()):
         is_celerys = name.partition(".")[0] == "celery"
         if not isinstance(logger, logging.Logger) or not (is_celerys or (has_shim and name == "celeriac")):
             continue
         has_handler = any(not isinstance(handler, logging.NullHandler) for handler in logger.handlers)
+        # Records propagate, so a logger also gets them if it is an ancestor of one in `written`.
         gets_records = name.startswith("celery.task.") or any(f"{one}.".startswith(f"{name}.") for one in written)
         if has_handler and not gets_records:
             instead = "celery, celery.worker or celery.app.trace" if has_shim else "celeriac or celeriac.task"

@@ -1,4 +1,7 @@
-"""The checks of ``celeriac doctor`` for options without effect: of the stores and of the tasks."""
+"""The checks of ``celeriac doctor`` for options without effect: of the stores and of the tasks.
+
+Findings about tasks are filed under the check ``habit``, which covers mistakes in how the code defines or calls tasks.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +31,7 @@ _PRIORITY_MAX = 9
 def check_options(app: Celeriac, tasks: Mapping[str, Any], source: Source) -> Iterator[Finding]:
     """Report the options that a worker would warn of, and the harmless ones as notes. It does not connect."""
     with suppress(CeleriacError):  # a wrong URL, which the check of the settings reports
+        # `what` is the name of a setting, or a phrase that ends with one, such as "locale in broker_url".
         for what, advice in (*app._celeriac.settings_outside_namespace(), *find_ineffective_options(app.conf)):
             level: Level = "note" if is_harmless(what) else "warning"
             yield Finding(level, "setting", f"{what} has no effect: {advice}", source.place_of(what.split()[-1]))
@@ -42,12 +46,14 @@ def check_options(app: Celeriac, tasks: Mapping[str, Any], source: Source) -> It
 
 def check_values(app: Celeriac, tasks: Mapping[str, Any], source: Source) -> Iterator[Finding]:
     """Report the values that the compatibility package has warned of, and tasks whose priority is out of range."""
+    # The compatibility package installs a converter for the values that only Celery accepts. It keeps its warnings.
     converter = get_converter()
     if converter is not None:
         for text, name in tuple(converter.warnings.items()):
             yield Finding("warning", "setting", text, source.place_of(name))
     for task in tasks.values():
-        priority = inspect.getattr_static(task, "priority", None)  # its default would load the result backend
+        # A plain `getattr` would compute the attribute's default, and that would load the result backend.
+        priority = inspect.getattr_static(task, "priority", None)
         if not isinstance(priority, int):
             continue
 
@@ -59,6 +65,7 @@ def check_values(app: Celeriac, tasks: Mapping[str, Any], source: Source) -> Ite
 
 
 def _highest_priority(app: Celeriac, queue: str | None) -> int:
+    """Return the highest priority that a queue accepts. On RabbitMQ, ``x-max-priority`` can raise it above 9."""
     of_broker = app._celeriac.router().priority_max
     if queue is None or of_broker <= _PRIORITY_MAX:
         return of_broker
@@ -67,9 +74,10 @@ def _highest_priority(app: Celeriac, queue: str | None) -> int:
 
 
 def check_attributes(tasks: Mapping[str, Any]) -> Iterator[Finding]:
-    """Report once each attribute that looks like an option but has no effect, unless a task that has it uses it.
+    """Report each attribute of a task or of its classes that looks like an option but has no effect.
 
-    A class may have an attribute of its own with such a name, so only this command reports them.
+    The application may use such a name for a purpose of its own. Workers therefore do not warn of these attributes, and
+    this check skips an attribute that the code of a task reads. An attribute that several tasks share is reported once.
     """
     # The key is the `id` of the object that holds the attribute, and the attribute's name. Tasks may share a base
     # class.
@@ -87,22 +95,26 @@ def check_attributes(tasks: Mapping[str, Any]) -> Iterator[Finding]:
 
 
 def _attribute_advice(name: str, tasks: Sequence[Any]) -> str:
-    """Return what to do about an attribute, or "" if it is in order or another check reports it."""
+    """Return what to do about an attribute that `tasks` share, or "" if it is fine or another check reports it."""
     first = tasks[0]
+    # Whether the attribute was passed to the task's decorator, as opposed to being set in a class or on the task.
     is_passed = name in getattr(first, "__task_options__", ())
+    # The name is no option. If it was passed to the decorator, `check_options` deals with it.
     if name not in TASK_OPTIONS:
         meant = nearest_option(name, TASK_OPTIONS)
         return "" if is_passed else advice_on_name(name, TASK_OPTIONS) or (f"did you mean {meant!r}?" if meant else "")
 
+    # Some options, such as `preload`, count only if they are passed as a keyword, and not as a class attribute.
     option = OPTIONS[name]
     if option.is_keyword and not is_passed and first._celeriac.preload_function is None:
         return "pass it to the decorator or to register_task()"
 
     is_reported_by_workers = name == "retry_backoff" and name in vars(first.__class__)
-    # `needs` names another option, without which this one has no effect.
+    # `needs` names another option, without which this one has no effect. `is_added` means that Celery lacks this
+    # option, so a program that was written for Celery may use the name for something else.
     if not option.needs or option.is_added or is_reported_by_workers:
         return ""
-    # The steps of a durable task take their defaults from it.
+    # In a durable task the option has an effect even without the other one, because it is the default for the steps.
     if any(task._celeriac.option(option.needs) or task._celeriac.is_durable for task in tasks):
         return ""
     return f"it needs {option.needs}"

@@ -1,4 +1,12 @@
-"""The check of ``celeriac doctor`` for stored work that this version of the code cannot run."""
+"""The check of ``celeriac doctor`` for stored work that this version of the code cannot run.
+
+A *release* is a version of the application's code. The stores may hold calls that an earlier release has sent. Such a
+call is *stranded* if this release cannot run it, for example because its task or a parameter was renamed.
+`StrandedCalls` groups these calls by task. Its `doubt` says why they may run after all, and is empty if they cannot.
+
+The *journal* of a durable task records the steps that it has finished. To *replay* a journal is to run the task's body
+with those recorded outcomes, which shows whether this release could continue the task.
+"""
 
 from __future__ import annotations
 
@@ -53,6 +61,11 @@ def _check_calls(app: Celeriac, source: Source, sample: int, peek: bool) -> Iter
 
 
 def _check_queues(app: Celeriac, source: Source, unnamed_queues: Mapping[str, int]) -> Iterator[Finding]:
+    """Report the queues that hold calls, but that this code names nowhere.
+
+    `unnamed_queues` has the number of calls in each queue that no setting, task or schedule names. The queues that a
+    call in the source files names are removed from those here.
+    """
     router = app._celeriac.router()
     queues = sorted(unnamed_queues.keys() - map(router.name_of, source.queues))
     if queues:
@@ -76,8 +89,10 @@ def _check_journals(app: Celeriac, sample: int) -> Iterator[Finding]:
             yield Finding("warning", "release", f"the replay was stopped after {_REPLAY_S_MAX:g} s")
             break
 
+        # `wait` is set while the task is suspended. Only then does the journal have the arguments that a replay needs.
         replayed += stored.journal.wait is not None
         awaited = () if stored.journal.wait is None else stored.journal.wait.events
+        # An early event has arrived before the task waits for it. The replay ends before the code that would read it.
         early_events += sum(event.name not in awaited for event in stored.journal.events)
         if problem := find_replay_problem(stored):
             counts[stored.journal.task] += 1

@@ -1,4 +1,12 @@
-"""What ``celeriac doctor`` learns from source files, without running them."""
+"""What ``celeriac doctor`` learns from source files, without running them.
+
+`Source.read` parses one file. A mistake that the code alone shows, such as a misspelled option or a pattern that works
+differently than in Celery, becomes a `Finding` of the check ``habit`` at once. Other facts, such as the names imported
+from ``celery`` and the assignments to settings, are collected in the `Source` for the checks that run later.
+
+A file is *own* if it belongs to the project, and not to an installed package. Code is *guarded* if it is prepared for a
+missing name, as under ``except ImportError`` or ``if hasattr(...)``. Names in guarded code are not collected.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +28,7 @@ from celeriac._settings.defaults import OLD_NAMES, SETTINGS
 
 Level = Literal["error", "warning", "note"]
 NOT_LITERAL: Any = object()
+"""Stands for the value of an expression that is not a literal, and so cannot be known without running the code."""
 
 _RELEVANT = re.compile(
     rb"celer|\.task\b|apply_async|send_task|\.scheduled\(|\n(broker|result|task|worker|beat)_", re.IGNORECASE
@@ -72,7 +81,11 @@ class Assignment(Struct, frozen=True):
     """The value, or `NOT_LITERAL`."""
     place: Place
     is_setting: bool
-    """False for any other variable. It can only locate a misspelled setting of the app."""
+    """Whether the project itself assigns a setting here.
+
+    It is False for any other variable, and in installed packages. Such an assignment is not reviewed, and only lets
+    `Source.place_of` find the line of a name that turns up among the app's settings, such as a misspelled one.
+    """
 
 
 class Source:
@@ -84,7 +97,10 @@ class Source:
         """Each use of a dotted name under ``celery``, and whether the file belongs to the project."""
         self.own_files: list[Path] = []
         self.names_celery_class = False
-        """Whether the project uses the class ``Celery``, as one does that comes from Celery, even with changed imports."""
+        """Whether the project uses a class named ``Celery``, imported from either ``celery`` or ``celeriac``.
+
+        That shows that the project was written for Celery.
+        """
         self.assignments: list[Assignment] = []
         self.queues: dict[str, Place] = {}
         """The queues that the project's calls name."""
@@ -100,7 +116,7 @@ class Source:
     def place_of(self, setting: str) -> Place | None:
         """Return the last assignment to a setting, in a module that was imported if there is one."""
         places = [one.place for one in self.assignments if one.name == setting]
-        # Other objects in `sys.modules` may import something at any access.
+        # Only plain modules are examined. Any other object in `sys.modules` may import something when it is accessed.
         imported = {
             vars(module).get("__file__") for module in tuple(sys.modules.values()) if type(module) is ModuleType
         }
@@ -150,9 +166,11 @@ class _Reader(ast.NodeVisitor):
         return self._imported.get(node.id, "") if isinstance(node, ast.Name) else ""
 
     def _is_ours(self, node: ast.expr, name: str) -> bool:
+        """Return whether an expression is `name`, as imported from ``celery`` or ``celeriac``."""
         return self._dotted(node).startswith(("celery.", "celeriac.")) and _last_name(node) == name
 
     def _use(self, name: str, node: ast.stmt | ast.expr | ast.alias) -> None:
+        """Record the use of a dotted name, so that a later check can ask whether the compatibility package has it."""
         if self._is_own and name.endswith(".Celery"):
             self._source.names_celery_class = True
         if name.partition(".")[0] == "celery" and not self._is_guarded:
@@ -185,13 +203,14 @@ class _Reader(ast.NodeVisitor):
         for alias in node.names:
             name = f"{'.' * node.level}{node.module}.{alias.name}".removesuffix(".*")
             self._use(name, alias)
-            # The import guards every later use.
+            # If the import is guarded, later uses of the name count as guarded too. The empty string hides them.
             self._imported[alias.asname or alias.name] = "" if self._is_guarded else name
 
     def visit_Constant(self, node: ast.Constant) -> None:
         if isinstance(node.value, str) and _OBJECT_PATH.fullmatch(node.value):
             self._use(node.value.replace(":", "."), node)
         elif node.value == "retries" and self._is_own and self._function and self._function.name in _SENDS:
+            # The string "retries" in a function such as `apply_async` suggests an override that looks for that option.
             self._report_pattern(
                 node,
                 f"an override of {self._function.name} does not receive retries; to change their options, override "
@@ -262,6 +281,7 @@ class _Reader(ast.NodeVisitor):
     def visit_Call(self, node: ast.Call) -> None:
         name = _last_name(node.func)
         owner = getattr(node.func, "value", None)
+        # A keyword argument of an imported function is recorded as a name too: "celery.beat.Service(hostname)".
         for keyword in node.keywords if self._dotted(node.func) else ():
             if keyword.arg:
                 self._use(f"{self._dotted(node.func)}({keyword.arg})", keyword.value)
@@ -318,6 +338,7 @@ class _Reader(ast.NodeVisitor):
 
     def _patterns(self, call: ast.Call, name: str, owner: ast.expr | None) -> Iterator[str]:
         """Describe a call that has another effect than in Celery."""
+        # Some patterns are reported only in a file that imports `celeriac` itself, and not just ``celery``.
         is_native = any(imported.partition(".")[0] == "celeriac" for imported in self._imported.values())
         function = self._function.name if self._function else ""
 
@@ -338,7 +359,11 @@ class _Reader(ast.NodeVisitor):
             yield "a chain as the header of a chord runs in order, and in Celery in parallel; use a group for that"
 
     def _expects_workflow(self, call: ast.Call) -> bool:
-        """Return whether a call of the result backend passes a request, other than that of a batch's item."""
+        """Return whether a call such as `mark_as_done` seems to be meant to continue a workflow.
+
+        In Celery, it does so if it is given ``request=``. A file that uses celery-batches is exempt, because it passes
+        the request of a batch's item in order to store that item's result.
+        """
         has_request = any(keyword.arg == "request" for keyword in call.keywords)
         is_batch = any(imported.startswith("celery_batches") for imported in self._imported.values())
         return has_request and not is_batch
@@ -360,6 +385,7 @@ class _Reader(ast.NodeVisitor):
 
 
 def _is_new_task(node: ast.expr | None) -> bool:
+    """Return whether an expression looks like a new instance of a task class, as ``SendMailTask()`` does."""
     return isinstance(node, ast.Call) and not node.args and _last_name(node.func).endswith("Task")
 
 

@@ -1,4 +1,8 @@
-"""The check of ``celeriac doctor`` for RabbitMQ queues and exchanges that work differently than with Celery."""
+"""The checks of ``celeriac doctor`` for queues and exchanges that work differently than with Celery.
+
+`check_topology` examines the RabbitMQ queues and exchanges that the settings declare, which are called `Entities`.
+`check_outside_counts` concerns tools that ask RabbitMQ or Redis directly for the length of a queue.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,7 @@ _RABBITMQ_SCHEMES = frozenset({"amqp", "amqps", "pyamqp", "librabbitmq"})
 
 
 class _Difference(NamedTuple):
-    """What the owner of a queue with an argument should know."""
+    """A remark on every RabbitMQ queue that is declared with a certain argument, such as ``x-message-ttl``."""
 
     argument: str
     level: Level
@@ -86,6 +90,10 @@ def check_outside_counts(app: Celeriac, tasks: Mapping[str, Any]) -> Iterator[Fi
 
 
 def _is_sent_to_lane(policy: TaskPolicy) -> bool:
+    """Return whether a task's calls wait in lanes, because they are served, ordered or limited by a key.
+
+    A lane is the part of a queue that holds the calls of one key. On Redis it is not part of the queue's own list.
+    """
     return policy.lane is not None or (policy.limits is not None and bool(policy.limits.key_groups))
 
 
@@ -96,6 +104,7 @@ def check_topology(app: Celeriac, source: Source) -> Iterator[Finding]:
         if broker_url(conf).partition("://")[0] not in _RABBITMQ_SCHEMES:
             return
         entities = make_entities(conf)
+        # Without a state store, a cancelled task with a countdown gets the state REVOKED only when it is due.
         is_revoked_late = bool(backend_url(conf)) and make_state(conf) is None
     except Exception:  # noqa: BLE001 - a result backend's class may be anyone's; the other checks report the cause
         return

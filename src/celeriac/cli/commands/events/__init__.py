@@ -1,4 +1,9 @@
-"""Monitor worker and task events."""
+"""Monitor worker and task events.
+
+The command has three modes. By default, it shows a live table. With ``--dump``, it prints one line for each event. With
+``--camera``, it runs a *camera*, which is Celery's term for a class of the user's that is given a snapshot of the known
+workers and tasks at regular intervals.
+"""
 
 from __future__ import annotations
 

@@ -39,11 +39,13 @@ class KeyCommands:
         self._quit = quit_monitor
         self.selected: Task | None = None
         self._view = ""
-        """The key of the open detail view, if any."""
+        """The key of the open detail view: "i" (info), "t" (traceback) or "r" (result). Empty if none is open."""
         self._question = ""
-        """The key of the command that waits for an answer, if any."""
+        """The key of the command that waits for an answer: "c" (revoke) or "l" (rate limit). Empty if none does."""
         self._typed = ""
+        """The rate limit that has been typed so far."""
         self._notice = ""
+        """The outcome of the last command, which the footer shows until the next key."""
 
     def press(self, key: str) -> None:
         """Handle one key."""

@@ -1,4 +1,8 @@
-"""Start and stop several workers in the background."""
+"""Start and stop several workers in the background.
+
+As in Celery's command, a *node* here is a whole worker with its name and its pid file, and not the node process within
+a worker. Each is started as ``celeriac worker --detach``, and is later found through its pid file.
+"""
 
 from __future__ import annotations
 
@@ -56,6 +60,7 @@ selected ones. The files default to /var/run/celery/%n.pid and /var/log/celery/%
 _PRINTING = ("show", "names", "get", "expand")
 _ACTIONS = ("start", "stop", "stopwait", "stop_verify", "restart", "kill", *_PRINTING, "help")
 _OWN_FLAGS = ("-q", "--quiet", "--verbose", "--nosplash", "--no-color", "-C")
+"""The flags of ``multi`` itself, which are not passed on to the workers."""
 _POLL_S = 0.05
 
 
@@ -105,6 +110,7 @@ def _nodes_of(words: list[str]) -> Sequence[MultiNode]:
 
 def _describe(cluster: _Cluster, action: str, words: list[str]) -> int:
     """Carry out an action that only prints, and return the exit code."""
+    # `subject` is the NAME of ``get`` or the TEMPLATE of ``expand``. ``names`` expands "%p", which is the node's name.
     subject = words.pop(0) if action in ("get", "expand") and words else ""
     nodes = _nodes_of(words)
     if action in ("names", "expand"):
@@ -201,7 +207,9 @@ def _make_directories(node: MultiNode) -> None:
             try:
                 missing = [path for path in (folder, *folder.parents) if not path.exists()]
                 folder.mkdir(parents=True)
-                for path in missing:  # innermost first: the owner of a parent could swap its entry for a link
+                # The innermost directory comes first. If the user owned a parent already, they could replace the
+                # directory in it with a symbolic link, and so be made the owner of some other path.
+                for path in missing:
                     change_owner(path, *owner)
             except OSError as exc:
                 hint = "Create it, or choose other paths with --pidfile and --logfile."

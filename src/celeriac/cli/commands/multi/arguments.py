@@ -1,4 +1,9 @@
-"""Parsing of the arguments of ``celeriac multi`` into one command line for each node."""
+"""Parsing of the arguments of ``celeriac multi`` into one command line for each node.
+
+A *node* here is a whole worker. The arguments name the nodes, as in ``w1 w2``, or give their number. An option applies
+to all nodes, unless a colon selects some by name or by position: ``3 -c 2 -Q:1-2 video`` describes three workers with a
+concurrency of 2, of which the first two consume the queue ``video``.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +23,7 @@ _NODES_MAX = 1000
 _ALIASES = {"-n": "--hostname", "-p": "--pidfile", "-f": "--logfile", "-A": "--app", "-b": "--broker"}
 _GLOBAL = ("--app", "--broker", "--result-backend", "--config", "--workdir", "--loader", "--skip-checks")
 _NAMING = ("--hostname", "--prefix", "--suffix", "--append", "--range-prefix")
+"""Celery's options for the names of the nodes. They are not passed on to the workers."""
 
 
 class _Option(NamedTuple):
@@ -120,6 +126,7 @@ def _select(option: _Option, names: Sequence[str]) -> list[str]:
 
 
 def _node(name: str, options: Sequence[_Option], settings: Sequence[str]) -> MultiNode:
+    """Build one node from the options that apply to it. `settings` are the words from ``--`` on."""
     values = {option.name: option.value for option in options}
     workdir = Path(values.get("--workdir") or "").expanduser()
     pidfile, logfile = (
@@ -136,6 +143,7 @@ def _node(name: str, options: Sequence[_Option], settings: Sequence[str]) -> Mul
         elif option.name in _GLOBAL:
             before += option.words()
         elif option.name not in (*_NAMING, "--pidfile", "--logfile"):
+            # In any other option, the placeholders %n, %h, %d and %p are replaced with parts of the node's name.
             after += [re.sub("%[nhdp]", lambda code: file_name_of(code[0], name, 0), word) for word in option.words()]
 
     own = ["worker", "--detach", "-n", name, f"--pidfile={pidfile}", f"--logfile={logfile}"]

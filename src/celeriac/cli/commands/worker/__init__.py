@@ -1,4 +1,9 @@
-"""Start a worker that runs tasks from the queues."""
+"""Start a worker that runs tasks from the queues.
+
+The start has two parts. The click command `worker` detaches if asked to, and imports the app. It returns `_run` as a
+`DeferredRun`, which is called after click has finished. `_run` imports the tasks, builds the worker, checks the broker
+in a subprocess (the `Probe`), and then runs the worker until it stops.
+"""
 
 from __future__ import annotations
 
@@ -206,7 +211,7 @@ def worker(invocation: Invocation, /, options: WorkerOptions) -> DeferredRun:
     """Start a worker that runs tasks from the queues."""
     # This handler applies until the worker installs its own.
     set_handler(Signals.SIGTERM, _exit_during_startup)
-    block(Signals.SIGHUP)  # until the worker can restart
+    block(Signals.SIGHUP)  # it asks for a restart, and stays pending until the worker is able to restart
 
     extra = read_settings(options.settings)
     maybe_patch_concurrency(["--pool", options.pool or ""])  # the pool may come from the environment
@@ -215,6 +220,7 @@ def worker(invocation: Invocation, /, options: WorkerOptions) -> DeferredRun:
     if options.autoreload:
         importlib.import_module("celeriac.worker.autoreload").require_watchfiles()
     with surviving_bad_code(invocation, loaded_at, autoreload=options.autoreload):
+        # `pool` is used only by `_load_app`, to decide whether to fork a launcher.
         pool = options.pool or extra.get("worker_pool")
         if options.single_process or spawns_all(options.pool_start_method or extra.get("worker_start")):
             pool = None  # no launcher is needed
@@ -230,8 +236,13 @@ def worker(invocation: Invocation, /, options: WorkerOptions) -> DeferredRun:
 def _load_app(pool: object, invocation: Invocation) -> Celeriac:
     """Load the app. If this process is going to run the tasks, first leave a launcher behind as its parent.
 
-    `pool` is the pool that the command line names, or None if no launcher is needed. The launcher is forked only while
-    the app has not been imported, and only if the default pool runs its tasks in the main process.
+    With the solo, threads and green pools, tasks run in the main process, so a task can crash it. The *launcher* is a
+    parent process that starts the main process again after such a crash. The process that the user started becomes the
+    launcher, and only its forked child returns from `fork_launcher`. The launcher must not contain the app, so it is
+    forked only while the app has not been imported.
+
+    `pool` is the list of pools that the command line names, with the default pool first, or None if no launcher is
+    needed.
     """
     may_launch = pool and not is_app_imported(invocation)
     if may_launch:
@@ -287,11 +298,15 @@ def _run(
         remember_launch(config.workdir)
         purge = config.queues if options.purge and not was_restarted() else None
 
-        gc.collect()  # the garbage of the app's import must not be frozen
+        # `_lasting_imports` exempts all existing objects from garbage collection. The garbage of the app's import is
+        # collected first, or it would stay for good.
+        gc.collect()
         with _lasting_imports():
             instance._share_adapters()  # noqa: SLF001 - otherwise the probe's process would import them too
 
-        with patch_suspended(config.green_pool):  # probe the broker as the node will use it
+        # `_banner` also probes the broker and purges the queues, so --purge needs it even with -q. The node runs
+        # without the patch of gevent or eventlet, so the probe does too.
+        with patch_suspended(config.green_pool):
             banner = (
                 None
                 if invocation.quiet and purge is None
@@ -320,7 +335,8 @@ def _lasting_imports() -> Iterator[None]:
 
 
 def _check_root(config: WorkerConfig) -> None:
-    # Applications written for Celery also set the variable in its module.
+    """Refuse to run as root while pickle is accepted, unless ``C_FORCE_ROOT`` is set."""
+    # Some applications that were written for Celery set it in the module ``celery.platforms``, not in the environment.
     is_forced = os.environ.get("C_FORCE_ROOT") or getattr(sys.modules.get("celery.platforms"), "C_FORCE_ROOT", False)
     if is_root() and RUNS_CODE.intersection(config.results.accept) and not is_forced:
         message = "accept_content includes pickle, so anyone who can send a message could run code as root."
@@ -346,6 +362,8 @@ def _banner(
     finally:
         probe.end()
 
+    # `shared` is False for a broker that other processes cannot reach. A worker can use such a broker only if its node
+    # can run in the same process as the tasks, which `can_embed` tells.
     if not answer.shared and config.can_embed:
         notice(
             invocation, "The broker works only inside one process, so no other program can send tasks to this worker."

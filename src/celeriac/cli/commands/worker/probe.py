@@ -37,6 +37,7 @@ class ProbeResult(Struct, frozen=True):
 
     durability: Durability
     shared: bool
+    """Whether other processes can reach the broker's queues."""
     purged: int | None = None
     lacks_scheduler: bool = False
 
@@ -55,6 +56,9 @@ class _Reply(Struct, frozen=True):
 
 class Probe:
     """A broker check that starts in the background on construction.
+
+    Call `answer` for the result, and call `end` in any case, so that no subprocess is left. If no subprocess can be
+    forked, nothing starts in the background, and `answer` makes the check in this process.
 
     Args:
         app: The app whose broker is checked.
@@ -175,10 +179,14 @@ def _purge(app: Celeriac, broker: Broker, queues: Sequence[str]) -> int:
 
 
 def _lacks_scheduler(app: Celeriac) -> bool:
-    """Ask the schedules directly, because `app.operations` is slow to import."""
+    """Return whether the app has periodic tasks while no scheduler is running. False if that cannot be known.
+
+    This asks the schedules directly, because `app.operations` is slow to import.
+    """
     from celeriac.beat.catalog import needing_scheduler  # only the probe's process needs it
 
-    with suppress(CeleriacError), closing(app._celeriac.state_store):  # a remark must not keep the worker from starting
+    # The answer only adds a line to the banner, so an error here must not keep the worker from starting.
+    with suppress(CeleriacError), closing(app._celeriac.state_store):
         schedules = app._celeriac.schedules  # a subclass may use the public name for something else
         return schedules.has_scheduler() is False and bool(needing_scheduler(schedules.list()))
     return False
