@@ -170,7 +170,8 @@ class WorkflowRecord(Struct, array_like=True):
         """Merge an event into the record."""
         self._add_times(event)
         self._add_place(event)
-        if event.state == SUCCESS:
+        # A reader may conclude a success before the worker has written its own event, which would count it twice.
+        if event.state == SUCCESS and not event.is_concluded:
             self.succeeded += 1
         if event.state in _ENDED_STATES or event.is_cancelled:
             self._add_end(event.place)
