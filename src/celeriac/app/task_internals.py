@@ -35,6 +35,8 @@ from functools import partial
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from msgspec.structs import replace
+
 from celeriac._client.blobs import blob_bytes_min, make_blobs
 from celeriac._client.calls import make_follow_ups
 from celeriac._client.declaration import explicit_option
@@ -95,6 +97,7 @@ from celeriac._core.rules.retry import backoff_s, retries_automatically
 from celeriac._core.rules.unfit import as_unfit
 from celeriac._core.wire.arguments import TaskModels, may_name_models, with_pydantic_validation
 from celeriac._features.equal_calls.unique import can_read_results, date_of
+from celeriac._settings.serializers import hidden_by_settings
 from celeriac.app.custom_call import CustomCall, warn_of_awaited_wrapper
 from celeriac.app.unused_options import warn_of_unused_backoff
 from celeriac.canvas.shared_chords import share_chords, shared_form
@@ -379,6 +382,7 @@ class TaskInternals:
         """Invalidate the cached values that depend on this attribute."""
         if name == "run":
             self._argument_names = None
+            self._hide_anew()
 
         if name == "run" and self.is_bound and not self._calls_itself:
             has_models = self._read_models is not None or self._models is not None
@@ -392,6 +396,19 @@ class TaskInternals:
             self._find_kind()
         elif name in HOOKS:
             self._find_hooks()
+
+    def _hide_anew(self) -> None:
+        """Decide again which arguments are masked, because a new wrapper around `run` may shift a secret.
+
+        The rest of the policy stays, so that the keys of the task do not change.
+        """
+        if self._policy is None or self._policy[1].hidden is None:
+            return
+
+        version, policy = self._policy
+        hidden = hidden_by_settings(self.task.app.conf, self.option("serializer"), self.argument_names)
+        self._policy = (version, replace(policy, hidden=hidden))
+        self._resolved = None
 
     # Options
 

@@ -40,6 +40,17 @@ def dropping(function):
     return wrapper
 
 
+def matching(function):
+    @wraps(function)
+    def wrapper(*args, **kwargs):
+        match args:
+            case [{"trace": _}, *args]:
+                pass
+        return function(*args, **kwargs)
+
+    return wrapper
+
+
 def supplying_a_keyword(function):
     @wraps(function)
     def wrapper(*args, **kwargs):
@@ -112,6 +123,7 @@ KNOWN = {
 UNKNOWN = {
     "supplying": (supplying(sign_up), {}),
     "dropping": (dropping(sign_up), {}),
+    "match statement": (matching(sign_up), {}),
     "keyword": (supplying_a_keyword(sign_up), {}),
     "handing over": (handing_over(sign_up), {}),
     "inner": (passing_on(supplying(sign_up)), {}),
@@ -165,6 +177,27 @@ def test_behind_other_code_a_search_selects_only_by_keywords(app, kind):
     assert {compare(app, words, shown) for words in ("tenant=acme", "tenant=globex", "plan=free")} == {Match.UNKNOWN}
     assert compare(app, "tenant=initech", shown) is Match.NO
     assert compare(app, "tenant=acme", "()", "{'tenant': 'acme'}") is Match.YES
+
+
+@pytest.mark.parametrize("kind", UNKNOWN)
+def test_a_search_cannot_tell_whether_a_word_is_among_values_that_are_all_masked(app, kind):
+    register(app, kind)
+
+    assert compare(app, "acme", repr((MASK,) * 3)) is Match.UNKNOWN
+    assert compare(app, "acme", "('ann', 'globex', 'x')") is Match.NO
+
+
+def test_a_word_is_not_looked_for_in_a_secret(app):
+    register(app, "plain")
+
+    assert compare(app, "acme", repr(("ann", "globex", MASK))) is Match.NO
+
+
+@pytest.mark.parametrize(("args", "kwargs"), [("()", "{'user': 'ann'}"), ("('ann', 'acme', 'x')", "{}")])
+def test_a_search_cannot_tell_what_a_wrapper_supplies_for_an_argument_that_is_left_out(app, args, kwargs):
+    register(app, "keyword")
+
+    assert compare(app, "plan=paid", args, kwargs) is Match.UNKNOWN
 
 
 def test_a_secret_that_only_the_wrapper_takes_is_masked(app):

@@ -117,15 +117,18 @@ def test_a_wrapper_that_an_agent_adds_later_leaves_keys_as_they_are(app, base, k
     assert first.get() == second.get() == [True, URL]
 
 
-def test_a_wrapper_that_an_agent_adds_later_masks_all_positional_values(app, sandbox):
-    task = app.task(lambda user, password: None, name="login")
+@pytest.mark.parametrize("was_sent", [False, True])
+def test_a_wrapper_that_an_agent_adds_later_masks_all_positional_values(app, sandbox, was_sent):
+    task = app.task(lambda session, user, password=None: None, name="login")
     app.conf.task_hidden_arguments = ["password"]
     app.finalize()
-    task.run = supplying(task.run)
+    if was_sent:
+        task.delay("session", "ann")
+    task.run = supplying(task.run, "session")
 
     task.delay("ann", "hunter2")
 
-    assert b"hunter2" not in sandbox.sent[0].message.headers
+    assert b"hunter2" not in sandbox.sent[-1].message.headers
 
 
 def test_a_decorated_task_is_still_checked(app):

@@ -165,7 +165,14 @@ class Search:
         text = "\n".join((call.task, call.args, call.kwargs, *filter(None, texts))).lower()
         if all(word in text for word in self._words):
             return Match.YES
-        return Match.NO if call.is_whole else Match.UNKNOWN
+
+        is_ruled_out = call.is_whole and not self._masks_ordinary_values(call)
+        return Match.NO if is_ruled_out else Match.UNKNOWN
+
+    def _masks_ordinary_values(self, call: ShownCall) -> bool:
+        """Return whether a call's positional values are all masked, because it is unclear which of them is the secret."""
+        names = self._names_of(call.task) if MASK in call.args else None
+        return names is not None and not names.are_known
 
     def _compare_value(self, call: ShownCall, name: str, value: str, knows: Knows | None) -> Match:
         """Return whether the argument `name`, which may go on to a field, has a value."""
@@ -187,7 +194,8 @@ class Search:
 
         If the call's texts are complete and the task's parameters are known, the argument has its default. If the
         parameters are uncertain, it may also be any positional argument without a name, so the answer is NO only if
-        none of these candidates has the value, and is never YES.
+        none of these candidates has the value, and is never YES. If the call has left it out, a wrapper may supply any
+        value.
         """
         names = self._names_of(call.task)
         if names is None:  # any positional argument may be this one, and so may a default
@@ -202,6 +210,12 @@ class Search:
             return Match.UNKNOWN if default is None else _compare_shown(default, path, value)
 
         unnamed = [] if names.positional else call.positional()
+        if not names.are_known and parameter in names.parameters:
+            is_beyond_call = list(names.parameters).index(parameter) >= len(unnamed)
+            is_left_out = not unnamed or (is_beyond_call and default is not None)
+            if is_left_out:
+                return Match.UNKNOWN
+
         candidates = unnamed if default is None else [*unnamed, default]
         is_ruled_out = all(_compare_shown(candidate, path, value) is Match.NO for candidate in candidates)
         return Match.NO if is_ruled_out else Match.UNKNOWN
