@@ -47,6 +47,7 @@ from celeriac._core.model.stores.urls import mask_url
 from celeriac._core.model.times.iso import moment_at
 from celeriac._core.wire.protocol2 import decode_head, decode_request
 from celeriac._core.wire.serialization.serializers import RUNS_CODE
+from celeriac._core.wire.serialization.signing import current_signer
 from celeriac._settings.serializers import key_ring_names
 
 if TYPE_CHECKING:
@@ -183,9 +184,18 @@ def unconsumed(
 
 
 def data_formats(app: AppLike) -> frozenset[str]:
-    """Return `DATA_FORMATS`, and ``encrypted`` if the app has keys. The arguments that it decodes must not be shown."""
-    keys = key_ring_names(app.conf)
-    return DATA_FORMATS | keys | {"encrypted"} if keys else DATA_FORMATS
+    """Return `DATA_FORMATS`, and the encrypted and signed formats that this process can read without running code.
+
+    The arguments that it decodes must not be shown.
+    """
+    formats = DATA_FORMATS
+    if keys := key_ring_names(app.conf):
+        formats |= keys | {"encrypted"}
+
+    signer = current_signer()
+    if signer is not None and signer.accept <= DATA_FORMATS:
+        formats |= {signer.name}
+    return formats
 
 
 def steps_after(app: AppLike, message: Message) -> Sequence[WorkflowStep]:

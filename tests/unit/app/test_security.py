@@ -238,3 +238,14 @@ def test_auth_without_its_setup_says_what_to_call():
         encode_call(CALL)
     with pytest.raises(DecodeError, match=r"no serializer reads content type 'application/data'"):
         load_body(b"", "application/data", accept={"application/data"})
+
+
+@pytest.mark.parametrize(("inner", "kind"), [("json", "earlier_step"), ("pickle", "not_found")])
+def test_the_step_that_a_signed_workflow_waits_for_is_found_unless_reading_it_could_run_code(
+    signers, secure, inner, kind
+):
+    with secure(signers["ada"], serializer=inner, allowed_serializers=[inner]) as app:
+        step = app.task(name="step")(lambda: None)
+        result = (step.si().set(countdown=600) | step.si()).delay()
+
+        assert app.operations.tasks.why(result.id).kind == kind

@@ -153,7 +153,7 @@ class SignedSerializer:
         self._own = own
         self._trusted = trusted
         self.inner = serializer_named(inner)
-        self._accept = frozenset(accept) | {inner}
+        self.accept = frozenset(accept) | {inner}
         self.requires_signed_headers = requires_signed_headers
 
         hashes = _library("hazmat.primitives.hashes")
@@ -188,7 +188,7 @@ class SignedSerializer:
         except (ValueError, IndexError):
             raise SignatureError("the body is not a signed message") from None
         self._verify(_SEPARATOR.join(parts[:2]), body, "the body: the message was changed in transit")
-        return load_body(body, kind, charset, accept=self._accept)
+        return load_body(body, kind, charset, accept=self.accept)
 
     def sign_stored(self, data: bytes) -> bytes:
         """Return the signature of a stored value, which has no line break."""
