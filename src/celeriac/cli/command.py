@@ -11,6 +11,7 @@ Besides the options with which a command is defined, there are three kinds:
 from __future__ import annotations
 
 import difflib
+import os
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -73,8 +74,9 @@ class GlobalOptionHint(click.Command):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
+        self._declared_names = {param.name for param in self.params}
         if self.callback is not None and not self.takes_appended_options:
-            self.callback = ignore_undeclared(self.callback, {param.name for param in self.params})
+            self.callback = ignore_undeclared(self.callback, self._declared_names)
 
     def get_params(self, ctx: click.Context) -> list[click.Parameter]:
         """Return the command's parameters, and the app's own options once they are loaded."""
@@ -110,6 +112,9 @@ class GlobalOptionHint(click.Command):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse the arguments, replacing click's error for a misplaced global option."""
+        if from_environment := _environment_values(ctx):
+            ctx.default_map = {**(ctx.default_map or {}), **from_environment}
+
         try:
             return self._parse(ctx, args)
         except click.NoSuchOption as exc:
@@ -122,6 +127,26 @@ class GlobalOptionHint(click.Command):
                 f"{exc.option_name} must come before the command: {root} {form} {_strip_program_name(command, root)} ...",
                 ctx,
             ) from exc
+
+
+def _environment_values(ctx: click.Context) -> dict[str, object]:
+    """Return the values of the environment variables that are named after a command's options, by parameter name.
+
+    Click names a variable after the parameter of the command's function, which users cannot know. For ``--match``, it
+    reads ``CELERY_RETRY_SEARCH``. This function reads ``CELERY_RETRY_MATCH``, which would otherwise be ignored.
+    """
+    values: dict[str, object] = {}
+    for option in ctx.command.params:
+        if not isinstance(option, click.Option) or option.name is None or ctx.auto_envvar_prefix is None:
+            continue
+        if option.is_flag and not option.is_bool_flag:  # several such flags share one parameter
+            continue
+
+        word = max(option.opts, key=len).lstrip("-").replace("-", "_")
+        value = os.environ.get(f"{ctx.auto_envvar_prefix}_{word.upper()}")
+        if value and word != option.name:
+            values[option.name] = [value] if option.multiple else value
+    return values
 
 
 def _strip_program_name(command: str, root: str) -> str:
@@ -166,7 +191,7 @@ class CliCommand(GlobalOptionHint):
         # The parsed values do not show a repetition. The parser's third result lists an option once for each use.
         _, _, used = self.make_parser(ctx).parse_args(list(args))
         for option, count in Counter(used).items():
-            if count > 1 and option in self.params and _takes_one_value(option):
+            if count > 1 and option.name in self._declared_names and _takes_one_value(option):
                 name = " / ".join(option.opts)
                 raise click.UsageError(f"{name} is given {count} times, but takes one value. Give it once.", ctx)
         return rest

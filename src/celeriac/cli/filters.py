@@ -12,12 +12,24 @@ from celeriac.cli import params as cli_params
 _Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
 
 
+class _CombiningOption(click.Option):
+    """An option that may be repeated, and for which an environment variable or a default is a single use."""
+
+    def value_from_envvar(self, ctx: click.Context) -> str | None:
+        # Click would take each word for a further use, and so split the name of a queue such as "bulk mail".
+        return self.resolve_envvar_value(ctx)
+
+    def type_cast_value(self, ctx: click.Context, value: Any) -> Any:
+        return super().type_cast_value(ctx, [value] if isinstance(value, str) else value)
+
+
 def match_option(*aliases: str, help: str = "Only those with all these words, or argument=value.") -> _Decorator:  # noqa: A002 - as in click
     """Return ``--match``, whose value is the parameter `search`: the words of all its uses, or None."""
     return click.option(
         "--match",
         *aliases,
         "search",
+        cls=_CombiningOption,
         metavar="WORDS",
         multiple=True,
         callback=_all_words,
@@ -28,7 +40,13 @@ def match_option(*aliases: str, help: str = "Only those with all these words, or
 def names_option(*declarations: str, help: str) -> _Decorator:  # noqa: A002 - as in click
     """Return an option that takes names, separated by commas. Its value has the names of all its uses, or is None."""
     return click.option(
-        *declarations, type=cli_params.NAMES, metavar="A,B", multiple=True, callback=_all_names, help=help
+        *declarations,
+        cls=_CombiningOption,
+        type=cli_params.NAMES,
+        metavar="A,B",
+        multiple=True,
+        callback=_all_names,
+        help=help,
     )
 
 

@@ -12,7 +12,7 @@ import importlib.util
 import os
 import sys
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
@@ -80,13 +80,18 @@ class _LazyGroup(GlobalOptionHint, click.Group):
     """A command group that imports a command only when it is invoked."""
 
     def main(  # type: ignore[override] # click's overloads
-        self, args: Sequence[str] | None = None, prog_name: str | None = None, standalone_mode: bool = True, **_: Any
+        self,
+        args: Sequence[str] | None = None,
+        prog_name: str | None = None,
+        standalone_mode: bool = True,
+        default_map: Mapping[str, Any] | None = None,
+        **_: Any,
     ) -> int:
         """Run the command line through `run`, for another program that calls this group directly.
 
         A command such as ``worker`` only returns its work as a `DeferredRun`, which click's own `main` would not call.
         """
-        code = run(args, prog_name=prog_name or Path(sys.argv[0]).name)
+        code = run(args, prog_name=prog_name or Path(sys.argv[0]).name, default_map=default_map)
         if standalone_mode:
             sys.exit(code)
         return code
@@ -304,8 +309,17 @@ def _source(ctx: click.Context) -> str:
     return "-A"
 
 
-def run(argv: Sequence[str] | None, *, prog_name: str, app: Celeriac | None = None) -> int:
-    """Run the CLI and return its exit code. A `DeferredRun` returned by a command runs after click has finished."""
+def run(
+    argv: Sequence[str] | None,
+    *,
+    prog_name: str,
+    app: Celeriac | None = None,
+    default_map: Mapping[str, Any] | None = None,
+) -> int:
+    """Run the CLI and return its exit code. A `DeferredRun` returned by a command runs after click has finished.
+
+    `default_map` has defaults of options in click's form, such as ``{"purge": {"queues": "scratch"}}``.
+    """
     try:
         with _notices():
             # Given no arguments, click would expand wildcards and variables in them on Windows, even in quoted ones.
@@ -315,6 +329,7 @@ def run(argv: Sequence[str] | None, *, prog_name: str, app: Celeriac | None = No
                 prog_name=prog_name,
                 standalone_mode=False,
                 obj=app,
+                default_map=default_map,
             )
             if isinstance(answer, DeferredRun):
                 answer = answer.run()

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 import click
 import pytest
 
+from celeriac import Celeriac
 from celeriac.cli.command_table import COMMANDS
 from celeriac.cli.program import program
 from celeriac.cli.remote import GivenRemoteOptions, merge_remote_options
@@ -44,7 +45,7 @@ def parsed(command: click.Command, option: click.Option, *values: str) -> object
     for other in command.params:
         if other.required and other is not option:
             words += [*(other.opts[-1:] if isinstance(other, click.Option) else ()), two_values(other)[0]]
-    return command.make_context("command", words).params[option.name]
+    return command.make_context("command", words, auto_envvar_prefix="TEST").params[option.name]
 
 
 def options_of(name: str) -> Iterator[tuple[str, click.Command, click.Option]]:
@@ -75,6 +76,44 @@ def test_a_repeated_option_is_combined_or_refused(name):
 @pytest.mark.parametrize("name", sorted(SELECT_NO_TASKS))
 def test_a_command_that_lets_the_last_value_count_has_no_filter(name):
     assert not [path for path, _, option in options_of(name) if option.opts[-1] in {"--match", "--state", "--since"}]
+
+
+@pytest.mark.parametrize("name", [name for name in COMMANDS if name not in SELECT_NO_TASKS])
+def test_an_environment_variable_that_is_named_after_an_option_is_one_use_of_it(name, monkeypatch):
+    for path, command, option in options_of(name):
+        if not option.expose_value or option.required:
+            continue
+        value = "bulk mail" if option.metavar in {"A,B", "WORDS"} else two_values(option)[0]
+        if option.type.name == "time":
+            value = "2026-01-01"  # unlike "2h", it is the same each time
+        expected = parsed(command, option, value)
+
+        with monkeypatch.context() as environment:
+            environment.setenv(f"TEST_{max(option.opts, key=len)[2:].replace('-', '_').upper()}", value)
+            assert parsed(command, option) == expected, f"{path} {option.opts}"
+
+
+@pytest.mark.parametrize("way", ["default", "default_map"])
+def test_a_program_can_give_purge_its_queues_as_text(way, monkeypatch, tmp_path):
+    (option,) = (param for param in program.commands["purge"].params if param.name == "queues")
+    defaults = {"purge": {"queues": "scratch"}} if way == "default_map" else None
+    if way == "default":
+        monkeypatch.setattr(option, "default", "scratch")
+
+    url = f"sqlite:///{tmp_path}/queue.db"
+    with Celeriac(broker=url) as app:
+        for queue in ("celery", "scratch"):
+            app.send_task("mail", queue=queue)
+
+        assert program.main(["purge", "-f"], standalone_mode=False, default_map=defaults) == 0
+        assert {depth.queue: depth.ready for depth in app.operations.queues.list() if depth.ready} == {"celery": 1}
+
+
+def test_the_last_value_counts_for_an_option_that_a_program_appends(monkeypatch):
+    purge = program.commands["purge"]
+    monkeypatch.setattr(purge, "params", [*purge.params, click.Option(["--region"])])
+
+    assert purge.make_context("purge", ["--region", "us", "--region", "eu"]).params["region"] == "eu"
 
 
 def test_a_script_can_override_its_own_options_of_a_worker_as_in_celery():
