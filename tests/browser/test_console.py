@@ -87,7 +87,7 @@ def test_tasks_are_filtered_searched_paged_and_opened(page, shop):
     expect(page.get_by_label("Task", exact=True)).to_have_value("")
     page.locator(".states").get_by_role("link", name="Failed").click()
     row(page, "card declined").get_by_role("link", name="fail").click()
-    expect(page.locator(".traceback")).to_contain_text("raise ValueError(text)")
+    expect(page.locator(".failure .frames")).to_contain_text("raise ValueError(text)")
 
 
 def test_a_workflow_shows_its_progress_and_why_a_step_waits(page, shop, tmp_path):
@@ -137,7 +137,7 @@ def test_a_schedule_is_paused_and_run_and_a_scheduled_task_is_revoked(page, shop
     expect(row(page, "nightly")).to_contain_text("Paused")
     press(row(page, "nightly"), "Run now")
     page.get_by_role("link", name="Open the task").click()
-    expect(page.locator(".card", has_text="Result").locator("pre")).to_have_text("42")
+    expect(page.locator(".values > div", has_text="Result").locator("pre")).to_have_text("42")
 
     page.goto(f"#/task?id={shop.send_task('add', (1, 2), countdown=7300).id}")
     expect(page.locator(".why")).to_contain_text(", in 2h")

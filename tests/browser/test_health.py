@@ -84,7 +84,7 @@ def test_the_warnings_lead_to_their_remedies(page, shop, width):
     page.get_by_label("Positional arguments").fill("[40, 2]")
     press(page.get_by_role("dialog"), "Send a task")
     page.get_by_role("link", name="Open the task").click()
-    expect(page.locator(".card", has_text="Result").locator("pre")).to_have_text("42")
+    expect(page.locator(".values > div", has_text="Result").locator("pre")).to_have_text("42")
 
 
 def test_nothing_scrolls_sideways_on_a_phone(page, shop, tmp_path):
