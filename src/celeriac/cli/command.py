@@ -137,15 +137,16 @@ def _environment_values(ctx: click.Context) -> dict[str, object]:
     """
     values: dict[str, object] = {}
     for option in ctx.command.params:
-        if not isinstance(option, click.Option) or option.name is None or ctx.auto_envvar_prefix is None:
+        if not isinstance(option, click.Option) or ctx.auto_envvar_prefix is None:
             continue
         if option.is_flag and not option.is_bool_flag:  # several such flags share one parameter
             continue
 
-        word = max(option.opts, key=len).lstrip("-").replace("-", "_")
-        value = os.environ.get(f"{ctx.auto_envvar_prefix}_{word.upper()}")
-        if value and word != option.name:
-            values[option.name] = [value] if option.multiple else value
+        words = [name[2:].replace("-", "_") for name in option.opts if name.startswith("--")]
+        for word in words:
+            value = os.environ.get(f"{ctx.auto_envvar_prefix}_{word.upper()}")
+            if value and word != option.name:
+                values[str(option.name)] = [value] if option.multiple else value
     return values
 
 
@@ -222,6 +223,13 @@ def ignored_option(*names: str, why: str, is_flag: bool = True) -> Callable[[_Co
             notice(ctx.find_object(Invocation) or Invocation(), f"{names[0]} has no effect: {why}.")
 
     return click.option(*names, is_flag=is_flag, hidden=True, expose_value=False, callback=report)
+
+
+def pass_json_on(ctx: click.Context) -> None:
+    """Make the ``--json`` that was given before the name of a subcommand apply to that subcommand."""
+    defaults = ctx.default_map or {}
+    name = ctx.invoked_subcommand or ""
+    ctx.default_map = {**defaults, name: {**defaults.get(name, {}), "wants_json": True}}
 
 
 def without_none(options: dict[str, Any]) -> dict[str, Any]:

@@ -88,9 +88,10 @@ def test_an_environment_variable_that_is_named_after_an_option_is_one_use_of_it(
             value = "2026-01-01"  # unlike "2h", it is the same each time
         expected = parsed(command, option, value)
 
-        with monkeypatch.context() as environment:
-            environment.setenv(f"TEST_{max(option.opts, key=len)[2:].replace('-', '_').upper()}", value)
-            assert parsed(command, option) == expected, f"{path} {option.opts}"
+        for word in (each[2:] for each in option.opts if each.startswith("--")):
+            with monkeypatch.context() as environment:
+                environment.setenv(f"TEST_{word.replace('-', '_').upper()}", value)
+                assert parsed(command, option) == expected, f"{path} --{word}"
 
 
 @pytest.mark.parametrize("way", ["default", "default_map"])

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Literal
 import click
 from msgspec import to_builtins
 
-from celeriac.cli.command import CliCommand, CliGroup
+from celeriac.cli.command import CliCommand, CliGroup, pass_json_on
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app, load_tasks, notice
 from celeriac.cli.output import as_data
@@ -80,9 +80,8 @@ def limits(ctx: click.Context, /, wants_json: bool) -> None:
     """Show and change the limits that hold for all workers."""
     if ctx.invoked_subcommand is None:
         ctx.invoke(list_limits, wants_json=wants_json)
-    else:
-        # A --json before the name of the subcommand also applies to it.
-        ctx.default_map = {ctx.invoked_subcommand: {"wants_json": wants_json}}
+    elif wants_json:
+        pass_json_on(ctx)
 
 
 @limits.command("list", cls=CliCommand)

@@ -19,7 +19,7 @@ from celeriac._core.model.advice.shell import quote
 from celeriac.cli import params as cli_params
 from celeriac.cli.admin import open_operations
 from celeriac.cli.bulk import BulkOptions, BulkWords, bulk_options, read_selection, run_bulk, warn_of_unreadable
-from celeriac.cli.command import CliCommand, CliGroup
+from celeriac.cli.command import CliCommand, CliGroup, pass_json_on
 from celeriac.cli.failure import EXIT_UNAVAILABLE, CommandError
 from celeriac.cli.filters import match_option, names_option
 from celeriac.cli.hand_back import run_hand_back
@@ -94,8 +94,8 @@ def queues(ctx: click.Context, /, names: Sequence[str] | None, interval_s: float
     if ctx.invoked_subcommand is not None:
         if names is not None:  # a filter must never be ignored
             raise click.UsageError(f"-Q does not apply to `{ctx.invoked_subcommand}`; name the queue after it", ctx)
-        # A --json before the name of the subcommand also applies to it.
-        ctx.default_map = {ctx.invoked_subcommand: {"wants_json": wants_json}}
+        if wants_json:
+            pass_json_on(ctx)
         return None
 
     invocation: Invocation = ctx.obj
