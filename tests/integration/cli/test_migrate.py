@@ -132,6 +132,19 @@ def test_the_options_select_and_rename_and_a_move_reports_delayed_tasks(urls, ca
         assert "source and destination are the same" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize("selection", [["-n", "0"], ["-Q", ""]], ids=["no message", "unset variable"])
+def test_an_empty_selection_does_not_move_and_close_the_whole_store(urls, selection):
+    url = urls("sqlite")
+    with make_app(url) as app:
+        first = app.send_task("add", (1, 2)).id
+
+        assert main(["migrate", "-t", "0", *selection, url, urls("sqlite2")], app=app) == 0
+
+    with make_app(url) as app:
+        second = app.send_task("add", (3, 4)).id
+        assert ids(app) == [first, second]
+
+
 @pytest.fixture
 def source(request, urls, tmp_path):
     """The URL of the main broker that the parameter names."""

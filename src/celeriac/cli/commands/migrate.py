@@ -19,7 +19,7 @@ from contextlib import ExitStack, closing
 
 import click
 from msgspec import Struct
-from msgspec.structs import asdict, astuple
+from msgspec.structs import asdict
 
 from celeriac._core.control.move_marks import refuse_marked
 from celeriac._core.model.errors import ImproperlyConfigured
@@ -61,6 +61,11 @@ class _MessageOptions(Struct, frozen=True):
     limit: int | None
     forever: bool
 
+    @property
+    def is_selection(self) -> bool:
+        """Whether an option selects messages. An empty value or a limit of 0 counts too."""
+        return any(value is not None for value in (self.queues, self.tasks, self.limit))
+
 
 @click.command(cls=CliCommand, epilog=_EPILOG)
 @click.argument("source")
@@ -99,7 +104,7 @@ def migrate(
 ) -> int:
     """Move everything in the store at the URL SOURCE to the one at DESTINATION, or only its waiting messages."""
     app = load_app(invocation)
-    wants_messages = messages_only or any(astuple(messages))
+    wants_messages = messages_only or messages.ack_messages or messages.forever or messages.is_selection
     try:
         if unmarks:
             if destination is not None or wants_messages or dry_run:
@@ -205,10 +210,9 @@ def _listed(tallies: Mapping[str, Tally]) -> str:
 def _move_messages(
     app: Celeriac, source: str, destination: str, messages: _MessageOptions, *, timeout_s: float, is_quiet: bool
 ) -> int:
-    is_selection = any(value is not None for value in (messages.queues, messages.tasks, messages.limit))
     # When all messages leave the source, its state, such as pauses and schedules, has to follow them. The tables of
     # Celery's SQLAlchemy transport (kombu's tables) are not a Celeriac broker, and have no such state.
-    if messages.ack_messages and not is_selection and not has_kombu_tables(app.conf, source):
+    if messages.ack_messages and not messages.is_selection and not has_kombu_tables(app.conf, source):
         _hand_over(app, source, destination)
 
     callback = None if is_quiet else _show
