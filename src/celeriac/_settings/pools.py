@@ -92,7 +92,8 @@ def _parse_pool_name(name: str) -> str:
     if key == "custom":
         if not os.environ.get(_CUSTOM_VARIABLE):
             raise ImproperlyConfigured(f"the pool 'custom' needs a class: set {_CUSTOM_VARIABLE}=package.module:Class")
-        return os.environ[_CUSTOM_VARIABLE]
+        class_path = os.environ[_CUSTOM_VARIABLE]
+        return _ALIASES.get(class_path, class_path)  # the path may be that of a built-in pool
     if ":" in given or "." in given:
         return given  # a class, which can be imported only after the app
 

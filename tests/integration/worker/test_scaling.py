@@ -168,3 +168,12 @@ def test_invalid_options_are_refused_at_the_start(options, settings, text):
     app.conf.update(settings)
     with pytest.raises(ImproperlyConfigured, match=text):
         app._celeriac.worker_config(**options)
+
+
+def test_the_custom_pool_may_be_a_built_in_one(monkeypatch):
+    monkeypatch.setenv("CELERY_CUSTOM_WORKER_POOL", "celery.concurrency.prefork:TaskPool")
+    app = Celeriac("custom", broker="memory://", set_as_current=False)
+
+    custom, prefork = (app._celeriac.worker_config(pool=name, concurrency=2) for name in ("custom", "prefork"))
+
+    assert custom.policy.pools == prefork.policy.pools
