@@ -59,8 +59,9 @@ def _accumulate(self: Task[Any, Any], *args: Any, index: int | None = None) -> A
     """Return all positional arguments, or only the one at `index`."""
     value = args if index is None else args[index]
     run = _own_run(self)
-    # The value is an earlier task's result in plain form. It may list the unset fields of pydantic models, which
-    # `restore_result` removes from the value and keeps on the run, for the next step.
+    # The value is an earlier task's result as plain data. There, a pydantic model may have an extra key, as in
+    # ``{"id": 7, "note": None, "__unset_fields__": ["note"]}``, so that the rebuilt model knows which fields were set.
+    # `restore_result` returns the value without such keys, and keeps the original on the run, for the next step.
     return value if run is None else restore_result(run, value)
 
 
@@ -90,10 +91,12 @@ def _retry_if_paused(self: Task[Any, Any], name: str) -> None:
 def _each(self: Task[Any, Any], mapping: Mapping[str, Any], argument_lists: Iterable[Iterable[Any]]) -> Any:
     """Call a task with each item in turn and return the results. For an async task, return a coroutine that does so.
 
-    If the task needs a message for each call, replace the map by those calls instead.
+    Some options, such as `limits`, `unique_for` and `durable`, work only for a call that has a message of its own
+    (`celeriac._client.own_message`). If the task has one, replace the map by a chord with one call for each item.
     """
     sig = signature(mapping, app=self.app)
     task = sig.type
+    # This is the map's decoded message. It is None if there was no message, as when the map is called as a function.
     fields = self.request.fields
     if fields is not None and not self.request.called_directly and expands(task):
         return self.replace(Signature.of(expand_map(self, fields, sig.node, argument_lists), self.app))
@@ -101,6 +104,8 @@ def _each(self: Task[Any, Any], mapping: Mapping[str, Any], argument_lists: Iter
     _retry_if_paused(self, task.name)
     task._celeriac.ensure_preloaded()
 
+    # `run.dump_result` converts the map's result to plain data before it is stored or passed on. That result is a list
+    # of the mapped task's results, so each item is converted according to the return annotation of that task.
     models = task._celeriac.models()
     if models is not None and models.result is not None and (run := _own_run(self)) is not None:
         run.dump_result = lambda values, serializer: [models.dump_result(value, serializer) for value in values]
@@ -215,8 +220,9 @@ def _notify(
         error = error if isinstance(error, BaseException) else TaskError(f"task {value} has failed")
         value = caught_error_record(error, JSON.dumps)
 
-    # The outcome is encrypted only if this message is. If it is not, the caller may continue on a worker that has no
-    # keys yet.
+    # Having encryption keys is no reason for this worker to encrypt the stored outcome. While keys are being rolled
+    # out, a durable task that is not encrypted may continue on a worker that has none yet, and could not read the
+    # outcome there. Encryption is therefore requested only if this message is encrypted.
     is_encrypted = hides_all(self.request)  # an encrypted call is recognized by how its arguments are hidden
     caller = Caller(*self.request.get(CALLER_HEADER))
     deliver_outcome(self.app, caller, value, is_error=has_failed, is_encrypted=is_encrypted, ended_at=ended_at)

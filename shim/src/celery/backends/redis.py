@@ -141,8 +141,12 @@ class BuiltInRedisBackend(RedisBackend):
     store_result, get_task_meta, forget = ResultStore.store_result, ResultStore.get_task_meta, ResultStore.forget  # type: ignore[assignment]
     save_group, restore_group = ResultStore.save_group, ResultStore.restore_group
     delete_group, as_uri = ResultStore.delete_group, ResultStore.as_uri
-    get_group_meta = vars(ResultStore)["get_group_meta"]  # added by `celery.backends.base`
-    _meta = ResultStore._meta  # noqa: SLF001 - the inherited one calls `get_task_meta`, which calls this
+    # `celery.backends.base` adds this method to `ResultStore` at run time. A type checker does not know the attribute,
+    # so it is read through `vars`.
+    get_group_meta = vars(ResultStore)["get_group_meta"]
+    # The `get_task_meta` above calls `_meta`, and the inherited `BaseBackend._meta` calls `get_task_meta`. Without this
+    # line, the two would call each other endlessly.
+    _meta = ResultStore._meta  # noqa: SLF001 - prevents endless recursion
 
     def decode_result(self, payload: Any) -> Any:
         """Deserialize the record of a task, which may be compressed or refer to the blob store."""
@@ -165,6 +169,10 @@ def _replaced_unpacking() -> UnpackEntry | None:
     """Return a function that calls `_unpack_chord_result`, if a program has replaced it for the current app's backend."""
     app = get_current_app()
     backend = app._celeriac.result_consumer.user_backend()
+    # `backend` is the instance of the program's own backend class, if it has one. Otherwise the program may have
+    # patched the class of Celery that stands for the built-in store. `celery_class` returns that class, such as
+    # `RedisBackend` for a Redis URL, or None. `has_foreign` is true if the method was written outside the packages
+    # ``celery`` and ``celeriac``.
     cls = celery_class(app.conf) if backend is None else type(backend)
     if cls is None or not issubclass(cls, RedisBackend) or not has_foreign(cls, ["_unpack_chord_result"]):
         return None

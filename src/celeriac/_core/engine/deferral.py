@@ -10,8 +10,10 @@ A *budget*, which refills over time, says how many messages may be set aside. Th
 it could set aside, and starts a search only when the budget is full. It does not search while the full pools take
 messages faster than the budget refills, because the queue then advances faster without a search.
 
-A job with a rate limit or a concurrency limit is set aside together with the jobs that arrived before it. It would
-otherwise get the next idle slot, and the pool would run only the limited jobs that the searches find.
+A *limited* job, which has a rate limit or a concurrency limit, waits in `state.limited` and not in its pool's backlog.
+When a job of the backlog is set aside, the pool's limited jobs that arrived after it and have no permit are set aside
+too (`_release_limited_behind`). Suppose that the ordinary job A arrives before the limited job B, and only A went back.
+B would then get the next idle slot. Each search would repeat that, and the pool would run only limited jobs.
 
 A queue may be divided into *lanes*, such as one for each tenant. The broker serves them in turn, so one round reaches
 the first message of each. If the backlog is in lanes that hold only the tasks of one pool, a search therefore claims
@@ -54,13 +56,17 @@ _REST_S = 0.2
 _PINNED_COST = 0.5
 """The budget that setting one message aside uses, instead of 1, if the user has fixed the prefetch (`state.pinned`).
 
-Full searches are about a second apart, because the budget takes that long to refill. Under a fixed prefetch, a message
-is held for half a second before it is set aside. At half the cost, the refill takes only the other half of the second.
+The goal is to keep full searches about a second apart, which is the time that an empty budget takes to refill. Under a
+fixed prefetch, a message is held for 0.5 s before it is set aside and uses the budget. At a cost of 1, searches would
+be 0.5 + 1 = 1.5 s apart. At this cost a search uses only half of the budget, so they are 0.5 + 0.5 = 1 s apart.
 """
 _LANE_REST_S = 1.0
 """Like `_REST_S`, for a search through lanes, which is too small for the budget to space it out."""
 _NEW_LANES = 4
-"""A search through lanes has room for this many more than twice those that the last one has seen."""
+"""The margin in the size of a search through lanes, which is ``2 * lanes seen + _NEW_LANES`` messages.
+
+After a claim with messages from 3 lanes, `learn_lanes` sets `LaneSearch.size` to at least 10.
+"""
 _POSTPONE_MIN_S = 0.05
 """The first part of a postponement has no effect, so a pool that takes few messages never delays a search."""
 _POSTPONE_MAX_S = 0.5
@@ -86,9 +92,12 @@ def limit_request(
 ) -> int:
     """Return how many messages to request.
 
-    `total_capacity` is the free capacity of all pools, `least_capacity` that of the fullest pool, and `surplus` the
-    number of held jobs beyond capacity. If a search has to wait and a pool wants messages (`has_demand`), this sets
-    `state.refill_at`, so that the node wakes up for the search.
+    `total_capacity` is the free capacity of all pools, and `least_capacity` that of the fullest pool. If a search has
+    to wait and a pool wants messages (`has_demand`), this sets `state.refill_at`, so that the node wakes up for it.
+
+    `surplus` is the number of jobs that the node holds for full pools, beyond their capacity. Those jobs may still have
+    to be set aside, so they are subtracted from the budget. A positive surplus is also taken to mean that a search is
+    under way, which continues without waiting for a full budget.
     """
     now_s = now.monotonic
     if not total_capacity or not can_take_messages(state):
@@ -202,7 +211,11 @@ def expected_capacity(pool: PoolState, now: Now) -> int:
 
 
 def release_overdue(state: EngineState, pool: PoolState, out: StepOutput, now: Now) -> None:
-    """Hand back jobs that found no slot in time, and settle failure paths that found no child."""
+    """Hand back jobs that found no slot in time, and settle failure paths that found no child.
+
+    When a job of the backlog goes back, so do the jobs that arrived after it and would overtake it: those of the
+    backlog (`_release_due`), and the limited ones (`_release_limited_behind`).
+    """
     # An on-demand pool that is still starting gets some time for its first child.
     if pool.started_at > -inf and not any(child.up for child in pool.hosts):
         for job in pool.backlog:
@@ -235,7 +248,9 @@ def _release_due(
     remaining_jobs: list[InFlightJob] = []
     first_released: InFlightJob | None = None
     for job in queue:
-        # A job that stayed would overtake the one that went back from in front of it.
+        # A job that stayed would overtake the one that went back from in front of it. A job with an infinite
+        # `release_at` stays nevertheless. It waits without limit, because the user has fixed the prefetch
+        # (`state.pinned`), or because its message is already acknowledged and has left the broker.
         would_overtake = first_released is not None and job.release_at < inf and not job.is_failure_path
         if job.release_at <= due_by or would_overtake:
             _release(state, job, now, out, alone=alone)
@@ -251,7 +266,12 @@ def _release_due(
 
 
 def _release_limited_behind(state: EngineState, released_job: InFlightJob, now: Now, out: StepOutput) -> None:
-    """Hand back the limited jobs that came after a released job. Otherwise they would take the next idle slots."""
+    """Hand back the limited jobs that came after a released job. Otherwise they would take the next idle slots.
+
+    The candidates are the pool's `limited_behind`, which `celeriac._core.engine.limits` fills from `state.limited`.
+    They are the jobs without a permit that arrived after the first job of the backlog, or are in line behind such a
+    job. Once one job of a limiter goes back, the later jobs of that limiter go back too.
+    """
     released_limiters: set[Limiter] = set()
     released_seqs: set[int] = set()
 

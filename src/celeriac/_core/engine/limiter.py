@@ -33,7 +33,11 @@ from celeriac._core.model.calls.policy import LaneRule, SharedLimit, TaskLimits,
 from celeriac._core.model.message import Message
 
 _HEAD_START_S = 2.0
-"""A new key asks for permits before the keys that were served this recently. More would let new keys starve old ones."""
+"""A new limiter counts as having got its last permit this long ago (`Limiter.served_at`).
+
+Limiters ask for permits in the order of `served_at`. A new one thus asks before a limiter that was served 1 second ago,
+but after one that was served 3 seconds ago. With a larger value, new keys could starve old ones.
+"""
 _COST_WEIGHT = 0.2
 _MEAN_COST_MIN = 1e-9
 """Keeps a rate from looking like none after many calls that cost nothing."""
@@ -318,9 +322,19 @@ class LimitState:
         """Returns the lane of a message under `ordered_by`. The node sets it, too."""
 
         self.late_answer_s = 0.0
-        """How long the store took to grant the last permit that found no slot, or a later one if that was faster."""
+        """An estimate of how slowly the state store answers, which is 0 until a permit has expired without a slot.
+
+        Such an expiry sets it to the limiter's `answer_s`, and each later grant lowers it to that grant's `answer_s` if
+        that is less. `celeriac._core.engine.limits` adds a multiple of it to `Limiter.keeps_slots_until`, so that other
+        tasks do not take the idle slot before each answer of a slow store.
+        """
         self.rare_turns: dict[int, tuple[Turn, ...]] = {}
-        """The turns that close their buckets for long, by the job's `seq`. They go back if the job does not start."""
+        """The granted turns that are too valuable to lose, by the sequence number of the job that has the permit.
+
+        A turn is *rare* if ``cost * interval_s >= RARE_S``, which is 2 seconds. Under a rate of one start a minute, an
+        unused turn would waste a minute. The entry is removed when the job starts. If the job loses its permit or
+        leaves the line instead, `celeriac._core.engine.limits` gives the turns back to their buckets.
+        """
         self.permits: dict[int, tuple[Bucket, ...]] = {}
         """The buckets in which a job holds a place, by its sequence number."""
         self.holders: dict[int, Holder] = {}
@@ -350,12 +364,20 @@ class LimitState:
         The node claims from them even if they are in `skipped`, because only that message's run frees the place.
         """
         self.has_new_skips = False
-        """Whether `skipped` has changed in this step."""
+        """Whether `skipped` or `holder_lanes` has changed since the last `SkipLanes` effect.
+
+        `update_lanes` in `celeriac._core.engine.admission` then emits a new one, and resets this flag.
+        """
 
         self.refilling: set[Limiter] = set()
         """The limiters that have `Limiter.lanes` and room for more jobs."""
         self.passed = 0
-        """The number of messages from other lanes since a limiter last began to refill."""
+        """The number of claimed messages that were in no limiter's `lanes`, since skipped lanes were last reopened.
+
+        While limiters refill, `update_lanes` keeps claims small: ``claim_max = room * len(refilling) + passed``, where
+        `room` is the least room of those limiters. If the claims bring other messages instead, this term lets them grow
+        again, up to `batch_max`, so that an empty lane does not slow other tasks down.
+        """
         self.claim_max = claim_max
         """The largest claim that is unlikely to bring more limited jobs than can be held."""
 

@@ -134,7 +134,7 @@ def override_route(routed: Mapping[str, Any], options: Mapping[str, Any]) -> dic
 def checked_options(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return call options with valid values, which the compatibility package may have converted or left out.
 
-    Raises the same errors as `prepare`.
+    Raises TypeError or ValueError for an invalid value, as `celeriac._core.rules.prepare.prepare` does for a call.
     """
     checked = dict(options)
     for name, value in options.items():
@@ -382,7 +382,12 @@ def _check_expires(name: str, value: Any) -> None:
 
 
 def check_priority(name: str, value: Any, most: int = PRIORITY_MAX) -> Any:
-    """Return the priority to send. Raises TypeError or ValueError unless `value` is a name or from 0 to `most`."""
+    """Return the priority to send. Raises TypeError or ValueError unless `value` is a name or from 0 to `most`.
+
+    With the compatibility package, a number outside that range gets a warning, and the nearest valid one is returned.
+    A call through `CHECKS` discards that result. It takes effect in `_set_priority` of `celeriac._core.rules.prepare`,
+    which calls this function again with the router's `priority_max`.
+    """
     if isinstance(value, str):
         if value not in {"low", "normal", "high"}:
             raise ValueError(f"{name}={value!r} is not one of 'low', 'normal', 'high'")
@@ -449,6 +454,7 @@ def _check_key(name: str, value: Any) -> None:
 
 
 def _check_limit(name: str, value: Any) -> None:
+    # As in Celery, an empty time limit means "not set", like 0. The task's limit then applies, or else the worker's.
     if value == "":
         return
     if not _is_number(value):

@@ -3,10 +3,19 @@
 A *turn* is the permission for one start under a rate limit. A cluster-wide limit is stored as a *bucket*, which has the
 time of the next turn and a queue of those that wait for one (`_core/limits/buckets.py`, imported here as `rules`).
 Nodes ask for turns on behalf of tasks, and the steps of durable tasks ask for their own. A step that is refused is
-told when to ask again, and its task is usually suspended until then. These rules apply:
+told when to ask again, and its task is usually suspended until then.
 
-- A step is charged only when its turn is due, as a task is. If all starts are held back or an earlier cost is corrected
-  in the meantime, that also affects the steps that are already waiting.
+Under a limit with a `cost`, a start is *charged* that many turns: at one turn a second, a cost of 10 puts the next turn
+10 seconds later. A running task or step can move the next turn in two ways (`_client/named_limits.py`):
+
+- A *correction* replaces its charge with the true cost. A true cost of 4 instead of 10 is a *refund*, and brings the
+  next turn up to 6 seconds forward. A higher cost postpones the turn.
+- A *hold* allows no start for a time, for example because a provider has answered with ``Retry-After``.
+
+These rules apply:
+
+- A step is charged only when its turn is due, as a task is. A waiting step has no turn yet, so a hold or a correction
+  also affects the steps that are already waiting.
 - A step joins the same queue as the nodes. Otherwise the nodes would always take a free turn before it.
 - A step does not give way to other steps that are ahead of it, because they are suspended and may come back late. Among
   steps, the queue only spreads the times at which they ask again.
@@ -64,23 +73,24 @@ def decide_step(
 ) -> StepTurn:
     """Grant one start from all the buckets, or queue the step up in the one that it has to wait for longest.
 
-    `records` are the stored records, and `changed` are those to store after a refusal. `buckets` pairs each limit with
-    a working copy of its record. There, a step that is new to the queue gets a placeholder with ``until=inf``, which
-    shows where it would wait. No placeholder is stored: `changed` starts from `records`, and in the one working copy
-    that it takes over, `rules.queued` replaces the placeholder with the real waiter at the same position.
+    `records` has the stored record for each of `limits`. `waited_s` is how long the step has waited for this turn.
     """
+    # Each limit is paired with a working copy of its record.
     buckets = [
         (limit, rules.at_interval(record, limit.interval_s)) for limit, record in zip(limits, records, strict=True)
     ]
     if all(_is_due(limit, record, asker) for limit, record in buckets):
         return StepTurn([rules.granted(limit, record, asker, 1) for limit, record in buckets])
 
+    # The step is refused. Its wait in a bucket depends on its position, so each working copy in whose queue the step is
+    # new gets a placeholder with ``until=inf``, which shows where the step would wait.
     buckets = [(limit, _with_position(record, asker)) for limit, record in buckets]
     waits_s = [_wait_s(limit, record, asker, rules.waiters_before(record, asker)) for limit, record in buckets]
     index = waits_s.index(max(waits_s))
     wait_s = min(waits_s[index], _WAIT_MAX_S)
 
-    # The step waits in one bucket only, so it leaves all of them first.
+    # `changed` has the records to store. It starts from `records`, which have no placeholders. The step waits in one
+    # bucket only, so it leaves all of them first.
     changed = [rules.without_waiter(record, asker) for record in records]
     limit, record = buckets[index]
     if len(rules.waiters_before(record, asker)) >= _WAITERS_MAX:
@@ -94,6 +104,7 @@ def decide_step(
     # The step keeps its position in the queue until this time, and loses it if it has not asked again by then.
     until = retry_at + min(_ABSENT_MAX_S, _ABSENT_S + waited_s * _GROWTH_SHARE)
     waiter = Waiter(asker.node, until, asker.cost(limit), is_step=True, line=asker.line)
+    # This is the only working copy that is stored. The real waiter replaces its placeholder, at the same position.
     changed[index] = rules.queued(record, waiter, asker.now)
     return StepTurn(changed, retry_at)
 
@@ -135,6 +146,7 @@ def _is_due(limit: SharedLimit, record: BucketRecord, asker: Asker) -> bool:
         for waiter in rules.waiters_before(record, asker)
         if not waiter.is_step or (had_latest_turn and waiter.line != asker.line)
     ]
+    # A turn is granted up to `ahead_s` before it is due, which leaves time for the state store's answer.
     return _wait_s(limit, record, asker, before) <= asker.ahead_s
 
 

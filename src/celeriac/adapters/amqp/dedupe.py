@@ -22,8 +22,14 @@ Whatever is not superseded runs. If the claim shows that the task may have start
 
 - The server has delivered the very same copy twice, as a delay queue may. That cannot be told from a message that was
   requeued and then moved by an operator's tool, which would be the only one left.
-- A *suspect*, which is a message that came back from a lost consumer, was taken before its copy. That rarely runs both:
-  a suspect is copied and claimed again before it starts, which supersedes the other copy of that generation.
+- A *suspect*, which is a message that came back from a lost consumer, is claimed before the copy that replaces it:
+
+  1. Node A publishes a copy (generation 1) and dies before it acknowledges the original (generation 0).
+  2. Node B receives the original, which is now a suspect, and claims it.
+  3. Node C receives the copy. Generation 0 does not supersede it, so it runs as a possible repeat.
+
+  The task rarely runs on both nodes. Before B starts it, B makes its own copy of generation 1 and claims that. Of the
+  two copies of generation 1, the first that is claimed supersedes the other.
 
 A sender with a state store gives each message a random root (`original_copy`). Any other message gets a *late root*
 from the consumer that receives it. Its redelivery gets another one, so neither is ever discarded for the other. Late
@@ -35,7 +41,9 @@ copies of the parent (`lineage_of`). That makes the repeated follow-ups copies o
 claimed runs.
 
 A parent that has published its retry may run again too, and then succeed. The parent and the retry would each send the
-next step. A retry therefore keeps the lineage of the call's first try in its root, and passes that on to other calls.
+next step. A retry therefore keeps the lineage of the call's first try in its root. Its follow-ups with another task id,
+such as that next step, derive their roots from this lineage instead of the retry's own. The next step thus has the same
+root whichever try sends it, and runs once (`follow_copies`).
 """
 
 from __future__ import annotations
@@ -159,7 +167,8 @@ def needs_claim(text: str, *, was_delivered: bool, was_forwarded: bool) -> bool:
 
     Args:
         text: Its copy id, if any.
-        was_delivered: It was requeued, or comes from a hold queue.
+        was_delivered: It was requeued, or comes from a *hold queue*. That is a queue which only one node consumes, and
+            to which that node moves messages that it has already received (`consumer/relay.py`).
         was_forwarded: It has passed through another queue, such as a delay queue, which may forward it twice.
     """
     if was_delivered:
@@ -180,7 +189,11 @@ def parse_copy_id(text: str) -> CopyId | None:
 
 
 def identify(text: str, unique_number: int | None = None) -> CopyId:
-    """Return the copy id in `text`. Without one, return an id with a late root, which is random or `unique_number`."""
+    """Return the copy id in `text`. Without one, return an id with a late root, which is random or `unique_number`.
+
+    `UnackedDelivery.copy_id` passes the delivery's key as `unique_number`. That property calls this function on every
+    read, and a random root would give the same delivery another identity each time.
+    """
     copy = parse_copy_id(text)
     if copy is not None:
         return copy

@@ -249,8 +249,11 @@ class DeliveryDispatcher:
         self.urgent: list[tuple[UnackedDelivery, InboundChannel]] = []
         """Deliveries to relay at once, each with the channel on which it arrived.
 
-        Another channel shows that the delivery has been relayed since. If this node died holding these deliveries,
-        those from a front queue would lose their precedence, and the server might drop those near its delivery limit.
+        If this node died holding these deliveries, those from a front queue would lose their precedence, and the server
+        might drop those near its delivery limit.
+
+        A relay changes `delivery.inbound` to the channel on which the copy arrives. `HoldRelay.relay_urgent` therefore
+        skips an entry whose channel is no longer `delivery.inbound`: that delivery has already been relayed.
         """
 
         self.error: AmqpError | None = None
@@ -357,6 +360,7 @@ class DeliveryDispatcher:
             self.on_delayed_arrival(delivery.message)
         is_done = came_back and self.table.was_done(delivery.fingerprint)
         left_s = 0.0 if eta_at is None else eta_at - time.time()
+        # `PREFIX` is Celery's ``celery_delayed_``. The names of Celeriac's own delay exchanges begin with it too.
         was_delayed = was_dead_lettered or exchange.startswith(PREFIX)
         disposition = choose_disposition(is_done=is_done, left_s=left_s, was_delayed=was_delayed)
 
@@ -392,7 +396,9 @@ class DeliveryDispatcher:
             owner: The result of `_previous_owner`.
         """
         marks = delivery.marks
-        # If this process requeued the message itself, it is known not to have run.
+        # If this process requeued the message itself, it is known not to have run. `returned_in_attempt` is then the
+        # number that `delivery.attempt` had at that time, and otherwise 0. If it is 3, this is at least attempt 4, even
+        # on a classic queue, where `requeues` is never more than 1.
         returned_in_attempt = self.table.returned(delivery.message, marks) if requeues else 0
         unexplained_requeues = 0 if returned_in_attempt else requeues
         delivery.was_requeued_here = returned_in_attempt > 0
@@ -554,10 +560,23 @@ class DeliveryDispatcher:
         """Return whether the message is a copy that this node relayed, and if so hold it in place of its original.
 
         A needless orphan is discarded instead. Any other orphan counts as an ordinary message.
+
+        `marks.copy` is the copy id of the message that has just arrived, as text. The relay has stored the same text in
+        the original's `delivery.copy`, which is empty unless a copy is on its way. `delivery.copy_id` is different: it
+        identifies the message that is held, which is the original until `delivery.marks` is replaced below.
+
+        Three dictionaries of the table have that text as their key:
+
+        - `copies` has the copies for which a delivery waits. The value is the key of that delivery.
+        - `orphans` has the copies for which no delivery waits any more. The value says whether the task has ended.
+        - `unconfirmed` has the copies whose publish the server has not confirmed. The value is None until the copy
+          arrives, and then the channel and the tag of the original.
         """
         table = self.table
         has_ended = table.orphans.pop(marks.copy, None)  # None if the copy is no orphan
         if has_ended is not None and is_orphan_needless(has_ended=has_ended, is_from_hold_queue=consumer.feed.is_hold):
+            # The original's copy id is not kept, so words take its place in the log line: "... and copy that it was
+            # made from was taken by this worker".
             _log_discard(message, marks.copy, "that it was made from", "was taken by this worker")
             self.done.append((inbound, frame.delivery_tag))
             return True
@@ -615,7 +634,7 @@ def _with_routing(message: Message, frame: Deliver | GetOk, feed: QueueFeed) -> 
     if frame.exchange.startswith(delays.PREFIX):
         return message
 
-    # Not delayed.
+    # Not delayed. The bare `PREFIX` is Celery's. `delays.PREFIX` begins with it, and so had to be tested first.
     if not frame.exchange.startswith(PREFIX):
         return replace(message, routing=Routing(frame.exchange, frame.routing_key))
 
