@@ -13,6 +13,6 @@ def test_firexs_command_and_doctor_name_what_is_missing(tmp_path, monkeypatch):
     monkeypatch.setenv("CELERY_SHIM_VERSION", "5.3.1")  # FireX pins this version
     python = install_on("shim", "firex", "firexapp==5.7.236")
     with SampleProject(tmp_path, tmp_path, python) as site:
-        said = "has no attribute 'logger'. Celeriac does not provide it"
+        said = "'celery.concurrency.asynpool'. Celeriac does not provide it"
         assert said in site.run(script(python, "firexapp"), "submit", "--chain", "nop", code=1)
         assert said in site.run("-m", "celery", "-A", "firexapp.engine.celery", "doctor", "--no-servers", code=1)
