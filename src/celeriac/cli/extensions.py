@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import click
 from msgspec import structs
 
-from celeriac.cli.command import CliCommand
+from celeriac.cli.command import OverridableCommand
 from celeriac.cli.failure import EXIT_SOFTWARE, CommandError
 from celeriac.cli.invocation import Invocation, import_app, load_app
 
@@ -41,7 +41,7 @@ class ExtensionContext(Invocation, frozen=True):
         self.echo(message, **{**options, "err": True})
 
 
-class ExtensionCommand(CliCommand):
+class ExtensionCommand(OverridableCommand):
     """A class for another package's command that makes it accept the options in ``app.user_options``."""
 
     takes_appended_options = True
@@ -53,7 +53,7 @@ class ExtensionCommand(CliCommand):
         return super().invoke(ctx)
 
 
-class StandaloneCommand(CliCommand):
+class StandaloneCommand(OverridableCommand):
     """A class for another package's command that can run without an app.
 
     Its ``ctx.obj`` is an `Invocation`, and the app is imported only if the command calls `load_app`.

@@ -9,6 +9,7 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac.cli.command_table import COMMANDS
+from celeriac.cli.extensions import ExtensionCommand, StandaloneCommand
 from celeriac.cli.program import program
 from celeriac.cli.remote import GivenRemoteOptions, merge_remote_options
 
@@ -115,6 +116,13 @@ def test_the_last_value_counts_for_an_option_that_a_program_appends(monkeypatch)
     monkeypatch.setattr(purge, "params", [*purge.params, click.Option(["--region"])])
 
     assert purge.make_context("purge", ["--region", "us", "--region", "eu"]).params["region"] == "eu"
+
+
+@pytest.mark.parametrize("kind", [ExtensionCommand, StandaloneCommand])
+def test_the_last_value_counts_in_the_command_of_another_package(kind):
+    command = kind("chaos", params=[click.Option(["--kill-each"])])
+
+    assert command.make_context("chaos", ["--kill-each", "1s", "--kill-each", "2s"]).params == {"kill_each": "2s"}
 
 
 def test_a_script_can_override_its_own_options_of_a_worker_as_in_celery():
