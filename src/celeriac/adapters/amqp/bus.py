@@ -35,11 +35,11 @@ from celeriac.adapters.amqp.client.errors import (
     NOT_FOUND,
     PRECONDITION_FAILED,
     RESOURCE_LOCKED,
-    AccessRefused,
     AmqpError,
     ChannelRefused,
     connection_error,
     copy_error,
+    is_access_refused,
 )
 from celeriac.adapters.amqp.client.locks import new_connection_lock
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
@@ -602,7 +602,7 @@ class _BusSubscription:
 def _is_undeclarable(exc: BaseException) -> bool:
     """Return whether a declaration failed because of different properties or missing permission."""
     has_other_properties = isinstance(exc, ChannelRefused) and exc.code == PRECONDITION_FAILED
-    return has_other_properties or isinstance(exc, AccessRefused)
+    return has_other_properties or is_access_refused(exc)
 
 
 def _is_locked(exc: BaseException) -> bool:

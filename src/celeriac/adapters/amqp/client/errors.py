@@ -27,14 +27,6 @@ class ChannelRefused(StoreRejected):
         self.reason = reason
 
 
-class AccessRefused(StoreMisconfigured):
-    """The server replied with the code 403."""
-
-
-class PermissionMissing(AccessRefused, QueueDenied):
-    """The server replied with the code 403, and named the queue, exchange or topic."""
-
-
 class InternalServerError(StoreUnavailable):
     """An internal error of the server, which may recur whenever the same request is made."""
 
@@ -48,7 +40,7 @@ _MEANINGS: dict[int, tuple[type[Exception], str]] = {
     311: (StoreRejected, "the message is larger than the server's max_message_size"),
     CONNECTION_FORCED: (StoreUnavailable, "the server or an operator closed the connection; try again"),
     402: (StoreMisconfigured, "the virtual host does not exist; correct the URL"),
-    ACCESS_REFUSED: (AccessRefused, "access is denied for this user; correct the URL or the user's permissions"),
+    ACCESS_REFUSED: (StoreMisconfigured, "access is denied for this user; correct the URL or the user's permissions"),
     NOT_FOUND: (StoreRejected, "the queue or exchange does not exist"),
     RESOURCE_LOCKED: (StoreRejected, "the queue is exclusive to another connection"),
     PRECONDITION_FAILED: (
@@ -135,7 +127,7 @@ def error_from_reply(code: int, reason: str, peer: str, method: tuple[int, int] 
 
     denied = _DENIED.search(reason) if code == ACCESS_REFUSED else None
     if denied and (checked := _PERMISSIONS.get(method, {}).get(denied["kind"])):
-        kind = PermissionMissing
+        kind = QueueDenied
         permission = denied["permission"] or checked
         meaning = f"the user lacks the permission {permission} on the {denied['kind']} {denied['name']}"
 
@@ -147,13 +139,27 @@ def error_from_reply(code: int, reason: str, peer: str, method: tuple[int, int] 
     return made
 
 
+def has_reply_code(exc: BaseException, code: int) -> bool:
+    """Return whether an exception reports a reply code. Except for `ChannelRefused`, it is only in the text.
+
+    An exception class could not replace this search: callers join the texts of several refusals into a new error.
+    """
+    _, _, server_reply = str(exc).partition("(server reply: ")
+    return server_reply.startswith(f"{code} ")
+
+
+def is_access_refused(exc: BaseException) -> bool:
+    """Return whether an exception reports the reply code 403."""
+    return has_reply_code(exc, ACCESS_REFUSED)
+
+
 def is_not_permitted(exc: BaseException) -> bool:
     """Return whether a declaration failed for lack of permission.
 
     After a denial, the caller may have tried to use an existing queue instead, and not have found one. The denial is
     then the context of `exc`.
     """
-    return isinstance(exc, AccessRefused) or isinstance(exc.__context__, AccessRefused)
+    return is_access_refused(exc) or (exc.__context__ is not None and is_access_refused(exc.__context__))
 
 
 def is_queue_limit(exc: BaseException) -> bool:
