@@ -112,9 +112,6 @@ class GlobalOptionHint(click.Command):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse the arguments, replacing click's error for a misplaced global option."""
-        if from_environment := _environment_values(ctx):
-            ctx.default_map = {**(ctx.default_map or {}), **from_environment}
-
         try:
             return self._parse(ctx, args)
         except click.NoSuchOption as exc:
@@ -185,6 +182,9 @@ class CliCommand(GlobalOptionHint):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse the arguments. Raises UsageError for a repeated option."""
+        if from_environment := _environment_values(ctx):
+            ctx.default_map = {**(ctx.default_map or {}), **from_environment}
+
         rest = super().parse_args(ctx, args)
         if ctx.resilient_parsing:
             return rest

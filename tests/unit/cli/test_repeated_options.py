@@ -125,6 +125,12 @@ def test_the_last_value_counts_in_the_command_of_another_package(kind):
     assert command.make_context("chaos", ["--kill-each", "1s", "--kill-each", "2s"]).params == {"kill_each": "2s"}
 
 
+def test_a_worker_reads_no_variable_that_is_named_after_the_alias_of_an_option(monkeypatch):
+    monkeypatch.setenv("TEST_DISCARD", "1")
+
+    assert not program.commands["worker"].make_context("worker", [], auto_envvar_prefix="TEST").params["purge"]
+
+
 def test_a_script_can_override_its_own_options_of_a_worker_as_in_celery():
     words = ["-Q", "a", "-l", "info", "-Q", "b", "-l", "error"]
 
