@@ -39,6 +39,8 @@ class RedisLeases:
         self._maintenance = maintenance
         self._seen_error_epoch = claims.error_epoch
         self._check_at = 0.0
+        """The monotonic time of the next check for unknown claims, or 0 if none is needed."""
+        self._last_error_at = 0.0
         self._idle_until = 0.0
         """The monotonic time until which the idle lease needs no renewal, or 0 without such a lease."""
         self._idle_key = 0
@@ -107,17 +109,21 @@ class RedisLeases:
     def _must_check(self, now: float) -> bool:
         """Return whether this renewal has to requeue the claims that the server has but this process does not know.
 
-        Each server error or reconnect increments `error_epoch`. A call that notices this schedules the check for
-        `_CHECK_S` later, and the first call after that time returns True.
+        Each server error or reconnect increments `error_epoch`. A check follows `_CHECK_S` after that, because the
+        script leaves younger claims alone. Further errors add a later check, and do not postpone this one: errors may
+        recur for a long time, and the script does not look at old claims.
         """
         error_epoch = self._claims.error_epoch
         if error_epoch != self._seen_error_epoch:
             self._seen_error_epoch = error_epoch
-            self._check_at = now + _CHECK_S
-        elif self._check_at and now > self._check_at:
-            self._check_at = 0.0
-            return True
-        return False
+            self._last_error_at = now
+            self._check_at = self._check_at or now + _CHECK_S
+
+        is_due = 0.0 < self._check_at < now
+        if is_due:
+            covers_last_error = now >= self._last_error_at + _CHECK_S
+            self._check_at = 0.0 if covers_last_error else now + _CHECK_S
+        return is_due
 
 
 def _with_old_scores(owner: RedisLeaseOwner, now: float) -> dict[int | str, HeldClaim]:

@@ -748,6 +748,39 @@ class TestUnanswered:
         assert not outside.exists("unacked")
         assert ids(take(broker, 1)) == ["unknown"]
 
+    def test_errors_that_recur_do_not_postpone_the_release_of_an_unknown_claim(self, broker, outside, monkeypatch):
+        monkeypatch.setattr(leases, "_CHECK_S", 0.1)
+        broker.publish([message("unknown")])
+        (unknown,) = broker.take(["q"], 1, 0.0)
+        tag = broker._claims.owner.held.pop(unknown.receipt.key).tag
+        outside.zincrby("unacked_index", -30, tag)
+
+        def is_released_after_another_error():
+            broker._claims.error_epoch += 1
+            assert not broker.extend([], 30.0)
+            return not outside.exists("unacked")
+
+        wait_until(is_released_after_another_error, SOON_S, "it is released")
+        assert ids(take(broker, 1)) == ["unknown"]
+
+    def test_an_error_shortly_before_a_check_gets_a_check_of_its_own(self, broker, outside, monkeypatch):
+        monkeypatch.setattr(leases, "_CHECK_S", 0.1)
+        broker._claims.error_epoch += 1
+        assert not broker.extend([], 30.0)
+        time.sleep(0.15)
+
+        # The first check finds this claim too young to release.
+        broker.publish([message("unknown")])
+        (unknown,) = broker.take(["q"], 1, 0.0)
+        tag = broker._claims.owner.held.pop(unknown.receipt.key).tag
+        broker._claims.error_epoch += 1
+        assert not broker.extend([], 30.0)
+        assert outside.exists("unacked")
+
+        outside.zincrby("unacked_index", -30, tag)
+        wait_until(lambda: not broker.extend([], 30.0) and not outside.exists("unacked"), SOON_S, "it is released")
+        assert ids(take(broker, 1)) == ["unknown"]
+
 
 class TestLeaseRenewal:
     def test_a_sweep_uses_the_step_timeout_instead_of_a_longer_socket_timeout(self, make, proxy, monkeypatch):
