@@ -220,6 +220,29 @@ def test_connections_count_and_purge_queues_on_rabbitmq(run, rabbit_url):
     run(CONNECTION, rabbit_url, "amqp")
 
 
+@pytest.mark.parametrize("given_in", ["url", "settings"])
+def test_the_client_of_results_behind_sentinels_reaches_their_database(run, sentinels, given_in):
+    with sentinels.master().client() as master:
+        master.execute_command("ACL", "SETUSER", "shop", "on", ">secret", "~*", "&*", "+@all")
+    program = """
+        import sys
+        from celery import Celery
+        url, given_in = sys.argv[1:]
+        app = Celery(broker="memory://")
+        if given_in == "url":
+            app.conf.result_backend = url.replace("://", "://shop:secret@")
+        else:
+            app.conf.result_backend = url.partition("/3?")[0]
+            app.conf.result_backend_transport_options = {"master_name": url.rpartition("=")[2]}
+            app.conf.update(redis_username="shop", redis_password="secret", redis_db=3)
+        app.backend.mark_as_done("a", 1)
+        client = app.backend.client
+        assert client.exists(app.backend.get_key_for_task("a"))
+        assert (client.acl_whoami(), client.client_info()["db"]) == ("shop", 3)
+    """
+    run(program, sentinels.url(3), given_in)
+
+
 def test_results_in_redis_can_be_read_in_bulk_as_airflow_does(run, redis_url):
     program = """
         import sys

@@ -361,7 +361,7 @@ def make_broker_at(conf: Settings, address: BrokerAddress) -> Broker:
     results = backend_url(conf)
     if row.name and row.name == backend_row(results).name:
         # On the same server, broker and backend may share transactions.
-        options["result_backend"] = {"url": results, "options": _backend_options(conf, results)}
+        options["result_backend"] = {"url": results, "options": backend_options(conf, results)}
     elif row.name == "sql":
         options["result_backend"] = None  # it would otherwise create the result tables
 
@@ -391,7 +391,7 @@ def make_backend(conf: Settings, cls: type | None = None, **overrides: Any) -> B
     `cls` is a class to use instead of the one that the URL selects.
     """
     url = backend_url(conf)
-    options = {**_backend_options(conf, url), **overrides}
+    options = {**backend_options(conf, url), **overrides}
     aliases = (conf["override_backends"] or {}) if cls is None else {parse_url(url).scheme: cls}
     backend = open_backend_class(url, options, aliases, conf.owner)
     if cls is None:
@@ -401,7 +401,7 @@ def make_backend(conf: Settings, cls: type | None = None, **overrides: Any) -> B
 
 def make_built_in_backend(conf: Settings, url: str) -> Backend:
     """Return the unopened built-in result backend for a URL, even if the app has a class of its own for it."""
-    return open_built_in_backend(url, _backend_options(conf, url))
+    return open_built_in_backend(url, backend_options(conf, url))
 
 
 def find_ineffective_options(conf: Settings) -> list[tuple[str, str]]:
@@ -544,7 +544,7 @@ def make_stores_at(conf: Settings, url: str) -> list[Backend | None]:
     `state_backend` or `task_blob_store`, so its length does not depend on `url`. Raises BackendMisconfigured.
     """
     url = _resolve_sqlite(conf, url)
-    options = _backend_options(conf, url)
+    options = backend_options(conf, url)
     if conf["state_backend"] is None and make_state(conf) is None:  # the state is kept with the broker's options
         options |= {**_own_options(conf, url), "has_results": True}
     stores = [open_backend_class(url, options, {})]
@@ -701,7 +701,7 @@ def _broker_options(conf: Settings, address: BrokerAddress, row: Adapter) -> dic
     return {**options, **address.transport_options}
 
 
-def _backend_options(conf: Settings, url: Any = None) -> dict[str, Any]:
+def backend_options(conf: Settings, url: Any = None) -> dict[str, Any]:
     """Return the options of the result backend at `url`, by default the configured one.
 
     In increasing precedence: the options of all stores, those from the adapter's settings, the TLS and replica options,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from celeriac import Celeriac
-from celeriac._settings.adapters import _backend_options, broker_url, make_broker
+from celeriac._settings.adapters import backend_options, broker_url, make_broker
 from celeriac._settings.upgrade import review
 from celeriac.adapters.redis.client.url import SCHEMES
 from celeriac.adapters.table import REDIS_SCHEMES, backend_row, broker_row
@@ -59,7 +59,7 @@ def test_a_backend_derived_from_the_broker_inherits_its_connection_options():
     tls = {"ssl_ca_certs": "/ca"}
     ways = {"master_name": "tasks", "sentinel_kwargs": {"password": "p"}, "visibility_timeout": 10}
 
-    options = _backend_options(conf(SENTINELS, broker_transport_options=ways, broker_use_ssl=tls))
+    options = backend_options(conf(SENTINELS, broker_transport_options=ways, broker_use_ssl=tls))
 
     assert options["master_name"] == "tasks"
     assert options["sentinel_kwargs"] == {"password": "p"}
@@ -74,7 +74,7 @@ def test_a_backend_with_an_address_of_its_own_takes_nothing_from_the_broker():
         "redis_backend_use_ssl": {"ssl_certfile": "/own"},
     }
 
-    options = _backend_options(
+    options = backend_options(
         conf(broker_use_ssl={"ssl_ca_certs": "/ca"}, broker_transport_options={"cluster": True}, **own)
     )
 
@@ -85,7 +85,7 @@ def test_a_backend_with_an_address_of_its_own_takes_nothing_from_the_broker():
 
 
 def test_the_backend_uses_the_brokers_connection_timeout():
-    assert _backend_options(conf(broker_connection_timeout=1.5))["connect_timeout_s"] == 1.5
+    assert backend_options(conf(broker_connection_timeout=1.5))["connect_timeout_s"] == 1.5
 
 
 def test_the_servers_of_a_failover_list_must_have_the_same_database_number():
@@ -96,7 +96,7 @@ def test_the_servers_of_a_failover_list_must_have_the_same_database_number():
 
 def test_rpc_results_are_stored_with_the_connection_options_and_prefix_of_the_broker():
     given = {"global_keyprefix": "shop:", "password": "secret"}
-    options = _backend_options(conf(result_backend="rpc://", broker_transport_options=given))
+    options = backend_options(conf(result_backend="rpc://", broker_transport_options=given))
     assert given.items() <= options.items()
 
 

@@ -15,8 +15,9 @@ from celeriac._core.execution.chords import UNPACK_HOOKS, UnpackEntry
 from celeriac._core.model.errors import BackendUnavailable
 from celeriac._core.model.states import EXCEPTION_STATES
 from celeriac._core.rules.workflow.chords import HeaderEntry, results_of
-from celeriac._settings.adapters import backend_url, result_formats
+from celeriac._settings.adapters import backend_options, backend_url, result_formats
 from celeriac.adapters.base.records import record_of
+from celeriac.adapters.redis.client.url import RedisAddress
 from celeriac.app.base import Celeriac
 from celeriac.result.backend import STORE_CLASSES, ResultStore
 from celeriac.result.outcomes import as_dict
@@ -158,11 +159,23 @@ class BuiltInRedisBackend(RedisBackend):
         """A redis-py client for the result database, or for the master that the sentinels name."""
         if not self.url.startswith("sentinel://"):
             return super().client
-        options = self.app.conf["result_backend_transport_options"]
-        nodes = [self._params_from_url(url, {}) for url in self.url.split(";")]
-        addresses = [(node.pop("host"), node.pop("port", 26379)) for node in nodes]
-        sentinel = self.redis.Sentinel(addresses, sentinel_kwargs=options.get("sentinel_kwargs"), **nodes[0])
-        return sentinel.master_for(options["master_name"])
+
+        # The address is the adapter's, so that this client reaches the database in which the results are.
+        options = backend_options(self.app.conf)
+        address = RedisAddress.parse(self.url, options)
+        tls = self.app.conf["redis_backend_use_ssl"]
+        sentinel = self.redis.Sentinel(
+            list(address.endpoints),
+            min_other_sentinels=address.min_other_sentinels,
+            sentinel_kwargs=options.get("sentinel_kwargs"),
+            db=address.db,
+            username=address.user or None,
+            password=address.password or None,
+            socket_timeout=self.app.conf["redis_socket_timeout"],
+            socket_connect_timeout=address.connect_timeout_s,
+            **({**tls, "ssl": True} if tls else {}),
+        )
+        return sentinel.master_for(address.master_name)
 
 
 def _replaced_unpacking() -> UnpackEntry | None:
