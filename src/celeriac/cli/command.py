@@ -15,6 +15,7 @@ import os
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import wraps
 from typing import Any, ClassVar, TypeVar
 
 import click
@@ -24,7 +25,7 @@ from celeriac._core.model.errors import CeleriacError
 from celeriac._settings.pools import UnknownPool
 from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, import_app, notice
-from celeriac.cli.typed_options import ignore_undeclared
+from celeriac.cli.typed_options import Callback
 from celeriac.cli.user_options import load_options, loaded_options, take_values
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
@@ -71,12 +72,37 @@ class GlobalOptionHint(click.Command):
 
     takes_appended_options: ClassVar[bool] = False
     """Whether the function receives the values of appended options too."""
+    reads_alias_variables: ClassVar[bool] = False
+    """Whether an environment variable may also be named after the second name of an option.
+
+    Celery ignores such variables, so a deployment may have its own ``CELERY_WORKER_DISCARD``, which must not purge.
+    """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self._declared_names = {param.name for param in self.params}
         if self.callback is not None and not self.takes_appended_options:
-            self.callback = ignore_undeclared(self.callback, self._declared_names)
+            self.callback = self._with_declared_values(self.callback)
+
+    def _with_declared_values(self, function: Callback) -> Callback:
+        """Return a callback that gives the function only its own options, also if a caller uses their public names.
+
+        A program calls ``ctx.invoke(status, timeout=5)``, because it cannot know that the parameter is ``timeout_s``.
+        """
+        parameter_names = {name: str(option.name) for option in _options_of(self) for name in _public_names(option)}
+
+        @wraps(function)
+        def callback(*args: object, **values: object) -> Any:
+            declared = {name: value for name, value in values.items() if name in self._declared_names}
+
+            # The value of an appended option is not meant for the function, whatever its name is.
+            click_names = {param.name for param in self.params}
+            for name, value in values.items():
+                if name in parameter_names and name not in click_names:
+                    declared[parameter_names[name]] = value
+            return function(*args, **declared)
+
+        return callback
 
     def get_params(self, ctx: click.Context) -> list[click.Parameter]:
         """Return the command's parameters, and the app's own options once they are loaded."""
@@ -112,6 +138,9 @@ class GlobalOptionHint(click.Command):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse the arguments, replacing click's error for a misplaced global option."""
+        if from_environment := self._environment_values(ctx):
+            ctx.default_map = {**(ctx.default_map or {}), **from_environment}
+
         try:
             return self._parse(ctx, args)
         except click.NoSuchOption as exc:
@@ -125,26 +154,37 @@ class GlobalOptionHint(click.Command):
                 ctx,
             ) from exc
 
+    def _environment_values(self, ctx: click.Context) -> dict[str, object]:
+        """Return the values of the environment variables that are named after the options, by parameter name.
 
-def _environment_values(ctx: click.Context) -> dict[str, object]:
-    """Return the values of the environment variables that are named after a command's options, by parameter name.
+        Click names a variable after the parameter of the command's function, which users cannot know. For ``--match``,
+        it reads ``CELERY_RETRY_SEARCH``. This method reads ``CELERY_RETRY_MATCH``, which would otherwise be ignored.
+        """
+        if ctx.auto_envvar_prefix is None:
+            return {}
 
-    Click names a variable after the parameter of the command's function, which users cannot know. For ``--match``, it
-    reads ``CELERY_RETRY_SEARCH``. This function reads ``CELERY_RETRY_MATCH``, which would otherwise be ignored.
+        values: dict[str, object] = {}
+        for option in _options_of(self):
+            names = _public_names(option)
+            for name in names if self.reads_alias_variables else names[:1]:
+                value = os.environ.get(f"{ctx.auto_envvar_prefix}_{name.upper()}")
+                if value and name != option.name:
+                    values[str(option.name)] = [value] if option.multiple else value
+        return values
+
+
+def _options_of(command: click.Command) -> list[click.Option]:
+    return [param for param in command.params if isinstance(param, click.Option)]
+
+
+def _public_names(option: click.Option) -> list[str]:
+    """Return the long names of an option as identifiers, such as ``dry_run`` for ``--dry-run``.
+
+    A flag such as ``shell --ipython`` has none. It stores a constant in a parameter that it shares with other flags.
     """
-    values: dict[str, object] = {}
-    for option in ctx.command.params:
-        if not isinstance(option, click.Option) or ctx.auto_envvar_prefix is None:
-            continue
-        if option.is_flag and not option.is_bool_flag:  # several such flags share one parameter
-            continue
-
-        words = [name[2:].replace("-", "_") for name in option.opts if name.startswith("--")]
-        for word in words:
-            value = os.environ.get(f"{ctx.auto_envvar_prefix}_{word.upper()}")
-            if value and word != option.name:
-                values[str(option.name)] = [value] if option.multiple else value
-    return values
+    if option.is_flag and not option.is_bool_flag:
+        return []
+    return [name.removeprefix("--").replace("-", "_") for name in option.opts if name.startswith("--")]
 
 
 def _strip_program_name(command: str, root: str) -> str:
@@ -180,11 +220,10 @@ class CliCommand(GlobalOptionHint):
     `celeriac.cli.filters` has the options that combine their values instead.
     """
 
+    reads_alias_variables = True  # a filter that is ignored would select more tasks
+
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse the arguments. Raises UsageError for a repeated option."""
-        if from_environment := _environment_values(ctx):
-            ctx.default_map = {**(ctx.default_map or {}), **from_environment}
-
         rest = super().parse_args(ctx, args)
         if ctx.resilient_parsing:
             return rest

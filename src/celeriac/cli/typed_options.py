@@ -7,7 +7,7 @@ takes click's keywords, so ``ctx.invoke`` and direct calls work as for any other
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Mapping
 from functools import wraps
 from typing import Any, TypeVar
 
@@ -35,13 +35,3 @@ def pass_group(parameter: str, kind: type[Struct]) -> Callable[[Callback], Callb
         return callback
 
     return decorate
-
-
-def ignore_undeclared(command: Callback, declared: Container[str | None]) -> Callback:
-    """Return a callback that passes on only the values whose names are `declared`."""
-
-    @wraps(command)
-    def callback(*args: object, **values: object) -> Any:
-        return command(*args, **{name: value for name, value in values.items() if name in declared})
-
-    return callback

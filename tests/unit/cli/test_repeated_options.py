@@ -95,6 +95,27 @@ def test_an_environment_variable_that_is_named_after_an_option_is_one_use_of_it(
                 assert parsed(command, option) == expected, f"{path} --{word}"
 
 
+@pytest.mark.parametrize(
+    ("line", "variable", "option"),
+    [
+        ("call shop.pay", "ID=order-7", "--id order-7"),
+        ("call shop.pay", "WAIT=5", "--wait 5"),
+        ("call shop.pay", "JSON=1", "--json"),
+        ("result order-7", "WAIT=5", "--wait 5"),
+        ("events", "JSON=1", "--json"),
+        ("beat", "ENABLE_REMOTE_CONTROL=1", "--enable-remote-control"),
+    ],
+)
+def test_a_command_that_selects_no_tasks_reads_such_variables_too(line, variable, option, monkeypatch):
+    name, *words = line.split()
+    command = program.commands[name]
+    expected = command.make_context(name, [*words, *option.split()]).params
+
+    monkeypatch.setenv(*f"TEST_{variable}".split("="))
+
+    assert command.make_context(name, words, auto_envvar_prefix="TEST").params == expected
+
+
 @pytest.mark.parametrize("way", ["default", "default_map"])
 def test_a_program_can_give_purge_its_queues_as_text(way, monkeypatch, tmp_path):
     (option,) = (param for param in program.commands["purge"].params if param.name == "queues")

@@ -8,6 +8,7 @@ from msgspec import Struct
 
 from celeriac import Celeriac
 from celeriac.cli import main
+from celeriac.cli.command import CliCommand
 from celeriac.cli.command_table import CommandTable
 from celeriac.cli.commands.beat import beat
 from celeriac.cli.typed_options import pass_group
@@ -28,6 +29,30 @@ def test_an_invoked_command_gets_its_group_with_the_defaults_of_the_options():
         return queue, paging
 
     assert click.Context(search).invoke(search, queue="mail", cursor="7") == ("mail", Paging(20, "7"))
+
+
+def new_ping_command() -> click.Command:
+    @click.command(cls=CliCommand)
+    @click.option("-t", "--timeout", "timeout_s", default=1.0)
+    @click.option("--json", "wants_json", is_flag=True)
+    def ping(timeout_s, wants_json):
+        return timeout_s, wants_json
+
+    return ping
+
+
+def test_a_program_invokes_a_command_with_the_public_names_of_its_options():
+    ping = new_ping_command()
+
+    assert click.Context(ping).invoke(ping, timeout=5.0, json=True) == (5.0, True)
+    assert click.Context(ping).invoke(ping) == (1.0, False)
+
+
+def test_an_appended_option_is_not_taken_for_one_with_that_public_name():
+    ping = new_ping_command()
+    ping.params.append(click.Option(["--login-timeout", "timeout"], default=30.0))
+
+    assert ping.main(["-t", "2"], standalone_mode=False) == (2.0, False)
 
 
 @pytest.mark.parametrize(
