@@ -120,11 +120,17 @@ class _FoundMessage(Struct, frozen=True):
 def letter_step(letter: DeadLetter) -> FailedStep:
     """Describe the failure or the dead letter of a step."""
     head = head_of(letter.message)
+
+    # The reason of a failure, such as ``failed: KeyError``, lacks the error's text. That of a dead letter says more.
+    error = letter.reason
+    if letter.failed and letter.error is not None:
+        error = ": ".join(filter(None, (letter.error.exception, letter.error.text)))
+
     return FailedStep(
         id=head.id,
         name=head.shadow or head.task,
         state=FAILURE,
-        error=letter.reason,
+        error=error,
         failed_at=letter.buried_at,
         can_retry=True,
     )
