@@ -11,7 +11,7 @@ import pytest
 from celeriac._core.model.errors import BrokerUnavailable
 from celeriac._core.model.message import Ack, Delivery, Message, Settlement
 from celeriac.adapters.amqp.broker import AmqpBroker
-from celeriac.adapters.amqp.client.errors import CONNECTION_FORCED, has_reply_code
+from celeriac.adapters.amqp.client.errors import CONNECTION_FORCED
 from celeriac.adapters.amqp.codec import methods
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from support.servers.rabbit import Vhost
@@ -154,4 +154,4 @@ def test_the_reason_of_a_server_that_closes_the_socket_at_once_is_kept(
     with suppress(BrokerUnavailable):
         channel.send(methods.HEARTBEAT_FRAME)
     eventually(lambda: not connection.heartbeat_tick() and channel.error)
-    assert has_reply_code(channel.error, CONNECTION_FORCED)
+    assert f"(server reply: {CONNECTION_FORCED} " in str(channel.error)

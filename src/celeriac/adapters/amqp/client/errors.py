@@ -27,6 +27,10 @@ class ChannelRefused(StoreRejected):
         self.reason = reason
 
 
+class AccessRefused(StoreMisconfigured):
+    """The server replied with the code 403. If it has named a queue, exchange or topic, `QueueDenied` is raised instead."""
+
+
 class InternalServerError(StoreUnavailable):
     """An internal error of the server, which may recur whenever the same request is made."""
 
@@ -40,7 +44,7 @@ _MEANINGS: dict[int, tuple[type[Exception], str]] = {
     311: (StoreRejected, "the message is larger than the server's max_message_size"),
     CONNECTION_FORCED: (StoreUnavailable, "the server or an operator closed the connection; try again"),
     402: (StoreMisconfigured, "the virtual host does not exist; correct the URL"),
-    ACCESS_REFUSED: (StoreMisconfigured, "access is denied for this user; correct the URL or the user's permissions"),
+    ACCESS_REFUSED: (AccessRefused, "access is denied for this user; correct the URL or the user's permissions"),
     NOT_FOUND: (StoreRejected, "the queue or exchange does not exist"),
     RESOURCE_LOCKED: (StoreRejected, "the queue is exclusive to another connection"),
     PRECONDITION_FAILED: (
@@ -139,18 +143,9 @@ def error_from_reply(code: int, reason: str, peer: str, method: tuple[int, int] 
     return made
 
 
-def has_reply_code(exc: BaseException, code: int) -> bool:
-    """Return whether an exception reports a reply code. Except for `ChannelRefused`, it is only in the text.
-
-    An exception class could not replace this search: callers join the texts of several refusals into a new error.
-    """
-    _, _, server_reply = str(exc).partition("(server reply: ")
-    return server_reply.startswith(f"{code} ")
-
-
-def is_access_refused(exc: BaseException) -> bool:
-    """Return whether an exception reports the reply code 403."""
-    return has_reply_code(exc, ACCESS_REFUSED)
+def is_access_refused(exc: BaseException | None) -> bool:
+    """Return whether the server has replied with the code 403. A caller that adds to its text raises `QueueDenied`."""
+    return isinstance(exc, (AccessRefused, QueueDenied))
 
 
 def is_not_permitted(exc: BaseException) -> bool:
@@ -159,7 +154,7 @@ def is_not_permitted(exc: BaseException) -> bool:
     After a denial, the caller may have tried to use an existing queue instead, and not have found one. The denial is
     then the context of `exc`.
     """
-    return is_access_refused(exc) or (exc.__context__ is not None and is_access_refused(exc.__context__))
+    return is_access_refused(exc) or is_access_refused(exc.__context__)
 
 
 def is_queue_limit(exc: BaseException) -> bool:

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar
 
-from celeriac.adapters.amqp.client.errors import ACCESS_REFUSED, connection_error, error_from_reply
+from celeriac.adapters.amqp.client.errors import ACCESS_REFUSED, AccessRefused, connection_error, error_from_reply
 from celeriac.adapters.amqp.client.transport import AmqpSocket
 from celeriac.adapters.amqp.client.url import AmqpAddress, Endpoint
 from celeriac.adapters.amqp.codec import methods, replies, spec
@@ -155,7 +155,7 @@ class _HandshakeIO:
 
 def _refusal_error(code: int, text: str, peer: str) -> Exception:
     if code == ACCESS_REFUSED and "login" in text.lower():
-        return StoreMisconfigured(
+        return AccessRefused(
             f"{peer} refuses this user or password; correct the URL or the credential_provider (server reply: {code} "
             f"{text}). The user guest may only connect from the server's own machine"
         )
