@@ -198,7 +198,7 @@ class Node:
 
         context.turn_started_at = self._clock.monotonic()  # bootsteps may have taken long to start
         context.is_running = True
-        self._observers.tell(self._observers.all, "on_node_start")
+        self._observers.tell([observer.on_node_start for observer in self._observers.all])
         services.renewer.start()
         if services.control is not None:
             services.control.start()
@@ -216,7 +216,7 @@ class Node:
             services.renewer.stop()
             if services.control is not None:
                 services.control.stop()
-            self._observers.tell(self._observers.all[::-1], "on_node_stop")
+            self._observers.tell([observer.on_node_stop for observer in reversed(self._observers.all)])
 
         self._close()
         return context.exit_code or 0
@@ -260,7 +260,7 @@ class Node:
             if self._control_requests:
                 self._answer_control_requests()
             if self._observers.watching:
-                self._observers.tell(self._observers.watching, "flush")
+                self._observers.tell([observer.flush for observer in self._observers.watching])
             yield True
 
     def _are_pools_ready(self) -> bool:
@@ -378,7 +378,9 @@ class Node:
     def _announce_stop(self, signal_name: str, request: StopRequested) -> StopRequested:
         self._pool.announce_shutdown()
         self._consumer.stop_consuming()
-        self._observers.tell(self._observers.all, "on_node_stopping", signal_name, request, self._stops.is_cold)
+
+        methods = [observer.on_node_stopping for observer in self._observers.all]
+        self._observers.tell(methods, signal_name, request, self._stops.is_cold)
         return request
 
     def _poll_started(self, events: Sequence[ev.Event]) -> list[ev.Event]:
@@ -482,11 +484,12 @@ class Node:
         if successes:
             events.append(self._succeeded(child, in_flight, successes))
 
+        readers = self._observers.reading
         for task, task_successes in successes_by_task.items():
             self._count_finished(task, len(task_successes))
-            self._observers.tell(self._observers.reading, "on_successes", task, task_successes, in_flight)
+            self._observers.tell([reader.on_successes for reader in readers], task, task_successes, in_flight)
         if other_frames:
-            self._observers.tell(self._observers.reading, "on_frames", other_frames, in_flight)
+            self._observers.tell([reader.on_frames for reader in readers], other_frames, in_flight)
 
     def _on_frame(
         self, child: int, in_flight: Mapping[int, InFlightJob], frame: FromChild, events: list[ev.Event]

@@ -13,9 +13,8 @@ history. The methods use these terms:
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Mapping, Sequence
-from functools import cache
-from typing import cast
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import ParamSpec, TypeVar
 
 from celeriac._core.engine.effects import FinalState, InterruptJob, SettleItem
 from celeriac._core.engine.events import Arrival, StopRequested
@@ -31,6 +30,10 @@ from celeriac._core.wire.ipc import DoneFrame, FromChild
 from celeriac.worker.node.context import NodeContext
 
 log = logging.getLogger("celeriac.worker")
+
+_Arguments = ParamSpec("_Arguments")
+_First = TypeVar("_First")
+_Second = TypeVar("_Second")
 
 UNREGISTERED = "unregistered"
 """The name under which all unknown tasks are counted, so that messages cannot add rows or series."""
@@ -125,9 +128,10 @@ class NodeObserver:
         """An iteration of the event loop is over. Pass on what was collected during it."""
 
 
-@cache
-def _overrides(kind: type, methods: tuple[str, ...]) -> bool:
-    return any(getattr(kind, method) is not getattr(NodeObserver, method) for method in methods)
+def _follows_runs(observer: NodeObserver) -> bool:
+    """Return whether an observer does anything at the start or the end of a run."""
+    kind = type(observer)
+    return kind.on_started is not NodeObserver.on_started or kind.on_finished is not NodeObserver.on_finished
 
 
 class Observers:
@@ -156,33 +160,33 @@ class Observers:
         self.needs_summary = any(observer.needs_summary for observer in watching)
         self._started.clear()  # a new observer must learn of these starts too
 
-    def tell(self, observers: Sequence[NodeObserver], method: str, *arguments: object) -> None:
-        """Call a method of `observers`. An error is only logged, because it would end the node before its commit."""
-        for observer in observers:
+    def tell(
+        self, methods: Sequence[Callable[_Arguments, None]], *args: _Arguments.args, **kwargs: _Arguments.kwargs
+    ) -> None:
+        """Call methods of observers. An error is only logged, because it would end the node before its commit."""
+        for method in methods:
             try:
-                getattr(observer, method)(*arguments)
+                method(*args, **kwargs)
             except Exception as error:  # noqa: BLE001 - it is logged
-                self._log_error(observer, method, error)
+                self._log_error(method, error)
 
-    def _watching_with(self, *methods: str) -> list[NodeObserver]:
-        """Return the watching observers that override one of these methods."""
-        return [observer for observer in self.watching if _overrides(cast("type", type(observer)), methods)]
+    def _tell_rows(self, method: Callable[[_First, _Second], None], rows: Sequence[tuple[_First, _Second]]) -> None:
+        """Call a method of one observer with each row of arguments. This is cheaper than a `tell` for each."""
+        for first, second in rows:
+            try:
+                method(first, second)
+            except Exception as error:  # noqa: BLE001 - it is logged
+                self._log_error(method, error)
 
-    def _tell_each(self, method: str, rows: Sequence[tuple[object, ...]]) -> None:
-        """Call a method of the watching observers with each row of arguments."""
-        for observer in self._watching_with(method):
-            call = getattr(observer, method)
-            for row in rows:
-                try:
-                    call(*row)
-                except Exception as error:  # noqa: BLE001 - it is logged
-                    self._log_error(observer, method, error)
-
-    def _log_error(self, observer: NodeObserver, method: str, error: Exception) -> None:
+    def _log_error(self, method: Callable[..., None], error: Exception) -> None:
         if self._error_logs.allow(self._context.clock.monotonic()):
-            log.error(
-                "%s.%s failed", type(observer).__name__, method, exc_info=error, extra={"action": "observer_failed"}
-            )
+            log.error("%s failed", method.__qualname__, exc_info=error, extra={"action": "observer_failed"})
+
+    def _report_start(self, job: InFlightJob, pid: int | None, at: float) -> None:
+        self.tell([observer.on_started for observer in self.watching], job, pid, at)
+
+    def _report_end(self, head: Head, delivery: Delivery | None, final: FinalState) -> None:
+        self.tell([observer.on_ended for observer in self.watching], head, delivery, final)
 
     def received(self, arrivals: Sequence[Arrival]) -> None:
         """Report the deliveries of a claim."""
@@ -199,8 +203,11 @@ class Observers:
             is_continuation = properties and COPY_BYTES in properties
             if not is_continuation:
                 rows.append((arrival.delivery, head))
-        self._tell_each("on_received", rows)
-        self.tell(self.watching, "before_dispatch")
+
+        for observer in self.watching:
+            if type(observer).on_received is not NodeObserver.on_received:
+                self._tell_rows(observer.on_received, rows)
+        self.tell([observer.before_dispatch for observer in self.watching])
 
     def started(self, seen: Sequence[tuple[int, int, float]]) -> None:
         """Report jobs that were seen running, given as (child, job number, monotonic time)."""
@@ -210,13 +217,13 @@ class Observers:
                 continue
             if seq not in self._started:
                 self._started.add(seq)
-                self.tell(self.watching, "on_started", job, self._context.pool.pid_of(child), at)
+                self._report_start(job, self._context.pool.pid_of(child), at)
 
     def interrupting(self, interrupt: InterruptJob) -> None:
         """Report an interrupt that is about to be sent, unless the job now belongs to another node."""
         job = self._job(interrupt.child, interrupt.seq)
         if job is not None and job.message_state != "lost":
-            self.tell(self.watching, "on_interrupting", job, interrupt)
+            self.tell([observer.on_interrupting for observer in self.watching], job, interrupt)
 
     def finished(self, child: int, job: InFlightJob, done: DoneFrame) -> None:
         """Report what a child has sent for a job.
@@ -239,10 +246,10 @@ class Observers:
         if job.is_failure_path and done.state != SUCCESS:
             # The child ran only the failure path. If it could not, the message is delivered again.
             if job.final is not None and type(done.verdict) is not Release:
-                self.tell(self.watching, "on_ended", job.head, job.arrival.delivery, job.final)
+                self._report_end(job.head, job.arrival.delivery, job.final)
             return
         if done.summary is not None and done.summary.discard_reason == "superseded":
-            self.tell(self.watching, "on_ended", job.head, job.arrival.delivery, SUPERSEDED_FINAL)
+            self._report_end(job.head, job.arrival.delivery, SUPERSEDED_FINAL)
             return
         if done.state == REVOKED and job.task.is_durable:  # a failure path follows, and is reported instead
             return
@@ -250,11 +257,13 @@ class Observers:
         if not was_reported:
             pid = self._context.pool.pid_of(child)
             at = self._context.clock.monotonic() - done.runtime_s
-            self.tell(self.watching, "on_started", job, pid, at)
+            self._report_start(job, pid, at)
 
         is_interrupted = job.interrupted and job.final is not None and done.state in (FAILURE, RETRY)
-        method = "on_interrupted" if is_interrupted else "on_finished"
-        self.tell(self.watching, method, job, done)
+        if is_interrupted:
+            self.tell([observer.on_interrupted for observer in self.watching], job, done)
+        else:
+            self.tell([observer.on_finished for observer in self.watching], job, done)
 
     def succeeded(self, child: int, frames: Sequence[DoneFrame], in_flight: Mapping[int, InFlightJob]) -> None:
         """Do what `finished` does, for successes of plain jobs."""
@@ -262,17 +271,17 @@ class Observers:
         now = self._context.clock.monotonic()
         runs = [(job, done) for done in frames if (job := in_flight[done.seq]).message_state != "lost"]
 
-        for observer in self._watching_with("on_started", "on_finished"):
+        for observer in filter(_follows_runs, self.watching):
             for job, done in runs:
                 try:
                     if job.seq not in self._started:
                         observer.on_started(job, pid, now - done.runtime_s)
                 except Exception as error:  # noqa: BLE001 - it is logged
-                    self._log_error(observer, "on_started", error)
+                    self._log_error(observer.on_started, error)
                 try:
                     observer.on_finished(job, done)
                 except Exception as error:  # noqa: BLE001 - it is logged
-                    self._log_error(observer, "on_finished", error)
+                    self._log_error(observer.on_finished, error)
 
         if self._started:
             self._started.difference_update([done.seq for done in frames])
@@ -299,7 +308,7 @@ class Observers:
     def _discarded(self, task: str, reason: DiscardReason | None) -> None:
         if reason is not None:
             name = task if task in self._context.tasks else UNREGISTERED
-            self.tell([*self.watching, *self.reading], "on_discarded", name, reason)
+            self.tell([observer.on_discarded for observer in (*self.watching, *self.reading)], name, reason)
 
     def returned(self, seqs: Collection[int]) -> None:
         """Forget jobs that a child has given back."""
@@ -318,9 +327,11 @@ class Observers:
                     self._set_aside.add(delivery.message.id)
 
             if item.ended is not None and item.head is not None:
-                self.tell(self.watching, "on_ended", item.head, delivery, item.ended)
+                self._report_end(item.head, delivery, item.ended)
 
-        self._tell_each("on_settled", rows)
+        for observer in self.watching:
+            if type(observer).on_settled is not NodeObserver.on_settled:
+                self._tell_rows(observer.on_settled, rows)
 
     def child_lost(self, gone: ChildExit, finished: Collection[int]) -> None:
         """Report a child that has exited, and the jobs that it was running.
@@ -339,11 +350,13 @@ class Observers:
             self._context.runs.add_unsuccessful(job, None)
             at = gone.started_at.get(job.seq)
             if at is not None and job.seq not in self._started:
-                self.tell(self.watching, "on_started", job, gone.pid, at)
-            self.tell([*self.watching, *self.reading], "on_killed", job, gone.pid, at, gone.logs.get(job.seq, b""))
+                self._report_start(job, gone.pid, at)
+
+            log_tail = gone.logs.get(job.seq, b"")
+            self.tell([observer.on_killed for observer in (*self.watching, *self.reading)], job, gone.pid, at, log_tail)
 
         self._started.difference_update(in_flight)
-        self.tell(self.watching, "on_child_lost", gone.child, gone.status, jobs)
+        self.tell([observer.on_child_lost for observer in self.watching], gone.child, gone.status, jobs)
 
     def _job(self, child: int, seq: int) -> InFlightJob | None:
         known = self._context.state.children.get(child)
