@@ -98,6 +98,7 @@ class Unused(Request):
 
 class Cached(AsyncResult):
     def _get_task_meta(self): pass  # warning: Cached._get_task_meta has no effect
+    def _set_cache(self, d): pass  # warning: Cached._set_cache has no effect
 
 setattr(Mingle, "start", lambda self, parent: None)  # warning: Mingle.start has no effect
 setattr(Task, "start_strategy", lambda self, *args: None)  # error: Task.start_strategy has no effect

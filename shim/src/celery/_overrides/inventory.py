@@ -19,7 +19,7 @@ NEVER_CALLED = {
     "celeriac.canvas.primitives:chain": "unchain_tasks",
     "celeriac.result.backend:ResultStore": """chord_error_from_stack ensure_chords_allowed fail_from_current_stack
         get_many iter_native process_cleanup wait_for wait_for_pending add_pending_result remove_pending_result""",
-    "celeriac.result:AsyncResult": "_get_task_meta",
+    "celeriac.result:AsyncResult": "_get_task_meta _maybe_set_cache _set_cache",
     "celeriac.result:ResultSet": "_failed_join_report",
     "celeriac.schedules:crontab": "remaining_delta",
     "celeriac.worker.request:Request": "send_event terminate",
