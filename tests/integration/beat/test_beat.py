@@ -255,11 +255,13 @@ def test_three_schedulers_of_which_one_is_killed_every_two_seconds_neither_skip_
     lease_s, settings = 3, {"EVERY_S": "0.05", "LEASE_S": "3"}
     beats = [start_beat(here, **settings) for _ in range(3)]
     eventually(lambda: len(here.lines("signals")) == 3 and here.lines("ticks"))
+    kills_at: list[float] = []
     for number in range(12):
         time.sleep(2)
         # Every third one dies at the worst moment: it has sent a run and holds the lock.
         victim = random.choice([index for index, beat in enumerate(beats) if beat.poll() is not None] or range(3))
         beats[victim].kill()
+        kills_at.append(time.time())
         beats[victim] = start_beat(here, **settings, **({} if number % 3 else {"DIES_AFTER_SENDING": "1"}))
     end = time.time()
 
@@ -270,4 +272,8 @@ def test_three_schedulers_of_which_one_is_killed_every_two_seconds_neither_skip_
     found = [run for run in runs() if run[0] <= end]
     assert here.lines("sent")
     assert {round(later[0] - earlier[0], 2) for earlier, later in itertools.pairwise(found)} == {0.05}
-    assert max(ran_at - due_at for due_at, ran_at in found) < lease_s + 1 * SCALE
+    for due_at, ran_at in found:
+        # A scheduler that is killed while it takes over the lock makes the runs wait for its lease too.
+        has_lost_successor = any(abs(killed_at - (ran_at - lease_s)) < 0.25 * SCALE for killed_at in kills_at)
+        leases = 2 if has_lost_successor else 1
+        assert ran_at - due_at < leases * lease_s + 1 * SCALE, (due_at, ran_at, kills_at)

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import os
 import random
+import re
 import signal
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import pairwise
 from pathlib import Path
 
@@ -17,6 +18,7 @@ from support.workers import lines
 _LEASE_S = 6.0
 _SLACK_S = 5.0
 _CRASHES_MAX = 3
+_LOST_PROCESS = re.compile(r"\[(?P<task_id>[\w-]+)\] lost its process .* pid: (?P<pid>\d+),")
 
 
 def random_kills_lose_nothing(stage: Stage, *, tasks: int, kills: int, run_s: float, seed: int) -> None:
@@ -66,6 +68,7 @@ def random_kills_lose_nothing(stage: Stage, *, tasks: int, kills: int, run_s: fl
 def _check_runs(stage: Stage, ids: Sequence[str]) -> None:
     finals, runs = stage.finals(), stage.runs()
     assert set(runs) == set(ids)
+    killed_before_body = _killed_before_body(stage, runs)
     for task_id in ids:
         task_runs = runs[task_id]
         for run, following in pairwise(task_runs):
@@ -76,9 +79,29 @@ def _check_runs(stage: Stage, ids: Sequence[str]) -> None:
         final = entries[-1]
         assert len(entries) == 1 or (repeats and len(entries) <= len(task_runs)), entries
         # A crash soon after the first delivery may go uncounted, which allows extra runs.
-        buried = len(task_runs) == _CRASHES_MAX or (repeats and len(task_runs) > _CRASHES_MAX)
+        starts = len(task_runs) + killed_before_body.count(task_id)
+        buried = starts == _CRASHES_MAX or (repeats and starts > _CRASHES_MAX)
         assert final.state == "SUCCESS" or buried, (final, task_runs)
         assert final.at - task_runs[-1].at < (_LEASE_S + _SLACK_S) * SCALE, (final, task_runs)
+
+
+def _killed_before_body(stage: Stage, runs: Mapping[str, Sequence[Run]]) -> list[str]:
+    """Return a task's id for each child that had taken it up, and was killed before the body wrote its first line.
+
+    That counts as a crash, because decoding the arguments can kill a process too. The worker's log is believed only if
+    the child was running nothing else, so a crash that is blamed on a task that merely waited still fails the test.
+    """
+    all_runs = [run for task_runs in runs.values() for run in task_runs]
+    busy_pids = {run.pid for run in all_runs if run.ended_at is None}
+
+    task_ids: list[str] = []
+    for worker in stage.workers:
+        for crash in _LOST_PROCESS.finditer(worker.output()):
+            pid = int(crash["pid"])
+            has_logged_run = any(run.pid == pid for run in runs.get(crash["task_id"], ()))
+            if not has_logged_run and pid not in busy_pids:
+                task_ids.append(crash["task_id"])
+    return task_ids
 
 
 def _assert_prompt(stage: Stage, run: Run, again_at: float) -> None:

@@ -59,7 +59,7 @@ AsyncResult(uuid4())
 def reads_its_request(self: Task[Any, Any]) -> str:
     assert_type(self.request.due_at.date(), date)
     if self.request.id is None:
-        self.retry(args=[*self.request.args, 1], kwargs=self.request.kwargs | {"failures": 1})
+        raise self.retry(args=[*self.request.args, 1], kwargs=self.request.kwargs | {"failures": 1})
     return self.request.id
 
 
