@@ -4,12 +4,14 @@ import json
 import os
 import subprocess
 import textwrap
+from contextlib import ExitStack
 
 import pytest
 
 from shim.conftest import PYTHON, celery_python
 from support.paths import ROOT
 from support.processes import run_python
+from support.servers.redis import RedisServer, Sentinel
 from support.servers.vhosts import vhosts_of
 
 pytestmark = pytest.mark.slow
@@ -241,6 +243,33 @@ def test_the_client_of_results_behind_sentinels_reaches_their_database(run, sent
         assert (client.acl_whoami(), client.client_info()["db"]) == ("shop", 3)
     """
     run(program, sentinels.url(3), given_in)
+
+
+def test_the_client_of_results_behind_sentinels_uses_tls_wherever_it_is_configured(run, authority, tmp_path):
+    master = RedisServer(tmp_path / "master", tls=authority, password="secret")
+    # The sentinel cannot reach a master with TLS. It names it nevertheless, until it considers it down.
+    lines = [f"monitor tasks 127.0.0.1 {master.port} 1", "down-after-milliseconds tasks 900000"]
+    sentinel = Sentinel(tmp_path / "sentinel", lines)
+    program = """
+        import sys
+        from urllib.parse import urlencode
+        from celery import Celery
+        url, ca_certs = sys.argv[1:]
+        tls = {"ssl_cert_reqs": "CERT_REQUIRED", "ssl_ca_certs": ca_certs}
+        for settings in (
+            {"result_backend": f"{url}&{urlencode(tls)}"},
+            {"result_backend": url, "result_backend_transport_options": tls},
+            {"result_backend": url, "redis_backend_use_ssl": tls},
+        ):
+            app = Celery(broker="memory://")
+            app.conf.update(settings)
+            assert app.backend.client.ping(), settings
+    """
+    with ExitStack() as servers:
+        for server in (master, sentinel):
+            servers.callback(server.stop)
+            server.start()
+        run(program, f"sentinel://:secret@127.0.0.1:{sentinel.port}/0?master_name=tasks", str(authority.cert))
 
 
 def test_results_in_redis_can_be_read_in_bulk_as_airflow_does(run, redis_url):

@@ -17,6 +17,7 @@ from celeriac._core.model.states import EXCEPTION_STATES
 from celeriac._core.rules.workflow.chords import HeaderEntry, results_of
 from celeriac._settings.adapters import backend_options, backend_url, result_formats
 from celeriac.adapters.base.records import record_of
+from celeriac.adapters.base.tls import TlsOptions
 from celeriac.adapters.redis.client.url import RedisAddress
 from celeriac.app.base import Celeriac
 from celeriac.result.backend import STORE_CLASSES, ResultStore
@@ -163,7 +164,6 @@ class BuiltInRedisBackend(RedisBackend):
         # The address is the adapter's, so that this client reaches the database in which the results are.
         options = backend_options(self.app.conf)
         address = RedisAddress.parse(self.url, options)
-        tls = self.app.conf["redis_backend_use_ssl"]
         sentinel = self.redis.Sentinel(
             list(address.endpoints),
             min_other_sentinels=address.min_other_sentinels,
@@ -173,9 +173,33 @@ class BuiltInRedisBackend(RedisBackend):
             password=address.password or None,
             socket_timeout=self.app.conf["redis_socket_timeout"],
             socket_connect_timeout=address.connect_timeout_s,
-            **({**tls, "ssl": True} if tls else {}),
+            **_tls_arguments(address.tls),
         )
         return sentinel.master_for(address.master_name)
+
+
+def _tls_arguments(tls: TlsOptions | None) -> dict[str, Any]:
+    """Return the arguments with which redis-py encrypts a connection as the adapter does."""
+    if tls is None:
+        return {}
+
+    optional = {
+        "ssl_ca_certs": tls.ca_certs,
+        "ssl_ca_path": tls.ca_path,
+        "ssl_ca_data": tls.ca_data,
+        "ssl_certfile": tls.certfile,
+        "ssl_keyfile": tls.keyfile,
+        "ssl_password": tls.keyfile_password,
+        "ssl_ciphers": tls.ciphers,
+        "ssl_min_version": tls.min_version,
+    }
+    return {
+        "ssl": True,
+        "ssl_cert_reqs": tls.cert_reqs,
+        "ssl_check_hostname": tls.verifies and tls.check_hostname,
+        # An old redis-py does not know some of these, so only those that are set are passed.
+        **{name: value for name, value in optional.items() if value},
+    }
 
 
 def _replaced_unpacking() -> UnpackEntry | None:
