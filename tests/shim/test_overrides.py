@@ -200,7 +200,6 @@ def test_the_package_and_its_add_ons_have_no_override_without_effect(tmp_path):
     run(tmp_path, PYTHON, "-c", textwrap.dedent(program))
 
 
-@pytest.mark.proof
 def test_the_inventory_has_each_method_that_celery_calls(tmp_path):
     real = celery_python()
     if real is None:
