@@ -89,11 +89,14 @@ class GlobalOptionHint(click.Command):
 
         A program calls ``ctx.invoke(status, timeout=5)``, because it cannot know that the parameter is ``timeout_s``.
         """
-        parameter_names = {name: str(option.name) for option in _options_of(self) for name in _public_names(option)}
+        # An option without effect, such as ``result --task``, has no parameter in the function.
+        passed_names = {param.name for param in self.params if param.expose_value}
+        passed_options = [option for option in _options_of(self) if option.expose_value]
+        parameter_names = {name: str(option.name) for option in passed_options for name in _public_names(option)}
 
         @wraps(function)
         def callback(*args: object, **values: object) -> Any:
-            declared = {name: value for name, value in values.items() if name in self._declared_names}
+            declared = {name: value for name, value in values.items() if name in passed_names}
 
             # The value of an appended option is not meant for the function, whatever its name is.
             click_names = {param.name for param in self.params}

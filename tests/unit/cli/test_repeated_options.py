@@ -103,6 +103,8 @@ def test_an_environment_variable_that_is_named_after_an_option_is_one_use_of_it(
         ("call shop.pay", "JSON=1", "--json"),
         ("result order-7", "WAIT=5", "--wait 5"),
         ("events", "JSON=1", "--json"),
+        ("events", "FREQUENCY=9", "--frequency 9"),
+        ("events", "FREQ=9", "--freq 9"),
         ("beat", "ENABLE_REMOTE_CONTROL=1", "--enable-remote-control"),
     ],
 )

@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from celeriac import Celeriac
 from celeriac.cli import main
-from celeriac.cli.command import CliCommand
+from celeriac.cli.command import CliCommand, ignored_option
 from celeriac.cli.command_table import CommandTable
 from celeriac.cli.commands.beat import beat
 from celeriac.cli.typed_options import pass_group
@@ -35,6 +35,7 @@ def new_ping_command() -> click.Command:
     @click.command(cls=CliCommand)
     @click.option("-t", "--timeout", "timeout_s", default=1.0)
     @click.option("--json", "wants_json", is_flag=True)
+    @ignored_option("--task", why="it is not needed", is_flag=False)
     def ping(timeout_s, wants_json):
         return timeout_s, wants_json
 
@@ -44,7 +45,7 @@ def new_ping_command() -> click.Command:
 def test_a_program_invokes_a_command_with_the_public_names_of_its_options():
     ping = new_ping_command()
 
-    assert click.Context(ping).invoke(ping, timeout=5.0, json=True) == (5.0, True)
+    assert click.Context(ping).invoke(ping, timeout=5.0, json=True, task=None) == (5.0, True)
     assert click.Context(ping).invoke(ping) == (1.0, False)
 
 

@@ -64,8 +64,9 @@ class _EventsOptions(DaemonOptions, frozen=True):
 )
 @click.option(
     "-F",
-    "--freq",
     "--frequency",
+    "--freq",
+    "freq",
     type=click.FloatRange(min=0, min_open=True),
     default=1.0,
     metavar="SECONDS",
