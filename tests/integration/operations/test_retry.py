@@ -208,7 +208,9 @@ def test_an_id_that_cannot_be_retried_is_explained(tmp_path, capsys, monkeypatch
             assert why in command(app, capsys, "retry", result.id, code=1)["skipped"][result.id]
         assert main(["why", last.parent.id], app=app) == 0
         assert f"retry {last.parent.id}" in capsys.readouterr().err
-        assert app.operations.tasks.why(last.id).text.endswith("of its workflow has failed: KeyError: 'price'")
+        # The error is taken from the history if that has been written by now, and otherwise from the kept failure.
+        _, _, error = app.operations.tasks.why(last.id).text.partition("of its workflow has failed: ")
+        assert error in {"KeyError('price')", "KeyError: 'price'"}
         app.conf.task_failure_expires_s = 0.001
         assert main(["retry", ended["not kept"].id], app=app) == 1
         assert "its failure has expired" in capsys.readouterr().err
