@@ -168,6 +168,8 @@ def test_a_job_shows_its_running_step_and_the_state_of_each_member(request, tmp_
 
         site.release("prepare")
         states = {"RUNNING": 1, "QUEUED": 1, "SUCCESS": 1}
+        site.timeline(job_id, lambda it: it.rows[-1].member_states == states)
+        # A timeline reads the progress before the members, so the first one with these states may have the old count.
         timeline = site.timeline(job_id, lambda it: it.rows[-1].member_states == states)
         parts = timeline.rows[-1]
         assert (parts.state, parts.until_at, timeline.task.progress.done) == ("RUNNING", None, 1)
