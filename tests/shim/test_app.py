@@ -245,6 +245,15 @@ def test_the_client_of_results_behind_sentinels_reaches_their_database(run, sent
     run(program, sentinels.url(3), given_in)
 
 
+def test_the_client_of_results_behind_sentinels_takes_the_options_of_redis_py_from_the_url(run):
+    run("""
+        from celery import Celery
+        url = "sentinel://127.0.0.1:1/0?master_name=tasks&socket_timeout=7&health_check_interval=9"
+        connection = Celery(broker="memory://", backend=url).backend.client.connection_pool.make_connection()
+        assert (connection.socket_timeout, connection.health_check_interval) == (7, 9)
+    """)
+
+
 def test_the_client_of_results_behind_sentinels_uses_tls_wherever_it_is_configured(run, authority, tmp_path):
     master = RedisServer(tmp_path / "master", tls=authority, password="secret")
     # The sentinel cannot reach a master with TLS. It names it nevertheless, until it considers it down.

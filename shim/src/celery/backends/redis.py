@@ -30,6 +30,11 @@ from celery.backends.base import KeyValueStoreBackend
 __all__ = ["RedisBackend"]
 
 _RETRY_POLICY = {"max_retries": 20, "interval_start": 0, "interval_step": 1, "interval_max": 1}
+_CLIENT_OPTIONS = frozenset({
+    "client_name", "decode_responses", "encoding", "encoding_errors", "health_check_interval", "max_connections",
+    "protocol", "retry_on_timeout", "socket_keepalive", "socket_timeout",
+})  # fmt: skip
+"""The query parameters of a URL that configure redis-py's client, as opposed to saying where the server is."""
 
 
 class RedisBackend(KeyValueStoreBackend):
@@ -164,6 +169,11 @@ class BuiltInRedisBackend(RedisBackend):
         # The address is the adapter's, so that this client reaches the database in which the results are.
         options = backend_options(self.app.conf)
         address = RedisAddress.parse(self.url, options)
+
+        in_url = self._params_from_url(self.url.split(";")[0], {})
+        client_options = {"socket_timeout": self.app.conf["redis_socket_timeout"]}
+        client_options |= {name: value for name, value in in_url.items() if name in _CLIENT_OPTIONS}
+
         sentinel = self.redis.Sentinel(
             list(address.endpoints),
             min_other_sentinels=address.min_other_sentinels,
@@ -171,8 +181,8 @@ class BuiltInRedisBackend(RedisBackend):
             db=address.db,
             username=address.user or None,
             password=address.password or None,
-            socket_timeout=self.app.conf["redis_socket_timeout"],
             socket_connect_timeout=address.connect_timeout_s,
+            **client_options,
             **_tls_arguments(address.tls),
         )
         return sentinel.master_for(address.master_name)
