@@ -22,7 +22,12 @@ def app(redis_url, tmp_path):
         made.conf.update(task_blob_store=str(tmp_path / "blobs"), task_blob_bytes_min=10_000)
         made.task(name="render")(lambda letter, size: letter * size)
         made.task(name="join")(lambda pages: [page and f"{len(page)} {page[0]}" for page in pages])
-        made.task(name="clear")(lambda: shutil.rmtree(tmp_path / "blobs"))
+
+        # The members of a header have no order, so this one runs again if the other has not stored its result yet.
+        @made.task(name="clear", autoretry_for=(FileNotFoundError,), default_retry_delay=0.1, max_retries=None)
+        def clear():
+            shutil.rmtree(tmp_path / "blobs")
+
         with start_worker(made):
             yield made
 
@@ -42,7 +47,7 @@ def test_large_header_results_stay_out_of_the_result_store(app, redis_url):
 @pytest.mark.never_rerun
 def test_a_header_result_that_the_blob_store_has_lost_fails_the_body(app):
     with pytest.raises(ChordError, match="cannot be found in the blob store"):
-        join(app, app.signature("render", ("a", PAGE_BYTES)), app.signature("clear"))
+        join(app, app.signature("clear"), app.signature("render", ("a", PAGE_BYTES)))
 
 
 def test_a_header_result_that_the_blob_store_refuses_is_kept_inline(app, tmp_path):

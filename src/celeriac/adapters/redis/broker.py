@@ -377,7 +377,11 @@ class RedisBroker(Broker):
         if listener is not None:
             listener.end_claim(len(settled.deliveries), limit)
         self._claims.flush_pending_work()
-        return settled
+
+        if not settled.deliveries:
+            return settled
+        deliveries = self.wakeups.merge_arrivals(settled.deliveries, queues, limit)
+        return SettleResult(settled.stale, tuple(deliveries))
 
     def _surveyed(self, queues: Sequence[str]) -> SurveyedQueues:
         surveyed = self._surveyed_queues

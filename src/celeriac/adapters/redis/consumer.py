@@ -115,7 +115,7 @@ class RedisQueueListener:
     3. `drain` returns the messages that the waits have claimed.
     4. If `consume_poll_request` or `needs_poll` returns True, the caller polls, and then calls `note_poll`. For a
        node's listener, the broker also calls `begin_claim` and `idle_notice` before each claim of its own, `end_claim`
-       after that claim, and `repeat_wakeups` before `take` returns.
+       and `read_claims` after that claim, and `repeat_wakeups` before `take` returns.
     5. The caller begins again with `arm`, or ends the waits with `stop` and finally calls `close`.
 
     A blocked connection may die unnoticed. All users of `claims` therefore increment `RedisClaims.error_epoch` after a
@@ -386,6 +386,14 @@ class RedisQueueListener:
                         self._arm(waiter)
                     except STORE_ERRORS:
                         self._claims.error_epoch += 1
+        return got
+
+    def read_claims(self) -> list[Delivery]:
+        """Return the claimed messages that have arrived, like `drain`, but read no wakeup and make no connection block."""
+        got: list[Delivery] = []
+        for fd, _ in self._poll.poll(0, len(self._by_fd) + 2):
+            if fd in self._by_fd:
+                got += self._read(self._by_fd[fd], 0.0)
         return got
 
     def _read_wakeup(self) -> None:

@@ -15,6 +15,7 @@ import threading
 import time
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
+from operator import attrgetter
 
 from celeriac._core.model.message import Delivery
 from celeriac._core.model.ports import Wakeups
@@ -224,6 +225,26 @@ class RedisWakeups(Wakeups):
                     left.append(one)
             self._buffered = left
         return taken
+
+    def merge_arrivals(self, claimed: Sequence[Delivery], queues: Sequence[str], limit: int) -> Sequence[Delivery]:
+        """Return the first `limit` of a claim's messages and of those that have arrived meanwhile, and buffer the rest.
+
+        If two messages are sent while a claim is on its way to the server, a blocked connection receives the first, and
+        the claim gets the second. Without this, the second would start first.
+        """
+        listener = self.listener
+        if listener is None or not listener.is_listening:
+            return claimed
+        arrivals = listener.read_claims()
+        if not arrivals:
+            return claimed
+
+        # The server numbers the keys of an owner's messages in the order in which it gives them out.
+        in_order = sorted([*arrivals, *claimed], key=attrgetter("receipt.key"))
+        with self._lock:
+            self._buffered += in_order
+        self._rearm_later(listener)
+        return self.take_buffered(queues, limit)
 
     def restore_buffered(self, deliveries: Sequence[Delivery]) -> None:
         """Undo `take_buffered`."""

@@ -473,6 +473,63 @@ class TestMoments:
             break
 
 
+class TestOrderWhileWaiting:
+    """A blocked connection and a claim of the same consumer each get one of two messages."""
+
+    @pytest.fixture
+    def taker(self, make, outside):
+        taker = make()
+        assert not taker.take(["q"], 1, 0.0)
+        taker.wakeups.listen(["q"])
+        eventually(lambda: outside.info("clients")["blocked_clients"] == 4)
+        return taker
+
+    @staticmethod
+    def take_next(taker: RedisBroker, after: str) -> list[str]:
+        if after == "a pause":
+            taker.wakeups.listen(())
+        return ids(take(taker, 1))
+
+    @pytest.mark.parametrize("after", ["no pause", "a pause"])
+    @pytest.mark.parametrize("request_kind", ["take", "settle"])
+    def test_a_claim_does_not_overtake_the_blocked_connection(self, make, taker, monkeypatch, request_kind, after):
+        sender = make()
+        step = taker._claims.step
+
+        def step_after_two_messages(*args):
+            monkeypatch.undo()
+            sender.publish([message("first"), message("second")])
+            eventually(lambda: taker.wakeups.listener.wait(0.0))
+            return step(*args)
+
+        monkeypatch.setattr(taker._claims, "step", step_after_two_messages)
+        if request_kind == "take":
+            got = taker.take(["q"], 1, 0.0)
+        else:
+            got = taker.settle([], Claim(("q",), 1)).deliveries
+
+        assert ids(got) == ["first"]
+        assert self.take_next(taker, after) == ["second"]
+
+    @pytest.mark.parametrize("after", ["no pause", "a pause"])
+    def test_the_blocked_connection_does_not_overtake_a_claim(self, make, taker, monkeypatch, after):
+        make().publish([message("parent", "elsewhere")])
+        (parent,) = taker.take(["elsewhere"], 1, 0.0)
+        step = taker._claims.step
+
+        def step_until_both_have_replied(*args):
+            monkeypatch.undo()
+            settled = step(*args)
+            eventually(lambda: taker.wakeups.listener.wait(0.0))
+            return settled
+
+        monkeypatch.setattr(taker._claims, "step", step_until_both_have_replied)
+        settlement = Settlement(parent.receipt, Ack(), follow_ups=(message("first"), message("second")))
+
+        assert ids(taker.settle([settlement], Claim(("q",), 1)).deliveries) == ["first"]
+        assert self.take_next(taker, after) == ["second"]
+
+
 class TestWaiting:
     def test_a_publish_wakes_a_consumer_of_many_queues(self, make):
         taker, sender = make(), make()
