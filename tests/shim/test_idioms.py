@@ -1,5 +1,6 @@
 """What published applications do with Celery works in the same way with the shim. Real Celery is each test's control."""
 
+import json
 from collections.abc import Callable
 from pathlib import Path
 
@@ -110,6 +111,41 @@ if __name__ == "__main__":
         facts = project.folder / "facts"
         eventually(lambda facts=facts: facts.exists() and facts.read_text())
         assert facts.read_text() == "[True, '0o27', True, True]"
+
+
+@pytest.mark.parametrize(
+    ("group", "command", "answer"),
+    [("inspect", "ping", '{"ok": "pong"}'), ("control", "enable_events", '{"ok": "task events enabled"}')],
+)
+def test_a_command_of_an_application_can_invoke_a_remote_command(both, redis_url, group, command, answer):
+    jobs = f"""
+from celery import Celery
+app = Celery("jobs", broker={redis_url!r}, backend={redis_url!r})
+@app.task
+def nothing():
+    pass
+"""
+    client = f"""
+import sys, click
+from celery.bin.celery import celery
+import jobs
+
+@celery.command()
+@click.pass_context
+def check(ctx):
+    remote = celery.commands[{group!r}]
+    ctx.invoke(remote, command={command!r}, timeout=float(sys.argv[1]), destination=["shop@host"], json=True)
+
+if sys.argv[2] == "online":
+    jobs.nothing.delay().get(timeout=60)
+celery(["-A", "jobs", "check"])
+"""
+    for project in both(jobs):
+        project.run("python", "-c", client, "0.2", "offline", code=69)
+
+        online = ("python", "-c", client, "30", "online")
+        printed = project.run_with_worker("jobs", *online, options=("-n", "shop@host"))
+        assert f'"shop@host": {answer}' in json.dumps(json.loads(printed))
 
 
 def test_reading_the_folders_of_the_file_system_broker_is_refused_with_the_reason(project):

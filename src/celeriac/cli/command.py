@@ -77,6 +77,8 @@ class GlobalOptionHint(click.Command):
 
     Celery ignores such variables, so a deployment may have its own ``CELERY_WORKER_DISCARD``, which must not purge.
     """
+    program_keywords: ClassVar[frozenset[str]] = frozenset()
+    """Parameters of the function that are not on the command line, and that only a program can pass."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -90,7 +92,7 @@ class GlobalOptionHint(click.Command):
         A program calls ``ctx.invoke(status, timeout=5)``, because it cannot know that the parameter is ``timeout_s``.
         """
         # An option without effect, such as ``result --task``, has no parameter in the function.
-        passed_names = {param.name for param in self.params if param.expose_value}
+        passed_names = {param.name for param in self.params if param.expose_value} | self.program_keywords
         passed_options = [option for option in _options_of(self) if option.expose_value]
         parameter_names = {name: str(option.name) for option in passed_options for name in _public_names(option)}
 

@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
 import click
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from celeriac._core.control.client import ControlReplies
 from celeriac._core.control.commands import (
@@ -228,6 +228,7 @@ class RemoteGroup(CliCommand, click.Group):
 
     kind: Kind
     run: RemoteRunner
+    program_keywords = frozenset({"command"})
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """Return the command names in declaration order."""
@@ -256,6 +257,20 @@ class RemoteGroup(CliCommand, click.Group):
             check_command(args[0], self.list_commands(ctx))
         return super().resolve_command(ctx, args)
 
+    def run_named(self, ctx: click.Context, name: str, given: GivenRemoteOptions) -> int:
+        """Run the subcommand that a program has named, and return its exit code.
+
+        In Celery, the name is an argument of the command, so a program calls ``ctx.invoke(inspect, command="ping")``.
+        """
+        _, subcommand, _ = self.resolve_command(ctx, [name])
+        assert subcommand is not None  # an unknown name has raised an error
+
+        # The subcommand reads the options of its group from here, and the program may have used their public names.
+        ctx.params.update(structs.asdict(given))
+        with subcommand.make_context(name, [], parent=ctx) as subcommand_ctx:
+            exit_code: int = subcommand.invoke(subcommand_ctx)
+        return exit_code
+
 
 def remote_group(kind: Kind, doc: str, epilog: str, run: RemoteRunner) -> RemoteGroup:
     """Build the command group for the remote commands of one kind."""
@@ -271,12 +286,19 @@ def remote_group(kind: Kind, doc: str, epilog: str, run: RemoteRunner) -> Remote
     @remote_options
     @click.option("-l", "--list", "wants_list", is_flag=True, help="List the available commands.")
     @click.pass_context
-    def group(ctx: click.Context, /, wants_list: bool, given: GivenRemoteOptions) -> None:  # noqa: ARG001 - the subcommand reads it
+    def group(
+        ctx: click.Context, /, wants_list: bool, given: GivenRemoteOptions, command: str | None = None
+    ) -> int | None:
+        assert isinstance(group, RemoteGroup)
         if wants_list:
             click.echo("\n".join(group.list_commands(ctx)))
             ctx.exit()
+        if command is not None:
+            return group.run_named(ctx, command, given)
+
         if ctx.invoked_subcommand is None:
             click.echo(ctx.get_help())
+        return None
 
     assert isinstance(group, RemoteGroup)
     group.kind = kind
