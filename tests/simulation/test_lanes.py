@@ -217,6 +217,20 @@ def test_nodes_that_differ_in_limit_by_do_not_pass_a_backlog_to_and_fro(make, kn
     assert len(cluster.starts()) == 40
 
 
+@pytest.mark.parametrize(("answer_s", "rate_min"), [(0.002, 49), (0.05, 46)], ids=["near store", "distant store"])
+def test_ten_nodes_without_lanes_use_a_global_rate_without_a_pause(answer_s, rate_min):
+    task = TaskPolicy("t", limits=shared(interval_s=1 / 50))
+    with closing(Cluster([task], 10, run_s=0.001, has_lanes=False, slots=1, answer_s=answer_s)) as cluster:
+        cluster.send("a" * 1000)
+        cluster.run(30)
+        times = [t for t, _ in cluster.starts()]
+
+    assert len(times) == 1000
+    assert rate_min <= 999 / (times[-1] - times[0]) <= 50.1
+    assert max(b - a for a, b in pairwise(times)) < 0.4
+    assert cluster.deliveries < 6 * 1000
+
+
 def test_a_worker_that_is_slower_than_the_rate_keeps_the_order(make):
     cluster = make(TaskLimits(0.02), run_s=1.0)
     for _ in range(5):

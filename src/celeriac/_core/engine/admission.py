@@ -486,9 +486,18 @@ def _deferral_s(state: EngineState, limiter: Limiter, wait_s: float, position: i
     early_s = wait_s / 2
     if not is_rare:
         early_s = min(early_s, max(1.0, wait_s / 5))
+
     is_known = limiter.limits.is_paused or all(bucket.is_known for bucket in limiter.buckets)
     recheck_s = _RECHECK_S if is_known else _RECHECK_UNKNOWN_S
-    return max(_DEFER_MIN_S, min(early_s, max(recheck_s, position / _RECHECKS_PER_S)))
+    recheck_s = max(recheck_s, position / _RECHECKS_PER_S)
+    if not limiter.buckets:
+        return max(_DEFER_MIN_S, min(early_s, recheck_s))
+
+    # Under a cluster-wide limit, `wait_s` is only an estimate, and often too long. With the shorter of the two times,
+    # most of a backlog would return together at `recheck_s`, and the nodes would run out of jobs before then. Adding
+    # their frequencies spreads the returns: with a `recheck_s` of 10, an `early_s` of 10 gives 5, and 40 gives 8.
+    returns_per_s = 1 / max(_DEFER_MIN_S, early_s) + 1 / recheck_s
+    return max(_DEFER_MIN_S, 1 / returns_per_s)
 
 
 def keep_ticket(limiter: Limiter, job: InFlightJob, due_at: float) -> None:
