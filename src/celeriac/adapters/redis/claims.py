@@ -276,7 +276,11 @@ class RedisClaims:
                 if self._done or self._done_without_receipt:
                     self._forget_repeated(settlements)
 
-                got = self.register_claims(owner, demand.queues, answer) if answer.envelopes else ()
+                got: Sequence[Delivery] = ()
+                if answer.envelopes:
+                    got = self.register_claims(owner, demand.queues, answer)
+                    owner.last_wait = answer.last_wait
+
                 if self._publisher.due_times:  # the reply names those that are still this owner's to wait for
                     self._publisher.forget_due(time.time(), demand.queues)
                 if answer.due:

@@ -65,6 +65,8 @@ _OVERRUN_S = 3.0
 _STOP_S = 2.0
 _UNBLOCK_REPLY_S = 0.02
 """An unblocked BLMOVE returns within a round trip. If it takes longer, it had not started yet."""
+_SENT_REPLY_S = 0.05
+"""How long to wait for the reply to a wait that the server has already ended. A later one only loses its place."""
 _POLL_S = 1.0
 """Polling interval for paused queues and for lists without a blocked connection."""
 _POLL_ALL_S = 0.25
@@ -175,6 +177,8 @@ class RedisQueueListener:
         self._seen_error_epoch = claims.error_epoch
         self._limit = 1
         """The most messages that one wait may claim, as last given to `arm`."""
+        self._last_awaited = 0
+        """The request number of the last wait for whose reply `read_claims` has looked."""
         self._order = order
         self._lane_backoff_until = 0.0
         self._polled_at = time.monotonic()
@@ -389,8 +393,21 @@ class RedisQueueListener:
         return got
 
     def read_claims(self) -> list[Delivery]:
-        """Return the claimed messages that have arrived, like `drain`, but read no wakeup and make no connection block."""
+        """Return the messages that the waits have claimed, including those that precede the caller's latest claim.
+
+        Unlike `drain`, this reads no wakeup and makes no connection block.
+        """
         got: list[Delivery] = []
+
+        # Replies on different connections arrive in any order, so the reply to a claim names the last wait that has
+        # ended before it. Each is awaited only once, or a dead connection would slow every claim.
+        last_wait = self._claims.owner.last_wait
+        if last_wait != self._last_awaited:
+            self._last_awaited = last_wait
+            for waiter in self._waiters.values():
+                if waiter.is_armed and waiter.number == last_wait:
+                    got += self._read(waiter, _SENT_REPLY_S)
+
         for fd, _ in self._poll.poll(0, len(self._by_fd) + 2):
             if fd in self._by_fd:
                 got += self._read(self._by_fd[fd], 0.0)

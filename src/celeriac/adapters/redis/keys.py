@@ -12,6 +12,7 @@ message in its stored JSON form. A *claim key* is not a Redis key, but the numbe
   - ``last_key``: the last claim key issued.
   - ``last_request``, ``stale``: the request number of the last run of ``step.lua``, which settles and claims messages,
     and the positions of the receipts in it whose claims were no longer held.
+  - ``last_wait``: the number of the last request in which a blocked connection has received a message.
   - ``claim:<slot>``: the last claim of a connection. The *slot* numbers the owner's connections.
   - ``fence:<slot>``: the number up to which the requests of that connection are ignored if they arrive late.
   - ``inbox:<step>:<queue>``: exists for each inbox.

@@ -257,6 +257,8 @@ class StepReply(NamedTuple):
 
     For a blocked connection, it may instead be the status ``[POLL_LATER, b"0"]`` or ``[POLL_LATER, AWAIT_WAKEUPS]``.
     """
+    last_wait: int
+    """The number of the owner's latest earlier request in which a blocked connection has received a message, or 0."""
     now: float
     bad_keys: Sequence[bytes]
     """Keys that hold an unexpected type or could not be used."""
@@ -363,7 +365,7 @@ class RedisLeaseOwner:
         name: A random, unique name.
     """
 
-    __slots__ = ("held", "is_registered", "last_key", "lease_s", "name", "skipped")
+    __slots__ = ("held", "is_registered", "last_key", "last_wait", "lease_s", "name", "skipped")
 
     def __init__(self, name: str, last_key: int, lease_s: float) -> None:
         self.name = name
@@ -371,6 +373,8 @@ class RedisLeaseOwner:
         """A random start for claim keys, later the last key issued. Keys must not repeat between owners or after the
         server loses its latest writes, or an old receipt could match a new claim.
         """
+        self.last_wait = 0
+        """The `StepReply.last_wait` of the latest step that has claimed messages without blocking."""
         self.lease_s = lease_s
         self.is_registered = False
         """Whether the server has registered this owner. From then on, being unknown there means the lease is lost."""

@@ -25,7 +25,7 @@ from celeriac._core.model.times.clock import SystemClock
 from celeriac._core.wire.protocol2 import decode_head, encode_call
 from celeriac._core.wire.records import RecordHead, encode_state, encode_success
 from celeriac.adapters.redis import broker as redis_broker
-from celeriac.adapters.redis import leases, writer
+from celeriac.adapters.redis import consumer, leases, writer
 from celeriac.adapters.redis.backend import RedisBackend
 from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.adapters.redis.lease_scripts import StepBatch
@@ -528,6 +528,56 @@ class TestOrderWhileWaiting:
 
         assert ids(taker.settle([settlement], Claim(("q",), 1)).deliveries) == ["first"]
         assert self.take_next(taker, after) == ["second"]
+
+
+class TestOrderWithALateReply:
+    """A blocked connection has received the first of three messages, and the network holds back its reply."""
+
+    @pytest.fixture
+    def taker(self, make, outside, proxy):
+        taker = make(f"redis://{proxy.host}:{proxy.port}/0")
+        assert not taker.take(["q"], 1, 0.0)
+        taker.wakeups.listen(["q"])
+        eventually(lambda: outside.info("clients")["blocked_clients"] == 4)
+
+        blocked = {one["addr"] for one in outside.client_list() if one["name"] == "celeriac-blocking"}
+        for pair in proxy.pairs:
+            host, port = pair.to_server.sink.getsockname()
+            if f"{host}:{port}" in blocked:
+                pair.stall("to_client")
+
+        make().publish([message("first"), message("second"), message("third")])
+        eventually(lambda: is_stopped(proxy))
+        yield taker
+        proxy.heal()
+
+    @pytest.mark.parametrize("request_kind", ["take", "settle"])
+    def test_a_claim_waits_for_the_reply(self, taker, proxy, monkeypatch, request_kind):
+        monkeypatch.setattr(consumer, "_SENT_REPLY_S", SOON_S)
+        healer = threading.Timer(QUIET_S, proxy.heal)
+        healer.start()
+        if request_kind == "take":
+            got = taker.take(["q"], 1, 0.0)
+        else:
+            got = taker.settle([], Claim(("q",), 1)).deliveries
+        healer.join()
+
+        assert ids(got) == ["first"]
+        assert ids(take(taker, 2)) == ["second", "third"]
+
+    def test_only_one_claim_waits_for_a_reply_that_does_not_come(self, taker, proxy, monkeypatch):
+        assert ids(taker.take(["q"], 1, 0.0)) == ["second"]
+
+        # If this claim waited as well, the connection would be healed meanwhile, and it would return the first message.
+        monkeypatch.setattr(consumer, "_SENT_REPLY_S", 2 * SOON_S)
+        healer = threading.Timer(SOON_S, proxy.heal)
+        healer.start()
+        got = taker.take(["q"], 1, 0.0)
+        healer.cancel()
+        assert ids(got) == ["third"]
+
+        proxy.heal()
+        assert ids(take(taker, 1)) == ["first"]
 
 
 class TestWaiting:

@@ -55,11 +55,12 @@ local envelopes = {}
 local cancelled = {} -- {id, time as text} for each cancellation that one of the envelopes names
 local unsure = {} -- {index of a record, stored value, ...} flat: if there are any, nothing was settled or claimed
 local due = {} -- {position in queues, time as text, ...} flat: when the owner should claim again
+local last_wait = 0 -- the number of the owner's latest request in which a waiting connection has received a message
 
 local with_lanes = nil -- queue -> true, for those whose lanes this step may have changed
 
 local function step_reply()
-  return {key_before, stale, runs, envelopes, cancelled, unsure, due, clock, bad_keys}
+  return {key_before, stale, runs, envelopes, cancelled, unsure, due, last_wait, clock, bad_keys}
 end
 
 -- Pass the arguments in chunks, because Lua's stack is small.
@@ -114,7 +115,8 @@ if is_registered and not lease_end then
   empty_inbox()
   return 'lost'
 end
-local last_issued_key, fence = unpack(redis.call('HMGET', OWNER_KEY, 'last_key', 'fence:' .. slot))
+local last_issued_key, fence, wait = unpack(redis.call('HMGET', OWNER_KEY, 'last_key', 'fence:' .. slot, 'last_wait'))
+last_wait = tonumber(wait or 0)
 if fence and number <= tonumber(fence) then
   -- The request was abandoned and fenced by recover.lua before it arrived.
   empty_inbox()

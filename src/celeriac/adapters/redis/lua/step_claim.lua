@@ -286,7 +286,8 @@ if inbox then
     due = {POLL_LATER, AWAIT_WAKEUPS}
     return step_reply()
   end
-  redis.call('HSET', OWNER_KEY, 'last_key', string.format('%d', key_before + limit + #inbox_items))
+  local last_key = string.format('%d', key_before + limit + #inbox_items)
+  redis.call('HSET', OWNER_KEY, 'last_key', last_key, 'last_wait', string.format('%d', number))
 end
 
 -- Everything that can fail runs before anything is claimed.
