@@ -66,7 +66,8 @@ _STOP_S = 2.0
 _UNBLOCK_REPLY_S = 0.02
 """An unblocked BLMOVE returns within a round trip. If it takes longer, it had not started yet."""
 _SENT_REPLY_S = 0.05
-"""How long to wait for the reply to a wait that the server has already ended. A later one only loses its place."""
+"""The timeout for a reply that the server is known to have sent to a blocked connection. If the reply takes longer, its
+messages are still delivered, but after newer ones."""
 _POLL_S = 1.0
 """Polling interval for paused queues and for lists without a blocked connection."""
 _POLL_ALL_S = 0.25
@@ -178,7 +179,7 @@ class RedisQueueListener:
         self._limit = 1
         """The most messages that one wait may claim, as last given to `arm`."""
         self._last_awaited = 0
-        """The request number of the last wait for whose reply `read_claims` has looked."""
+        """The last value of `RedisLeaseOwner.last_wait` that `read_claims` has handled."""
         self._order = order
         self._lane_backoff_until = 0.0
         self._polled_at = time.monotonic()
@@ -395,7 +396,8 @@ class RedisQueueListener:
     def read_claims(self) -> list[Delivery]:
         """Return the messages that the waits have claimed, including those that precede the caller's latest claim.
 
-        Unlike `drain`, this reads no wakeup and makes no connection block.
+        If the reply with such an earlier message is still on its way, this blocks briefly (`_SENT_REPLY_S`). Unlike
+        `drain`, it reads no wakeup and begins no new wait.
         """
         got: list[Delivery] = []
 

@@ -531,7 +531,11 @@ class TestOrderWhileWaiting:
 
 
 class TestOrderWithALateReply:
-    """A blocked connection has received the first of three messages, and the network holds back its reply."""
+    """A blocked connection has received the first of three messages, and the network holds back its reply.
+
+    This also happens without a network fault. In traces of a worker on Redis 7.0.15, over loopback, such a reply was read
+    about a millisecond after the reply to a later claim on another connection.
+    """
 
     @pytest.fixture
     def taker(self, make, outside, proxy):
