@@ -76,7 +76,7 @@ class JobFrame(Struct, frozen=True, gc=False, array_like=True, omit_defaults=Tru
     is_store_down: bool = False
     """Whether the state store is unreachable, and the node goes on running tasks without it."""
     may_stay: bool = False
-    """Whether a durable task may spend short waits inside this run, instead of suspending itself.
+    """Whether a step of a durable task may wait briefly for its rate limit inside this run, instead of suspending it.
 
     That is allowed if the task has no time limit, rate limit or concurrency limit. The node decides it, because only
     the node knows the limits that remote control has set.

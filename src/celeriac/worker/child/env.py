@@ -174,7 +174,7 @@ class ExecutionSlot:
         self.revoked_owners: tuple[str, ...] = ()
         """The ids of the revoked calls that the current job is part of, such as its workflow."""
         self.may_stay = False
-        """Whether a durable task may spend short waits inside this run, instead of suspending itself."""
+        """Whether a step of a durable task may wait briefly for its rate limit inside this run."""
         self.is_store_down = False
         """Whether the node sent the current job during an outage of the result store, which is also its state store."""
 

@@ -696,7 +696,7 @@ class Node:
 
         history = 0 if is_first_run else history_of(delivery)
         final_state = None if job.final_state is None else astuple(job.final_state)
-        # A durable task may spend short waits in its slot, unless it has a rate, concurrency or time limit.
+        # A step may wait briefly for its rate limit, unless its task has a rate, concurrency or time limit.
         may_stay = job.task.is_durable and job.task.limits is None and not any(limits_of(self._state, job))
 
         frame = JobFrame(

@@ -67,7 +67,7 @@ def start(order, sandbox, wait):
 def stored_values(app):
     """Return the keys of the order and of its calls, with their values."""
     store = app._celeriac.state_store.open("test")
-    keys = [key for key in store.scan("") if key.endswith(":id") or key.startswith(("durable-call", "durable-offer"))]
+    keys = [key for key in store.scan("") if key.endswith(":id") or key.startswith("durable-call")]
     return dict(zip(keys, store.get_many(keys), strict=True))
 
 
