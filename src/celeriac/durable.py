@@ -27,7 +27,7 @@ from celeriac._core.model.runs.context import get_current_run
 from celeriac._core.runtime.event_loop import running_loop
 from celeriac._features.durable.branches import ShieldedBlock
 from celeriac._features.durable.calls import current_step, idempotency_key, is_changed, is_done
-from celeriac._features.durable.children import WorkflowCall
+from celeriac._features.durable.children import TaskCall
 from celeriac._features.durable.drivers import BLOCKING, ON_LOOP, Driver, run_blocking
 from celeriac._features.durable.options import Step
 from celeriac._features.durable.rules import check_name
@@ -232,22 +232,26 @@ def call(
 @overload
 def call(name: str | Step, signature: Signature[Any], /, *, timeout: When | None = None, propagate: bool) -> Any: ...
 def call(name: str | Step, signature: Signature[Any], /, *, timeout: When | None = None, propagate: bool = True) -> Any:
-    """Send a task or a workflow once, suspend this task until it has ended, and return its result.
+    """Send a task or a group of tasks once, suspend this task until they have ended, and return the result.
 
-    An error that ``autoretry_for`` covers sends it again. Of a group, only the members that have failed are sent again.
+    The error of a called task belongs to this one, and is not kept as a failure of its own. If ``autoretry_for`` covers
+    it, or if this task fails with it and is retried, only the tasks that have failed are sent again.
+
+    Anything else fails this task with a TypeError that says what to write: a chain, a chord, a unique or debounced task,
+    and a task with ``acks_late=False`` if there is no `timeout`. A called task cannot replace itself.
 
     Args:
         name: The name of the call, or a `Step` with retry options.
-        signature: The task or the workflow.
+        signature: One task, or a group of tasks.
         timeout: Seconds, a timedelta or a datetime, for all attempts together. The tasks are then revoked. Those that
             are running go on, unless the `Step` is ``interruptible``: then the call stops them before it raises.
         propagate: If False, an error is returned instead of raised: for a group, in the place of its member's value.
 
     Raises:
-        Exception: The error of the workflow: that of its task, or ChordError for a group.
+        Exception: The error of the task, or ChordError for a group.
         WaitTimeout: It has not ended in time. Other errors are those of `step` and `apply_async`.
     """
-    return run_blocking(_workflow_call(BLOCKING, name, signature, timeout, propagate).perform())
+    return run_blocking(_task_call(BLOCKING, name, signature, timeout, propagate).perform())
 
 
 @overload
@@ -262,8 +266,8 @@ async def acall(
 async def acall(
     name: str | Step, signature: Signature[Any], /, *, timeout: When | None = None, propagate: bool = True
 ) -> Any:
-    """Call a task or a workflow from a coroutine task. See `call`."""
-    return await _workflow_call(ON_LOOP, name, signature, timeout, propagate).perform()
+    """Call a task or a group of tasks from a coroutine task. See `call`."""
+    return await _task_call(ON_LOOP, name, signature, timeout, propagate).perform()
 
 
 def shielded() -> ShieldedBlock:
@@ -361,13 +365,11 @@ def _current_for_events(kinds: object, blocking_call: str = "") -> DurableRun:
     return runs[0]
 
 
-def _workflow_call(
-    driver: Driver, name: str | Step, signature: object, timeout: When | None, propagate: bool
-) -> WorkflowCall:
+def _task_call(driver: Driver, name: str | Step, signature: object, timeout: When | None, propagate: bool) -> TaskCall:
     text, options = _parts_of(name)
     run = _current(text, "call" if driver is BLOCKING else "")
     if not isinstance(signature, Signature):
         advice = f"give a signature such as task.s(), not {type(signature).__name__}"
         advice += "; to call several tasks at once, pass group(signatures)"
         refuse(TypeError(describe(run.task.name, text, advice)))
-    return WorkflowCall(run, driver, text, options, as_node(signature), timeout=timeout, propagate=propagate)
+    return TaskCall(run, driver, text, options, as_node(signature), timeout=timeout, propagate=propagate)

@@ -912,11 +912,11 @@ class TaskInternals:
             guards.append(OutputGuard(delivery))
         return guards
 
-    def end_members(self, workflow: Workflow, result: JobResult) -> JobResult:
-        """See `GuardSource.end_members`."""
-        from celeriac._features.durable.member_ends import end_members  # imported lazily: rarely needed
+    def end_member(self, workflow: Workflow, result: JobResult) -> JobResult:
+        """See `GuardSource.end_member`."""
+        from celeriac._features.durable.member_ends import end_member  # imported lazily: rarely needed
 
-        return end_members(self.task, workflow, result)
+        return end_member(self.task, workflow, result)
 
     def has_blocking_guards(self) -> bool:
         """See `GuardSource.has_blocking_guards`."""

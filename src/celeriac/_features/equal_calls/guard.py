@@ -22,6 +22,7 @@ from celeriac._core.logs import tasks as log_tasks
 from celeriac._core.model import states
 from celeriac._core.model.calls.result_handle import tuple_if_handle
 from celeriac._core.model.errors import BackendUnavailable, Replaced, TaskError
+from celeriac._core.model.marks.durable import caller_in, describe_shared_member
 from celeriac._core.model.marks.equal_calls import STAMP_PROPERTY, WAITING_PROPERTY
 from celeriac._core.model.message import Bury, Message, Record, Release
 from celeriac._core.model.runs.context import cleared_links, enter_run, leave_run
@@ -51,6 +52,8 @@ class EqualCallGuard(RunGuard):
         delivery = self._delivery
         message = delivery.message
         builder = self._builder
+        if caller_in(builder.fields.chain) is not None:  # its caller does not define the task, or would have refused it
+            return FinalState(states.FAILURE, "ImproperlyConfigured", (describe_shared_member(message.task),))
         if builder.policy.is_durable and (delivery.slot.is_cancelled or _has_expired(message, builder)):
             return None  # the guard of durable tasks ends it, and lets it clean up first if it has begun
 

@@ -30,13 +30,12 @@ from celeriac._client.protocols import TaskLike
 from celeriac._core.execution.coroutines import run_in_thread
 from celeriac._core.model import states
 from celeriac._core.model.calls.hidden import hides_all
-from celeriac._core.model.errors import CeleriacError, DecodeError, EncodeError
+from celeriac._core.model.errors import CeleriacError, EncodeError
 from celeriac._core.model.marks.durable import Caller
 from celeriac._core.model.ports import Serializer
-from celeriac._core.model.runs.context import Run, environment_of
+from celeriac._core.model.runs.context import Run, caller_of_run, environment_of
 from celeriac._core.model.runs.shield import shielded
 from celeriac._core.model.runs.streams import STREAMS_MAX, STREAMS_PROPERTY
-from celeriac._core.monitoring.history.steps import successors_of
 from celeriac._features.output.lifetimes import open_lifetime_s
 from celeriac._features.output.pages import NEEDED_BY, Pages, StoredPages
 from celeriac._features.output.rules import ScopeAttempt, ValueOrigin, digest
@@ -103,13 +102,7 @@ class RunOutput:
     @cached_property
     def caller(self) -> Caller | None:
         """The durable call that waits for this run, if there is one."""
-        fields = self._run.context.fields
-        parent = self._run.parent
-        if self._run.context.is_eager and parent is not None and parent.durable is not None:
-            return parent.durable.eager_caller
-        with suppress(DecodeError):  # a malformed step is reported when its turn comes
-            return None if fields is None else next(iter(successors_of(fields).callers), None)
-        return None
+        return caller_of_run(self._run)
 
     @cached_property
     def _serializer(self) -> Serializer:

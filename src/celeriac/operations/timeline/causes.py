@@ -133,7 +133,7 @@ class CauseFinder:
 
 
 def _has_recorded_error(step: JournalEntry) -> bool:
-    return step.outcome in {"error", "timeout"} or step.has_failed_members
+    return step.outcome in {"error", "timeout"} or bool(step.failures)
 
 
 def _has_raised_again(task: MemberTask, step: JournalEntry) -> bool:

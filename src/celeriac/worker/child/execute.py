@@ -11,8 +11,8 @@ requeued or made a dead letter. A job goes through these stages:
    workflow that follows the task, and reports the start.
 3. `_carry_out` sends the signals, and calls the body and its hooks through `celeriac._core.execution.body`.
 4. The builder encodes the outcome (`celeriac.worker.child.outcome`), and the guards are told of it.
-5. A durable task may be waiting in `durable.call` for this task, or for a workflow that ends with it. That task or
-   workflow is a *member* of the call, and `_end_members` stores its outcome for the waiting task.
+5. A durable task may be waiting in `durable.call` for this task, which is then a *member* of the call.
+   `_end_member` stores its outcome for the waiting task.
 
 `perform` goes through these stages on the calling thread, and `perform_async` on an event loop. There are three
 variations:
@@ -239,7 +239,7 @@ def _carry_out(
     run.is_over = True
     if run.thread_calls and run.interrupted_by:
         result = _after_thread_calls(slot.env, run, result)
-    return _end_members(builder.env, builder.workflow, result)
+    return _end_member(builder.env, builder.workflow, result)
 
 
 def _send_last_signals(builder: OutcomeBuilder, outcome: Outcome) -> None:
@@ -248,16 +248,16 @@ def _send_last_signals(builder: OutcomeBuilder, outcome: Outcome) -> None:
         release(outcome.raised)
 
 
-def _end_members(env: ProcessEnv, workflow: Workflow | None, result: JobResult) -> JobResult:
+def _end_member(env: ProcessEnv, workflow: Workflow | None, result: JobResult) -> JobResult:
     """Pass the outcome to a durable task that waits for it. Call it last, because that task may go on at once."""
-    if workflow is None or not workflow.member_ends:
+    if workflow is None or workflow.member_end is None:
         return result
 
     runs_again = bool(workflow.run.retry_calls) or isinstance(result.verdict, Release)
     is_killed = env.dies_after_body is not None and env.dies_after_body()
     if runs_again or is_killed:
         return result
-    return cast("GuardSource", workflow.run.task._celeriac).end_members(workflow, result)
+    return cast("GuardSource", workflow.run.task._celeriac).end_member(workflow, result)
 
 
 def _signal_if_terminated(builder: OutcomeBuilder) -> None:
@@ -394,8 +394,8 @@ async def _carry_out_async(
     builder.run.is_over = True
     if builder.run.thread_calls and builder.run.interrupted_by:
         result = await run_in_thread(partial(_after_thread_calls, slot.env, builder.run), result)
-    if builder.workflow is not None and builder.workflow.member_ends:
-        return await run_in_thread(partial(_end_members, builder.env, builder.workflow), result)
+    if builder.workflow is not None and builder.workflow.member_end is not None:
+        return await run_in_thread(partial(_end_member, builder.env, builder.workflow), result)
     return result
 
 
@@ -687,7 +687,7 @@ def _begin(
         builder = _new_builder(task, fields, slot, history)
         prepared = _prepare_run(DeliveredCall(tasks, message, slot, builder, history), final_state)
         if isinstance(prepared, JobResult):
-            return _end_members(builder.env, builder.workflow, prepared)
+            return _end_member(builder.env, builder.workflow, prepared)
         return prepared
 
     if final_state is None:
@@ -1007,7 +1007,7 @@ def _fail_unknown(
         records=(*records, *workflow.records),
         follow_ups=workflow.messages,
     )
-    return _end_members(env, workflow, result)
+    return _end_member(env, workflow, result)
 
 
 def _refuse(builder: OutcomeBuilder, error: Exception) -> JobResult:

@@ -120,8 +120,8 @@ class GuardSource(Protocol):
         """Return the guards of a delivery, in the order in which they decide."""
         ...
 
-    def end_members(self, workflow: Workflow, result: JobResult) -> JobResult:
-        """Store the outcome for the durable tasks that wait for it in `durable.call`. Return what is left to commit."""
+    def end_member(self, workflow: Workflow, result: JobResult) -> JobResult:
+        """Store the outcome for the durable task that waits for it in `durable.call`. Return what is left to commit."""
         ...
 
     def has_blocking_guards(self) -> bool:

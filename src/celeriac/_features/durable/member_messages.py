@@ -1,0 +1,180 @@
+"""Checking the members of `durable.call`, and building their messages.
+
+A durable task uses `durable.call` to send one task, or a group of tasks, and wait for their outcomes. It is then their
+*caller*, and each of these tasks is a *member* of the call. A `Node` is any signature, and a `Leaf` is that of one task.
+
+A member is one task with one message, so sending it again repeats nothing but that task. This is why a chain, a chord
+and a task that replaces itself cannot be members: their retry would repeat the parts that had succeeded.
+
+A called task does not know that a durable task waits for it. Each member of a call is therefore extended by a last step
+and an error callback, both of the built-in task ``celery.notify``, which name the caller. Our workers read the caller
+from them and store the outcome directly (`member_ends.py`). Only a worker that cannot do that sends them.
+
+This module also gives the returned values the types that the called tasks have annotated.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
+
+from celeriac._client.embedded_calls import dump_workflow
+from celeriac._client.encrypted_calls import as_encrypted, has_encrypted_task
+from celeriac._client.lanes import as_served
+from celeriac._client.maps import expands, mapped_name
+from celeriac._client.protocols import AppLike, TaskLike
+from celeriac._core.model.calls.call import RequestFields
+from celeriac._core.model.marks.durable import CALLER_HEADER, NOTIFY_TASK, STORE_HEADER, Caller, describe_shared_member
+from celeriac._core.model.marks.internal_tasks import MAP_TASKS
+from celeriac._core.model.message import Message
+from celeriac._core.model.workflows.canvas import Chord, Group, Leaf, Node, add_error_link
+from celeriac._core.model.workflows.derived_ids import DerivedIds
+from celeriac._core.rules.workflow.build import concatenate, flat_members
+from celeriac._core.rules.workflow.start import freeze, options_of, starts
+from celeriac._core.wire.codec.codec import Codec
+from celeriac._core.wire.codec.forms import Transmit
+from celeriac._core.wire.serialization.serializers import by_content_type
+from celeriac._features.durable.journals.call_outcomes import store_digest
+from celeriac._features.durable.step_values import codecs_of
+from celeriac.canvas.sending import check_node_options, split_start_actions
+
+
+def members_of(app: AppLike, node: Node, *, has_timeout: bool) -> tuple[Leaf, ...]:
+    """Return the tasks of a group, or any other task as the only member.
+
+    Raises:
+        TypeError: The signature cannot be called. The message says what to write instead.
+    """
+    members = tuple(map(_as_member, flat_members(node) if isinstance(node, Group) else (node,)))
+    for member in members:
+        _check_member(app, member, has_timeout=has_timeout)
+    return members
+
+
+def _as_member(node: Node) -> Leaf:
+    if isinstance(node, Leaf):
+        return node
+
+    if isinstance(node, Chord):
+        advice = (
+            "a chord; write `values = durable.call(name, group(header))`, then `durable.call(other, body.s(values))`"
+        )
+    else:
+        advice = "a chain; write `value = durable.call(name, first.s())`, then `durable.call(other, second.s(value))`"
+    raise TypeError(
+        f"it takes one task or a group of tasks, and not {advice}. For a member of a group, put these calls into a "
+        "durable task of its own"
+    )
+
+
+def _check_member(app: AppLike, member: Leaf, *, has_timeout: bool) -> None:
+    """Raise TypeError if the options of a task keep its own worker from reporting its end.
+
+    The options of a task that this app does not define are not known here.
+    """
+    mapped_task = app.tasks.get(mapped_name(member.kwargs)) if member.task in MAP_TASKS else None
+    if mapped_task is not None and expands(mapped_task):
+        raise TypeError(
+            f"a map, starmap or chunk of {mapped_task.name} would replace itself with a call for each item; "
+            f"write group({mapped_task.name}.s(item) for item in items)"
+        )
+
+    task = app.tasks.get(member.task)
+    if task is None:
+        return
+    if task._celeriac.policy.compares_calls:
+        raise TypeError(describe_shared_member(member.task))
+    if task._celeriac.policy.acks_late is False and not has_timeout:
+        raise TypeError(
+            f"{member.task} has acks_late=False, so it is lost if its worker is killed, and the call would wait for "
+            "ever; give durable.call a timeout=, or give the task acks_late=True"
+        )
+
+
+def check_call(app: AppLike, node: Node) -> None:
+    """Raise the errors of `apply_async` for a signature that cannot be sent."""
+    check_node_options(node, app)
+    dump_workflow(app, node)
+
+
+def encode_member(
+    task: TaskLike, fields: RequestFields, member: Leaf, caller: Caller, cancel_scope: str | None
+) -> tuple[str, Sequence[Message]]:
+    """Return the task id of one attempt of a member, and the messages that send it.
+
+    `task` and `fields` are the calling task and its message.
+
+    Raises the errors of `apply_async`.
+    """
+    app = task.app
+    node = _with_notification(dump_workflow(app, with_durable_id(app, member, caller)), task, fields, caller)
+    if has_encrypted_task(app, (node,)):
+        node = as_encrypted(node)
+
+    ids = _ids_of_call(caller, f"CALL {caller.member} {caller.attempt}")
+    (send,), _ = split_start_actions(app, starts(freeze(node, ids, None, fields.reply_to)))
+    leaf = send.leaf
+    messages = task._celeriac.follow_ups(leaf.task, leaf.args, leaf.kwargs, options_of(send, cancel_scope))
+    return str(leaf.options["task_id"]), messages
+
+
+def _ids_of_call(caller: Caller, purpose: str) -> DerivedIds:
+    """Return a generator of task ids, which gives the same ids again for the same call and `purpose`.
+
+    `DerivedIds` needs a secret, so that outsiders cannot compute the ids. The id of the call serves as that too,
+    because it is random and is shown nowhere.
+    """
+    return DerivedIds(caller.call_id, purpose, lambda: caller.call_id)
+
+
+def with_durable_id(app: AppLike, member: Leaf, caller: Caller) -> Leaf:
+    """Give a durable task the same id in every attempt, so that it resumes instead of starting from the top."""
+    task = app.tasks.get(member.task)
+    may_be_durable = task is None or task._celeriac.policy.is_durable
+    if not may_be_durable or member.options.get("task_id"):
+        return member
+
+    new_id = _ids_of_call(caller, f"DURABLE {caller.member}")
+    return replace(member, options={**member.options, "task_id": new_id()})
+
+
+def _options_like(task: TaskLike, fields: RequestFields) -> dict[str, Any]:
+    """Return the options that give a ``celery.notify`` message the caller's queue, serializer, pool and priority."""
+    return {
+        "queue": fields.queue,
+        "serializer": by_content_type(fields.content_type).name,
+        "headers": as_served(task._celeriac.policy, fields).as_headers(),
+    }
+
+
+def _with_notification(node: Node, task: TaskLike, fields: RequestFields, caller: Caller) -> Node:
+    options = _options_like(task, fields)
+    options["headers"][CALLER_HEADER] = [*caller]
+    options["headers"][STORE_HEADER] = store_digest(task.app)
+    on_success = Leaf(NOTIFY_TASK, options=options)
+    # Our workers report a failure when they skip the last task. Celery's need an error callback.
+    on_failure = Leaf(NOTIFY_TASK, kwargs={"has_failed": True}, options=options)
+    return add_error_link(concatenate(node, on_success), on_failure)
+
+
+def result_as_annotated(app: AppLike, node: Node, value: Any) -> Any:
+    """Give the result of a call the return types of its tasks. Raises ValueError if it does not fit."""
+    return _converted(app, node, value, Codec.load)
+
+
+def dump_result(app: AppLike, node: Node, value: Any, transmit: Transmit) -> Any:
+    """Return the data from which `result_as_annotated` rebuilds a result. Raises EncodeError."""
+    return _converted(app, node, value, partial(Codec.dump_if_fitting, transmit=transmit))
+
+
+def _converted(app: AppLike, node: Node, value: Any, convert: Callable[[Codec, Any], Any]) -> Any:
+    if isinstance(node, Leaf):
+        task = app.tasks.get(node.task)
+        codec = None if task is None else codecs_of(getattr(task, "run", None)).value
+        return value if codec is None else convert(codec, value)
+    if isinstance(node, Group) and isinstance(value, list) and len(value) == len(members := flat_members(node)):
+        return [_converted(app, member, item, convert) for member, item in zip(members, value, strict=True)]
+    return value

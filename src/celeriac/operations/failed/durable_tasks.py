@@ -1,0 +1,87 @@
+"""What the journal of a failed durable task adds to a retry.
+
+A failure is kept for a week by default, and an operator may delete it. The *journal* of a durable task, in which it
+records its steps, lasts for a month after a failure, and has a message that resumes the task. If an operator names such
+a task after its failure is gone, that message takes the place of the kept one.
+
+The journal also shows when a retry cannot help: after a cancellation, and after a timeout that the body has not caught.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Sequence
+
+from celeriac._client.protocols import AppLike
+from celeriac._core.model.message import DeadLetter
+from celeriac._features.durable.journals.store import StoredJournal, find_stored, journals_of
+from celeriac._features.durable.rules import sent_calls
+
+_FROM_JOURNAL = "it is resumed from its journal"
+
+
+def readable_journals(app: AppLike, task_ids: Sequence[str]) -> list[StoredJournal]:
+    """Return the journals of these ids, except those for which this process has no key. Raises BackendUnavailable."""
+    return [*journals_of(app, task_ids, unreadable=set())] if task_ids else []
+
+
+def letters_from_journals(app: AppLike, task_ids: Sequence[str]) -> list[DeadLetter]:
+    """Return a letter for each failed durable task among these ids, made from the message in its journal.
+
+    A called task gets none, because only the retry of its caller resumes it. Its failed clean-up is the exception.
+    """
+    letters = []
+    for stored in readable_journals(app, task_ids):
+        journal = stored.journal
+        is_own_failure = journal.caller is None or journal.has_failed_clean_up
+        if journal.failure is not None and is_own_failure:
+            # The time 0 keeps an action from leaving the letter out as one that is newer than the action itself.
+            letters.append(DeadLetter(journal.failure.message, _FROM_JOURNAL, buried_at=0.0, failed=True))
+    return letters
+
+
+def is_from_journal(letter: DeadLetter) -> bool:
+    """Return whether `letters_from_journals` has made a letter, which the broker therefore does not have."""
+    return letter.reason == _FROM_JOURNAL
+
+
+def timed_out_tasks(app: AppLike, journals: Sequence[StoredJournal]) -> dict[str, str]:
+    """Return, by id, why those of these tasks that have failed by a timeout are not retried.
+
+    The timeout is their own, or that of a durable task which they have called. A replay would only raise it again.
+    """
+    failures = {stored.task_id: stored.journal.failure for stored in journals if stored.journal.failure is not None}
+    origins = readable_journals(app, [failure.origin_id for failure in failures.values() if failure.origin_id])
+    origin_keys = {stored.task_id: stored.journal.failure.timed_out_key for stored in origins if stored.journal.failure}
+
+    reasons = {}
+    for task_id, failure in failures.items():
+        if failure.timed_out_key:
+            reasons[task_id] = _describe_timeout("it", "ID", failure.timed_out_key)
+        elif key := origin_keys.get(failure.origin_id):
+            reasons[task_id] = _describe_timeout("a task that it has called", failure.origin_id, key)
+    return reasons
+
+
+def _describe_timeout(subject: str, task_id: str, key: str) -> str:
+    return (
+        f"not retried, because {subject} has timed out at {key!r}, and waiting again may repeat late work or accept a "
+        f"late event; to do so all the same, use `celeriac retry {task_id} --from {shlex.quote(key)}`"
+    )
+
+
+def has_open_call_of(stored: StoredJournal, task_id: str) -> bool:
+    """Return whether a task is a member of a call that the task of this journal has not finally recorded."""
+    return any(task_id in sent.task_ids for sent in sent_calls(stored.journal).values())
+
+
+def outermost_caller(stored: StoredJournal) -> StoredJournal:
+    """Return the journal of the task whose retry would send this one again, or `stored` itself if there is none."""
+    seen_ids = {stored.task_id}
+    while (caller := stored.journal.caller) is not None and caller.task_id not in seen_ids:
+        caller_journal = find_stored(stored.app, caller.task_id, caller.task)
+        if stored.journal.has_failed_clean_up or not has_open_call_of(caller_journal, stored.task_id):
+            break
+        stored = caller_journal
+        seen_ids.add(stored.task_id)
+    return stored
