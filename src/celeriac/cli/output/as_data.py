@@ -69,6 +69,7 @@ def failure_group_to_dict(group: FailureGroup) -> dict[str, Any]:
         "task": group.task,
         "error": group.error.exception,
         "line": group.error.line,
+        "called_task": None if group.error.origin is None else group.error.origin.task,
         "count": group.count,
         "first": _format_time(group.first_at),
         "last": _format_time(group.last_at),

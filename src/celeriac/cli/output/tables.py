@@ -209,6 +209,7 @@ def show_failure_groups(display: Display, groups: Iterable[FailureGroup]) -> Non
         for line, style in (
             (raised, "red"),
             (error.line and f"at {error.line}", ""),
+            ("" if error.origin is None else f"in a called task, e.g. {one_line(error.origin.text)}", ""),
             (f"first {first} ago, last {last} ago{place}, e.g. {group.example_id}", "dim"),
         ):
             text.append(line and f"\n{'':9}{line}", style=style)

@@ -7,6 +7,7 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import asdict
 
+from celeriac._core.model.message import ErrorSummary
 from celeriac.console.bulk import BulkStep, answer_bulk
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Name, Time, action, query
@@ -45,9 +46,13 @@ def failures(
     summary = cluster.operations.failures.groups(selection, scanned_max=EXAMINED_MAX)
     return {
         **asdict(summary),
-        "groups": [{**asdict(each), "error": asdict(each.error)} for each in summary.groups],
+        "groups": [{**asdict(each), "error": _error_to_dict(each.error)} for each in summary.groups],
         "is_on": cluster.app.conf["task_keep_failures"],
     }
+
+
+def _error_to_dict(error: ErrorSummary) -> dict[str, Any]:
+    return {**asdict(error), "origin": None if error.origin is None else error.origin.text}
 
 
 @action("failures/retry")

@@ -23,6 +23,7 @@ function groupRow(page, group, match) {
       ),
       h("div.mono.toned.bad.two-lines", { title: error.text }, [error.exception, error.text].filter(Boolean).join(": ")),
       error.line && h("div.mono.faint", error.line),
+      error.origin && h("div.faint.two-lines", "In a called task, such as ", h("span.mono", error.origin)),
       h("div.faint", "First ", time(group.first_at), ", last ", time(group.last_at), error.worker && ` on ${error.worker}`, " · ", h("a", { href: url("task", { id: group.example_id }) }, "Example")),
     ),
     h("div.actions", retryButton(page, { match: { ...match, group: id } })),

@@ -2,7 +2,8 @@
 
 A failure is kept for a week by default, and an operator may delete it. The *journal* of a durable task, in which it
 records its steps, lasts for a month after a failure, and has a message that resumes the task. If an operator names such
-a task after its failure is gone, that message takes the place of the kept one.
+a task after its failure is gone, that message takes the place of the kept one. It also does so if the task was
+sent by name, because nothing then tells its kept message from a second call, which resumes no failed task.
 
 The journal also shows when a retry cannot help: after a cancellation, and after a timeout that the body has not caught.
 """
@@ -12,12 +13,18 @@ from __future__ import annotations
 import shlex
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
 from celeriac._client.protocols import AppLike
+from celeriac._core.model.marks.durable import COPY_BYTES, SENT_PROPERTY
 from celeriac._core.model.message import DeadLetter
 from celeriac._features.durable.journals.store import StoredJournal, find_stored, journals_of
 from celeriac._features.durable.rules import sent_calls
 
 _FROM_JOURNAL = "it is resumed from its journal"
+_UNREADABLE = (
+    "not retried, because it was sent by name and needs its journal, which this process cannot read or decrypt"
+)
 
 
 def readable_journals(app: AppLike, task_ids: Sequence[str]) -> list[StoredJournal]:
@@ -40,8 +47,34 @@ def letters_from_journals(app: AppLike, task_ids: Sequence[str]) -> list[DeadLet
     return letters
 
 
+def with_resuming_messages(app: AppLike, letters: Sequence[DeadLetter]) -> list[DeadLetter]:
+    """Give the message in the journal to the letters whose own message a worker would take for a second call."""
+    resuming = letters_from_journals(app, [letter.message.id for letter in letters if _lacks_identity(letter)])
+    messages = {(letter.message.id, letter.message.task): letter.message for letter in resuming}
+
+    changed_letters = []
+    for letter in letters:
+        message = messages.get((letter.message.id, letter.message.task))
+        changed_letters.append(letter if message is None else replace(letter, message=message, reason=_FROM_JOURNAL))
+    return changed_letters
+
+
+def unresumable_tasks(app: AppLike, letters: Sequence[DeadLetter]) -> dict[str, str]:
+    """Return, by id, why those of these letters that need the message in an unreadable journal are not retried."""
+    unreadable_ids: set[str] = set()
+    for _ in journals_of(app, [letter.message.id for letter in letters if _lacks_identity(letter)], unreadable_ids):
+        pass
+    return dict.fromkeys(sorted(unreadable_ids), _UNREADABLE)
+
+
+def _lacks_identity(letter: DeadLetter) -> bool:
+    """Return whether a message is neither a continuation, nor from a sender that knew that its task is durable."""
+    properties = letter.message.properties
+    return COPY_BYTES not in properties and SENT_PROPERTY.encode() not in properties
+
+
 def is_from_journal(letter: DeadLetter) -> bool:
-    """Return whether `letters_from_journals` has made a letter, which the broker therefore does not have."""
+    """Return whether the message of a letter comes from a journal, so that the broker cannot requeue it."""
     return letter.reason == _FROM_JOURNAL
 
 

@@ -18,6 +18,8 @@ RevocableTab = Literal["running", "suspended"]
 """The tasks that match in a queue are deleted from it instead, which stores no revocation for each."""
 
 _NOT_TERMINATED = "it was cancelled, but no worker has confirmed that it terminated it"
+_FAILED_CANCELLED = "durable and failed: it runs its clean-up, and can then no longer be retried"
+_FAILED_TERMINATED = "durable and failed: it runs no clean-up, and can no longer be retried"
 
 
 class RevokeIds(BulkAction):
@@ -37,9 +39,12 @@ class RevokeIds(BulkAction):
         start = max(0, decode_cursor(cursor, int))
         end = start + STEP_SIZE
         ids = self._ids[start:end]
+        failed_count = self._tasks.count_failed_durable(ids)
+        warnings = {_FAILED_TERMINATED if self._terminate else _FAILED_CANCELLED: failed_count} if failed_count else {}
+
         skipped = {} if dry_run else _revoke(self._tasks, ids, terminate=self._terminate)
         following = encode_cursor(end) if end < len(self._ids) else None
-        return BulkReport(len(ids) - len(skipped), following, skipped=skipped)
+        return BulkReport(len(ids) - len(skipped), following, warnings, skipped)
 
 
 class RevokeMatching(BulkAction):

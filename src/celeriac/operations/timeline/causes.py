@@ -67,10 +67,10 @@ class CauseFinder:
             if step is None:
                 break
 
-            # The body has caught this error, so it is recorded for good, and a plain retry would only replay it. The
-            # task has to be retried from this step. If it has run further steps, which may have undone its work, or is
-            # a called task, the job has to be sent again instead.
-            if not step.has_failed:
+            # A plain retry would only replay a timeout, or an error that the body has caught and is recorded for good.
+            # The task has to be retried from this step. If it has run further steps, which may have undone its work,
+            # or is a called task, the job has to be sent again instead.
+            if not step.has_failed or step.outcome == "timeout":
                 later_steps += [later.name for later in journal.steps if later.started_at > step.started_at]
                 is_of_called_task = bool(step_names)
                 remedy = "send_again" if later_steps or is_of_called_task else "retry_from_step"

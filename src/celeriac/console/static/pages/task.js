@@ -57,11 +57,16 @@ const sendEventButton = (page, { id, durable }) =>
     },
   });
 
+function effectOfCancelling(durable) {
+  if (durable?.end === "FAILURE") return "It runs its clean-up, and can then no longer be retried.";
+  return durable?.has_begun ? "It stops after its current step, and runs its clean-up." : "It will not run.";
+}
+
 const cancelButton = (page, { id, durable }) =>
   action(page, "Cancel", {
     path: "task/revoke",
     body: { id },
-    confirm: ["Cancel this task?", durable?.has_begun ? "It stops after its current step, and runs its clean-up." : "It will not run."],
+    confirm: ["Cancel this task?", effectOfCancelling(durable)],
     done: () => "The task was cancelled.",
   });
 
@@ -102,7 +107,7 @@ function otherActions({ id, action: proposed, state, why, queue, durable, kept_i
     retry: keptIds.length > 0,
     send_event: durable !== null && !["SUCCESS", "REVOKED"].includes(durable.end),
     run_now: why.kind === "not_due" && Boolean(queue),
-    cancel: (isUnfinished && (state !== "RUNNING" || durable !== null)) || (state === "PENDING" && keptIds.length > 0),
+    cancel: (isUnfinished && (state !== "RUNNING" || durable !== null)) || (state === "PENDING" && keptIds.length > 0) || durable?.end === "FAILURE",
     terminate: state === "RUNNING",
     terminate_and_keep: state === "RUNNING",
     delete: keptIds.includes(id),
