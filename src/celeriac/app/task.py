@@ -52,7 +52,7 @@ from celeriac._core.model.workflows.canvas import Leaf
 from celeriac._core.rules.retry import Attempt, GiveUp, decide_retry
 from celeriac._core.runtime.alchemy import is_asynchronous
 from celeriac._core.runtime.off_loop import call_with_queries
-from celeriac._features.batches.task import retry_in_batch
+from celeriac._features.batches.task import refuse_replace_in_batch, retry_in_batch
 from celeriac._state import task_named
 from celeriac.app.call_options import aapply_async_signature, apply_async_signature, on_commit_signature, typed_as
 from celeriac.app.sending import as_own_result, call_with_copies, publish_call
@@ -570,8 +570,9 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             Replaced: Ends the task. It is a subclass of `Ignore`; do not catch it. A durable task gets an
                 exception that ``except Exception`` does not catch.
             ValueError: `sig` is an empty workflow.
-            ImproperlyConfigured: `sig` already belongs to a chord.
+            ImproperlyConfigured: `sig` already belongs to a chord, or the task is atomic or a batch task.
         """
+        refuse_replace_in_batch(self)
         if self.request.called_directly:
             return self.on_replace(sig)
         return call_with_queries(partial(self.on_replace, sig))

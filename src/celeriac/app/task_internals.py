@@ -96,6 +96,7 @@ from celeriac._core.rules.prepare import ArgumentCheck
 from celeriac._core.rules.retry import backoff_s, retries_automatically
 from celeriac._core.rules.unfit import as_unfit
 from celeriac._core.wire.arguments import TaskModels, may_name_models, with_pydantic_validation
+from celeriac._features.batches.task import check_batch_task
 from celeriac._features.equal_calls.unique import can_read_results, date_of
 from celeriac._settings.serializers import hidden_by_settings
 from celeriac.app.custom_call import CustomCall, warn_of_awaited_wrapper
@@ -314,6 +315,9 @@ class TaskInternals:
         self._argument_names = None
 
         check_task(self.task)
+        if self.batching is not None:
+            check_batch_task(self.task)
+
         if self.pydantic_options() != self._pydantic_options:
             self._read_body()
         self._find_kind()

@@ -32,6 +32,7 @@ from celeriac._core.model.message import strip_broker_headers
 from celeriac._core.model.runs.context import WITHOUT_MESSAGE, Context, queue_of_request
 from celeriac._core.model.workflows.canvas import as_signatures
 from celeriac._core.runtime.off_loop import call_with_queries
+from celeriac._features.batches.task import refuse_replace_in_batch
 from celeriac._state import get_current_app
 from celeriac.app.base import Celeriac
 from celeriac.app.task_internals import TaskInternals
@@ -261,6 +262,7 @@ class _Task:
 
     def replace(self: Any, sig: Any) -> Any:
         """End the current task and run `sig` in its place. As in Celery, `sig` does not get the stamps of this task."""
+        refuse_replace_in_batch(self)
         if self.request.called_directly:
             return self.on_replace(sig)
         return call_with_queries(functools.partial(_replace_without_stamps, self, sig))

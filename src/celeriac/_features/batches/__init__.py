@@ -23,7 +23,7 @@ Modules
 Read `task.py` first.
 
 - `task.py` presents the user's function as an ordinary task of one item, checks its options, and implements
-  `Task.retry` for the body of a batch.
+  `Task.retry` for the body of a batch. It also refuses `Task.replace` there.
 - `buffer.py` forms the batches, calls the function within its time limits, and gives each item its outcome.
 
 Outside this folder
@@ -32,7 +32,8 @@ Outside this folder
 - `_core/model/calls/policy.py` has `Batching`, with the size and the wait. `_client/options.py` puts it into the task's
   policy, and names the pool ``batch:TASK``.
 - `app/task_internals.py` holds the buffer, and applies a framework's context to the batch instead of each item.
-  `app/django.py` treats a batch as one task for Django's connections. `app/task.py` passes `retry` on to `task.py`.
+  `app/django.py` treats a batch as one task for Django's connections. `app/task.py` passes `retry` and `replace` on
+  to `task.py`.
 - `_client/own_message.py` has the task sent instead of called when it is part of a map or is an error callback.
 - `worker/config.py` adds the pools. `worker/log.py` warns if a worker cannot have them, and `cli/output/banner.py`
   shows them.

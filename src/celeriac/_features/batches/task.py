@@ -15,10 +15,12 @@ from functools import partial, reduce, wraps
 from types import UnionType
 from typing import Annotated, Any, Union, get_args, get_origin
 
+from celeriac._client.declaration import explicit_option
+from celeriac._client.protocols import TaskLike
 from celeriac._client.retry import raise_original
 from celeriac._core.model.calls.introspection import CONVERT_HINTS, signature_of
 from celeriac._core.model.calls.policy import Batching
-from celeriac._core.model.errors import Retry
+from celeriac._core.model.errors import ImproperlyConfigured, Retry
 from celeriac._core.model.runs.context import get_current_run, is_batch_item
 from celeriac._core.rules.durations import seconds_of
 
@@ -53,6 +55,16 @@ def batch_decorator(task: Callable[..., Any], size: object, wait: Any, options: 
     batching = Batching(size, wait_s)
     register = task(batching=batching, **options)
     return lambda function: register(_of_one_item(function, batching))
+
+
+def check_batch_task(task: TaskLike) -> None:
+    """Raise ValueError if a base class or `task_annotations` makes a batch task atomic or durable.
+
+    `batch_decorator` has refused these options already if they were passed to the decorator.
+    """
+    for name in ("atomic", "durable"):
+        if explicit_option(task, name):
+            raise ValueError(f"task {task.name}: {name}: not an option of a batch task; {_REFUSED[name]}")
 
 
 def _of_one_item(function: Callable[..., Any], batching: Batching) -> Callable[..., Any]:
@@ -167,6 +179,19 @@ def _element_of(hint: Any) -> Any:
 
 def _alternatives(hint: Any) -> Sequence[Any]:
     return get_args(hint) if get_origin(hint) in {Union, UnionType} else (hint,)
+
+
+def refuse_replace_in_batch(task: TaskLike) -> None:
+    """Raise ImproperlyConfigured if `task` is a batch task.
+
+    The body of a batch has no message of its own, so `Task.replace` would take it for a plain call. It would run the
+    replacement in the process of the batch, without the replacement's queue, limits or retries.
+    """
+    if task._celeriac.batching is not None:
+        raise ImproperlyConfigured(
+            f"{task.name}: a batch cannot call replace(), because each of its calls has a result of its own; "
+            "return a value for each item, and chain the next task to each call"
+        )
 
 
 def retry_in_batch(task: Any, retry: Callable[..., object], exc: BaseException | None, *, throw: bool) -> Retry:
