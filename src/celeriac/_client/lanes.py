@@ -75,7 +75,10 @@ def with_lane(app: AppLike, policy: TaskPolicy, call: Call, options: Mapping[str
         raise TypeError(f"task {call.task}: {exc}") from None
 
     if policy.is_durable and lane.startswith(ORDER):
-        raise ValueError(f"task {call.task}: order_key cannot go with durable=True, because a suspension ends its turn")
+        raise ValueError(
+            f"task {call.task}: order_key cannot go with durable=True, because a suspension ends its turn; "
+            "use fair_key, or one task for each key"
+        )
     if task_lane and lane != task_lane:
         raise ValueError(f"task {call.task}: {option} is not the key that its arguments give; leave it out")
     if is_sent:

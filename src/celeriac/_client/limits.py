@@ -45,6 +45,11 @@ _INSTEAD_OF_SECOND_KEY = {
     ),
 }
 """A task may have only one of `ordered_by`, `fair_by` and `limit_by`. This has the advice for the refused option."""
+_INSTEAD_OF_OVERTAKING = {
+    "priority": "remove priority, or give the task a queue of its own",
+    "debounce": "let a debounced task send the ordered one",
+}
+"""The options that would let one call of an ordered task pass another, each with the advice for its error message."""
 
 
 def make_limits(
@@ -168,11 +173,14 @@ def make_lane_rule(
         return LaneRule(keys["fair_by"], is_ordered=False, read_secret=read_secret)
 
     if option("acks_late") is False:
-        raise ValueError("ordered_by cannot be combined with acks_late=False: the next call would start during the run")
-    for name in ("priority", "debounce"):
+        raise ValueError(
+            "ordered_by cannot be combined with acks_late=False: the next call would start during the run; "
+            "remove acks_late, and make the task safe to repeat"
+        )
+    for name, remedy in _INSTEAD_OF_OVERTAKING.items():
         if option(name) not in (None, 0, "normal"):
             raise ValueError(
-                f"ordered_by cannot be combined with {name}: calls run in the order in which they are sent"
+                f"ordered_by cannot be combined with {name}: calls run in the order in which they are sent; {remedy}"
             )
 
     return LaneRule(keys["ordered_by"], is_ordered=True, read_secret=read_secret)
@@ -223,7 +231,10 @@ def make_debounce(option: Callable[[str], Any], function: Callable[..., Any]) ->
         raise ValueError(f"debounce_max: {max_s:g} s is not above debounce ({wait_s:g} s); raise it or leave it out")
 
     if option("unique_for"):
-        raise ValueError("debounce cannot be combined with unique_for; remove one of them")
+        raise ValueError(
+            "debounce cannot be combined with unique_for; "
+            "keep unique_for to run the first of several equal calls, or debounce to run the last"
+        )
     expires = option("expires")
     if isinstance(expires, (int, float, timedelta)) and 0 < seconds_of(expires) <= wait_s:
         raise ValueError(f"expires: every call would expire within its debounce ({wait_s:g} s); raise it")

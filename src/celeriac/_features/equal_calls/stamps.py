@@ -60,12 +60,19 @@ _warnings = LogThrottle(1, 60.0)
 
 
 def check_times(task: TaskLike, debounce: Debounce, options: Mapping[str, Any]) -> None:
-    """Raise ValueError if a call has a time of its own, or would expire while it waits."""
+    """Raise ValueError if a call has a time or a turn of its own, or would expire while it waits."""
     # A periodic call may have a countdown, because that is only the scheduler's jitter.
     is_tick = TICK_HEADER in (options.get("headers") or ())
     for name in ("eta",) if is_tick else ("eta", "countdown"):
         if options.get(name) is not None:
             raise ValueError(f"{name}: {task.name} has debounce, which decides when a call runs; leave {name} out")
+
+    if options.get("order_key") is not None:
+        raise ValueError(
+            f"task {task.name}: order_key cannot be combined with debounce: calls run in the order in which they are "
+            "sent; let a debounced task send the ordered one"
+        )
+
     expires = options.get("expires")
     expires_s = expires.total_seconds() if isinstance(expires, timedelta) else expires
     if isinstance(expires_s, (int, float)) and expires_s <= debounce.wait_s:
