@@ -57,6 +57,8 @@ class Values:
 
     key: str = "key"
     """The parameter of the task that `unique_by`, `debounce_by`, `ordered_by` and `fair_by` name."""
+    compared: str | None = None
+    """Another parameter for `unique_by` and `debounce_by`, with which two calls can have one key and not be equal."""
     unique_for_s: float = 600
     debounce_s: float = 5
     max_concurrency: int = 1
@@ -76,8 +78,8 @@ def task_options(features: Iterable[Feature], values: Values) -> dict[str, Any]:
         Feature.DURABLE: {"durable": True},
         Feature.CALLED: {},
         Feature.COROUTINE: {},
-        Feature.UNIQUE: {"unique_for": values.unique_for_s, "unique_by": values.key},
-        Feature.DEBOUNCED: {"debounce": values.debounce_s, "debounce_by": values.key},
+        Feature.UNIQUE: {"unique_for": values.unique_for_s, "unique_by": values.compared or values.key},
+        Feature.DEBOUNCED: {"debounce": values.debounce_s, "debounce_by": values.compared or values.key},
         Feature.CONCURRENCY_LIMIT: {"max_concurrency": values.max_concurrency},
         Feature.RATE_LIMIT: {"rate_limit": values.rate_limit},
         Feature.ORDERED: {"ordered_by": values.key},
@@ -125,38 +127,72 @@ class Refusal:
     error: type[Exception]
     text: str
     """A part of the error's message that tells this refusal from the others."""
+    advice: str
+    """The part of the message that says what to write instead."""
 
 
-def _at_definition(text: str) -> Refusal:
-    return Refusal(Moment.DEFINITION, ValueError, text)
+def _at_definition(text: str, advice: str) -> Refusal:
+    return Refusal(Moment.DEFINITION, ValueError, text, advice)
 
+
+_SHARED_RUN = Refusal(Moment.CALL, TypeError, "is unique or debounced", "call a task without unique_for and debounce")
 
 REFUSALS: Mapping[tuple[Feature, Feature], Refusal] = {
-    (Feature.DURABLE, Feature.DEBOUNCED): _at_definition("durable=True cannot go with debounce"),
-    (Feature.DURABLE, Feature.ORDERED): _at_definition("durable=True cannot go with ordered_by"),
-    (Feature.DURABLE, Feature.BATCH): _at_definition("durable: not an option of a batch task"),
-    (Feature.DURABLE, Feature.ATOMIC): _at_definition("durable=True cannot go with atomic"),
-    (Feature.DURABLE, Feature.EARLY_ACK): _at_definition("durable=True cannot go with acks_late=False"),
-    (Feature.CALLED, Feature.UNIQUE): Refusal(Moment.CALL, TypeError, "unique"),
-    (Feature.CALLED, Feature.DEBOUNCED): Refusal(Moment.CALL, TypeError, "debounce"),
-    (Feature.CALLED, Feature.REPLACE): Refusal(Moment.RUN, TypeError, "replace"),
-    (Feature.COROUTINE, Feature.ATOMIC): _at_definition("atomic=True cannot go with async def"),
-    (Feature.UNIQUE, Feature.DEBOUNCED): _at_definition("debounce cannot be combined with unique_for"),
-    (Feature.DEBOUNCED, Feature.ORDERED): _at_definition("ordered_by cannot be combined with debounce"),
-    (Feature.ORDERED, Feature.FAIR): _at_definition("ordered_by cannot be combined with fair_by"),
-    (Feature.ORDERED, Feature.EARLY_ACK): _at_definition("ordered_by cannot be combined with acks_late=False"),
-    (Feature.BATCH, Feature.ATOMIC): _at_definition("atomic: not an option of a batch task"),
-    (Feature.BATCH, Feature.REPLACE): Refusal(Moment.RUN, ImproperlyConfigured, "a batch cannot call replace()"),
-    (Feature.ATOMIC, Feature.EARLY_ACK): _at_definition("atomic=True cannot go with acks_late=False"),
-    (Feature.ATOMIC, Feature.REPLACE): Refusal(Moment.RUN, ImproperlyConfigured, "replace() cannot be committed"),
+    (Feature.DURABLE, Feature.DEBOUNCED): _at_definition(
+        "durable=True cannot go with debounce", "let a debounced task send the durable one"
+    ),
+    (Feature.DURABLE, Feature.ORDERED): _at_definition(
+        "durable=True cannot go with ordered_by", "use fair_by, or one task for each key"
+    ),
+    (Feature.DURABLE, Feature.BATCH): _at_definition(
+        "durable: not an option of a batch task", "send the items from a durable task"
+    ),
+    (Feature.DURABLE, Feature.ATOMIC): _at_definition(
+        "durable=True cannot go with atomic", "call an atomic task with durable.call"
+    ),
+    (Feature.DURABLE, Feature.EARLY_ACK): _at_definition(
+        "durable=True cannot go with acks_late=False", "send it with durable.call"
+    ),
+    (Feature.CALLED, Feature.UNIQUE): _SHARED_RUN,
+    (Feature.CALLED, Feature.DEBOUNCED): _SHARED_RUN,
+    (Feature.CALLED, Feature.REPLACE): Refusal(
+        Moment.RUN, TypeError, "cannot replace itself", "return durable.call(name, signature)"
+    ),
+    (Feature.COROUTINE, Feature.ATOMIC): _at_definition("atomic=True cannot go with async def", "use def"),
+    (Feature.UNIQUE, Feature.DEBOUNCED): _at_definition(
+        "debounce cannot be combined with unique_for", "keep unique_for to run the first"
+    ),
+    (Feature.DEBOUNCED, Feature.ORDERED): _at_definition(
+        "ordered_by cannot be combined with debounce", "let a debounced task send the ordered one"
+    ),
+    (Feature.ORDERED, Feature.FAIR): _at_definition(
+        "ordered_by cannot be combined with fair_by", "add limits=[Limit('name', max_concurrency=..."
+    ),
+    (Feature.ORDERED, Feature.EARLY_ACK): _at_definition(
+        "ordered_by cannot be combined with acks_late=False", "remove acks_late"
+    ),
+    (Feature.BATCH, Feature.ATOMIC): _at_definition(
+        "atomic: not an option of a batch task", "make the function idempotent"
+    ),
+    (Feature.BATCH, Feature.REPLACE): Refusal(
+        Moment.RUN, ImproperlyConfigured, "a batch cannot call replace()", "chain the next task to each call"
+    ),
+    (Feature.ATOMIC, Feature.EARLY_ACK): _at_definition(
+        "atomic=True cannot go with acks_late=False", "remove acks_late"
+    ),
+    (Feature.ATOMIC, Feature.REPLACE): Refusal(
+        Moment.RUN, ImproperlyConfigured, "replace() cannot be committed", "call it in another task"
+    ),
 }
 """The pairs that are always refused, each in the order of `Feature`."""
 
 CONDITIONS: Mapping[tuple[Feature, Feature], Refusal] = {
-    (Feature.CALLED, Feature.EARLY_ACK): Refusal(Moment.CALL, TypeError, "timeout="),
-    (Feature.DEBOUNCED, Feature.EXPIRES): _at_definition("every call would expire within its debounce"),
+    (Feature.CALLED, Feature.EARLY_ACK): Refusal(
+        Moment.CALL, TypeError, "has acks_late=False", "give durable.call a timeout="
+    ),
+    (Feature.DEBOUNCED, Feature.EXPIRES): _at_definition("every call would expire within its debounce", "raise it"),
 }
-"""The pairs that work on a condition, with the error if it is not met. `call_options` and the default `Values` meet it."""
+"""The pairs that are refused unless a condition is met, with their errors. `call_options` and the default `Values` meet it."""
 
 
 def refusals_of(features: Collection[Feature]) -> list[Refusal]:
