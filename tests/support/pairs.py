@@ -139,7 +139,7 @@ _SHARED_RUN = Refusal(Moment.CALL, TypeError, "is unique or debounced", "call a 
 
 REFUSALS: Mapping[tuple[Feature, Feature], Refusal] = {
     (Feature.DURABLE, Feature.DEBOUNCED): _at_definition(
-        "durable=True cannot go with debounce", "let a debounced task send the durable one"
+        "durable=True cannot go with debounce", "debounce a plain task that sends this one"
     ),
     (Feature.DURABLE, Feature.ORDERED): _at_definition(
         "durable=True cannot go with ordered_by", "use fair_by, or one task for each key"

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 
 import pytest
 
-from celeriac import Celeriac, Limit, Task
+from celeriac import Celeriac, Limit, Task, durable
 from support.pair_trials import EFFECTS, SECRET, VALUES, Trial, open_trial, outcome
 from support.pairs import CONDITIONS, PAIRS, REFUSALS, Feature, Moment, Refusal, Values, task_options
 from support.paths import ROOT
@@ -146,7 +146,13 @@ def test_a_pair_is_refused_at_the_definition(pair: Pair):
 @pytest.mark.parametrize("pair", _refused_at(Moment.CALL), ids=_id_of)
 def test_a_pair_is_refused_at_the_call(trial_with: OpenTrial, pair: Pair):
     with trial_with(pair) as trial:
-        result = trial.send(1)
+
+        @trial.app.task(durable=True, shared=False)
+        def careless_caller():
+            with suppress(TypeError):  # the refusal fails the task all the same
+                durable.call("subject", trial.subject.s({"number": 1, "key": "a", "subject": "a"}))
+
+        result = careless_caller.delay()
         trial.settle()
 
         _assert_is_error_of(REFUSALS[pair], result.result)
