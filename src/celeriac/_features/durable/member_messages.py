@@ -42,16 +42,13 @@ from celeriac._features.durable.step_values import codecs_of
 from celeriac.canvas.sending import check_node_options, split_start_actions
 
 
-def members_of(app: AppLike, node: Node, *, has_timeout: bool) -> tuple[Leaf, ...]:
+def members_of(node: Node) -> tuple[Leaf, ...]:
     """Return the tasks of a group, or any other task as the only member.
 
     Raises:
-        TypeError: The signature cannot be called. The message says what to write instead.
+        TypeError: It has a chain or a chord. The message says what to write instead.
     """
-    members = tuple(map(_as_member, flat_members(node) if isinstance(node, Group) else (node,)))
-    for member in members:
-        _check_member(app, member, has_timeout=has_timeout)
-    return members
+    return tuple(map(_as_member, flat_members(node) if isinstance(node, Group) else (node,)))
 
 
 def _as_member(node: Node) -> Leaf:
@@ -70,7 +67,7 @@ def _as_member(node: Node) -> Leaf:
     )
 
 
-def _check_member(app: AppLike, member: Leaf, *, has_timeout: bool) -> None:
+def check_options(app: AppLike, member: Leaf, *, has_timeout: bool) -> None:
     """Raise TypeError if the options of a task keep its own worker from reporting its end.
 
     The options of a task that this app does not define are not known here.

@@ -261,7 +261,8 @@ def test_a_retry_from_the_journal_resumes_the_workflow_once(app, shop, sandbox, 
 def test_a_filter_skips_the_failure_of_an_id_that_has_since_succeeded(shop, sandbox, did):
     ship = shop.plain.s("ship").set(task_id="ship-7")
     shop.fail(ship)
-    ship.delay().get()
+    ship.delay()
+    sandbox.advance(1)
 
     report = shop.retry(ALL)
     assert (report.count, did, shop.kept_ids()) == (0, ["ship"], ["ship-7"])
