@@ -21,7 +21,7 @@ from celeriac._core.model.stores.best_effort import best_effort_writes
 from celeriac._core.model.workflows.chords import ChordHeader, HeaderResult
 from celeriac._features.durable.journals.store import find_stored
 from celeriac.adapters.redis.backend import RedisBackend
-from celeriac.beat.catalog import EntryNotFound
+from celeriac.beat import EntryNotFound, InvalidEntry
 from support.paths import APPS
 from support.servers.redis import HOST, RedisServer
 from support.waiting import SCALE, eventually
@@ -352,6 +352,20 @@ def test_reads_reports_and_renewals_go_on_without_the_replica(pair, open_backend
         backend.sorted.write_sorted({b"run": b""})
         backend.write([record("t", "PROGRESS")])
         assert backend.read(["t"])[0].state == "PROGRESS"
+
+
+def test_a_repeated_addition_reports_a_taken_name_unless_it_replaces_the_entry(pair, make_app):
+    app = make_app(pair.master.url(publish_replicas=1))
+    entry = ("nightly", app.signature("report"), "0 2 * * *")
+    repeated(lambda: app.schedules.add("earlier", app.signature("report"), "0 1 * * *", replace=True))
+
+    with pair.without_replica(), pytest.raises(OperationalError, match=UNCONFIRMED):
+        app.schedules.add(*entry)
+
+    with pytest.raises(InvalidEntry, match="replace=True"):
+        repeated(lambda: app.schedules.add(*entry))
+    repeated(lambda: app.schedules.add(*entry, replace=True))
+    assert [info.name for info in app.schedules.list()] == ["earlier", "nightly"]
 
 
 def test_a_repeated_removal_reports_a_missing_entry_only_when_the_replica_has_the_removal(pair, make_app):
