@@ -158,10 +158,7 @@ def test_tasks_are_revoked_by_their_stamps(fleet: MixedFleet, asker: str, node: 
     stamp = f"{asker}-{node}"
     client = fleet.client(THEIRS, node)
     [answer] = fleet.client(asker, asker).play(
-        "command",
-        name="revoke_by_stamped_headers",
-        arguments={"headers": {"customer": [stamp]}},
-        destination=[f"{node}@interop"],
+        "revoke_stamps", headers={"customer": [stamp]}, destination=[f"{node}@interop"]
     )
     assert "ok" in answer[f"{node}@interop"]
     task_id = client.play("send_stamped", customer=stamp)

@@ -56,6 +56,32 @@ def test_tasks_are_created_at_first_use_with_the_base_class_of_that_time(run):
     """)
 
 
+def test_a_revocation_by_stamp_is_sent_in_every_way(run):
+    run("""
+        from pathlib import Path
+        from celery import Celery
+        from celery.contrib.testing.worker import start_worker
+        from celery.exceptions import TaskRevokedError
+
+        url = f"sqlite:///{Path.cwd()}/store.db"
+        app = Celery("shop", broker=url, backend=url)
+        task = app.task(name="one")(lambda: 1)
+        name = "revoke_by_stamped_headers"
+        ways = {
+            "method": lambda stamps: app.control.revoke_by_stamped_headers(stamps, timeout=30),
+            "result": lambda stamps: app.AsyncResult("id").revoke_by_stamped_headers(stamps, timeout=30),
+            "broadcast": lambda stamps: app.control.broadcast(name, {"headers": stamps}, reply=True, timeout=30),
+            "line": lambda stamps: app.start(["control", name, "way=line", "--timeout", "30"]),
+        }
+        with start_worker(app, perform_ping_check=False):
+            for way, revoke in ways.items():
+                revoke({"way": way})
+                call = task.s()
+                call.stamp(way=way)
+                assert isinstance(call.delay().get(30, propagate=False), TaskRevokedError), way
+    """)
+
+
 def test_the_defaults_are_celerys_and_a_native_app_keeps_its_own(run):
     run("""
         import celeriac, pytest

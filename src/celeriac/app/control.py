@@ -13,6 +13,7 @@ from celeriac._client.control import make_control_channel
 from celeriac._client.hidden import hide_in_answer
 from celeriac._client.other_brokers import producer_for
 from celeriac._core.control.client import NO_REPLY_TTL_S, ControlChannel, ControlReplies, request_replies, send_request
+from celeriac._core.control.commands import check_can_send
 from celeriac._core.control.messages import SHOWN_MAX, Reply, Request
 from celeriac._core.control.revocation import warn_of_unstored_revocation
 from celeriac._core.model.advice.tolerance import warn_in_application
@@ -29,11 +30,8 @@ TIMEOUT_S = 1.0
 """Celery's default reply timeout in seconds. The full time is spent only if a subscribed node does not reply."""
 _REVOCATIONS = frozenset({"revoke", "terminate", "revoke_by_stamped_headers"})
 
-_NEEDS_NO_WORKER = frozenset({"revoke", "enable_events", "heartbeat"})
-"""The commands that cause no warning if no worker listens.
-
-A revocation is stored, and monitors repeat the other two whether or not a worker runs.
-"""
+_NEEDS_NO_WORKER = frozenset({"enable_events", "heartbeat"})
+"""The commands that cause no warning if no worker listens, because monitors repeat them whether or not one runs."""
 _LISTS_DELAYED = frozenset({"scheduled", "dump_schedule"})
 
 Matcher = str | Callable[[str, str], bool]
@@ -43,6 +41,8 @@ class Control:
     """Remote control of an app's workers.
 
     A command reaches only the nodes that are listening when it is sent; a suspended node that resumes later ignores it.
+    Most changes therefore end with the worker, and the method then says how to make one that lasts.
+
     Methods that take `destination` and ``**options`` pass them to `broadcast` and return its result.
     """
 
@@ -138,7 +138,8 @@ class Control:
 
         Raises:
             BrokerUnavailable: The broker cannot be reached.
-            NotImplementedError: The broker does not support broadcast.
+            NotImplementedError: The broker does not support broadcast, or the command is `revoke_by_stamped_headers`
+                and the compatibility package is not in use.
             ValueError: `destination` or `matcher` is invalid.
         """
         command_arguments = {**(arguments or {}), **extra}
@@ -160,7 +161,11 @@ class Control:
 
         request = self._request(command, command_arguments, destination, pattern, matcher, connection)
         listener_count = send_request(self._channel(connection), request)
-        if listener_count == 0 and command not in _NEEDS_NO_WORKER:
+
+        # The method `revoke` adds the argument "stored". It has stored the revocation, or has warned that it could not.
+        # A revocation that is only broadcast by its name needs a worker to store it.
+        is_from_revoke = command == "revoke" and "stored" in command_arguments
+        if listener_count == 0 and not is_from_revoke and command not in _NEEDS_NO_WORKER:
             _log_unheard(command)
         return None
 
@@ -235,9 +240,13 @@ class Control:
         signal: str | int = "SIGTERM",
         **options: Any,
     ) -> list[dict[str, Any]] | None:
-        """Revoke the tasks that have one of the given stamps.
+        """Revoke the tasks that have one of the given stamps. This needs the compatibility package.
 
-        Running nodes remember the stamps until they exit. The call waits for their confirmation, so that a task sent
+        A revocation by stamp ends with the worker, so after a deployment the revoked tasks run. It is therefore refused
+        unless the program is written for Celery. Keep the ids of the calls and revoke those, with
+        ``app.control.revoke(ids)`` or ``celeriac control revoke ID``.
+
+        With the compatibility package, the call waits for the confirmation of the running nodes, so that a task sent
         afterwards is revoked too. It waits for `timeout` seconds at most, and always that long if the broker cannot
         count the nodes and no `destination` is given. Inside Django's ``atomic()``, it behaves as `revoke` does.
 
@@ -250,6 +259,9 @@ class Control:
 
         Returns:
             The replies with ``reply=True``, otherwise None.
+
+        Raises:
+            NotImplementedError: The compatibility package is not in use.
         """
         arguments = {"headers": deepcopy(dict(headers)), "terminate": terminate, "signal": str(signal)}
         connection = options.get("connection") or options.get("channel")
@@ -292,6 +304,8 @@ class Control:
     ) -> list[dict[str, Any]] | None:
         """Change the time limits of a task, starting with its next run.
 
+        The change ends with the worker. To keep it, set the task's options ``soft_time_limit`` and ``time_limit``.
+
         Args:
             task_name: The task's registered name.
             soft: The soft time limit in seconds, or None for the worker's default.
@@ -310,7 +324,11 @@ class Control:
         destination: str | Sequence[str] | None = None,
         **options: Any,
     ) -> list[dict[str, Any]] | None:
-        """Change the rate limit of a task, such as ``"10/m"``, until the workers restart. 0 or None removes it."""
+        """Change the rate limit of a task, such as ``"10/m"``. 0 or None removes it.
+
+        The new rate ends with the worker. To keep it, set the task's option ``rate_limit``, or change a global rate
+        with ``celeriac limits set``.
+        """
         arguments = {"task_name": task_name, "rate_limit": rate_limit or 0}
         return self.broadcast("rate_limit", arguments, destination, **options)
 
@@ -324,22 +342,36 @@ class Control:
         destination: str | Sequence[str] | None = None,
         **others: Any,
     ) -> list[dict[str, Any]] | None:
-        """Make nodes consume from another queue. They refuse an exchange if the broker has no exchanges."""
+        """Make nodes consume from another queue. They refuse an exchange if the broker has no exchanges.
+
+        The change ends with the worker. To keep it, start the worker with ``--queues``.
+        """
         arguments = {"queue": queue, "exchange": exchange, "exchange_type": exchange_type, "routing_key": routing_key}
         return self.broadcast("add_consumer", {**arguments, **(options or {})}, destination, **others)
 
     def cancel_consumer(
         self, queue: str, destination: str | Sequence[str] | None = None, **options: Any
     ) -> list[dict[str, Any]] | None:
-        """Make nodes stop consuming from a queue. Tasks that they have already reserved still run."""
+        """Make nodes stop consuming from a queue. Tasks that they have already reserved still run.
+
+        The change ends with the worker. To keep it, start the worker with ``--exclude-queues``, or stop all workers
+        from consuming the queue with ``celeriac queues pause``.
+        """
         return self.broadcast("cancel_consumer", {"queue": queue}, destination, **options)
 
     def enable_events(self, destination: str | Sequence[str] | None = None, **options: Any) -> Any:
-        """Make nodes send task events."""
+        """Make nodes send task events.
+
+        The change ends with the worker. To keep it, turn on the setting ``worker_send_task_events``.
+        """
         return self.broadcast("enable_events", {}, destination, **options)
 
     def disable_events(self, destination: str | Sequence[str] | None = None, **options: Any) -> Any:
-        """Make nodes stop sending task events."""
+        """Make nodes stop sending task events.
+
+        The change ends with the worker. To keep it, turn off ``worker_send_task_events``, and start the worker without
+        ``--task-events``.
+        """
         return self.broadcast("disable_events", {}, destination, **options)
 
     def heartbeat(self, destination: str | Sequence[str] | None = None, **options: Any) -> Any:
@@ -347,15 +379,24 @@ class Control:
         return self.broadcast("heartbeat", {}, destination, **options)
 
     def pool_grow(self, n: int = 1, destination: str | Sequence[str] | None = None, **options: Any) -> Any:
-        """Add `n` pool processes. A worker with autoscaling or a pool of fixed size replies with an error."""
+        """Add `n` pool processes. A worker with autoscaling or a pool of fixed size replies with an error.
+
+        The new size ends with the worker. To keep it, start the worker with ``--concurrency``.
+        """
         return self.broadcast("pool_grow", {"n": n}, destination, **options)
 
     def pool_shrink(self, n: int = 1, destination: str | Sequence[str] | None = None, **options: Any) -> Any:
-        """Remove `n` pool processes. A worker with autoscaling or a pool of fixed size replies with an error."""
+        """Remove `n` pool processes. A worker with autoscaling or a pool of fixed size replies with an error.
+
+        The new size ends with the worker. To keep it, start the worker with ``--concurrency``.
+        """
         return self.broadcast("pool_shrink", {"n": n}, destination, **options)
 
     def autoscale(self, max: int, min: int, destination: str | Sequence[str] | None = None, **options: Any) -> Any:  # noqa: A002 - Celery's names
-        """Change the bounds of the pool size of workers that were started with ``--autoscale``."""
+        """Change the bounds of the pool size of workers that were started with ``--autoscale``.
+
+        The change ends with the worker. To keep it, give the bounds to the worker's ``--autoscale``.
+        """
         return self.broadcast("autoscale", {"max": max, "min": min}, destination, **options)
 
     def pool_restart(
@@ -366,7 +407,10 @@ class Control:
         destination: str | Sequence[str] | None = None,
         **options: Any,
     ) -> Any:
-        """Restart workers as ``SIGHUP`` does. They need the setting `worker_pool_restarts`."""
+        """Restart workers as ``SIGHUP`` does. They need the setting `worker_pool_restarts`.
+
+        The import of further `modules` ends with the worker. To keep it, list them in the setting ``imports``.
+        """
         arguments = {"modules": modules, "reload": reload, "reloader": reloader}
         return self.broadcast("pool_restart", arguments, destination, **options)
 
@@ -417,6 +461,7 @@ class Control:
         matcher: Matcher | None,
         connection: Any,
     ) -> Request:
+        check_can_send(command)
         _check_selection(destination, pattern, matcher)
         if command in _REVOCATIONS and not producer_for(self.app, {"connection": connection}).facts().cancels:
             warn_of_unstored_revocation()

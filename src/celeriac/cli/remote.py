@@ -21,6 +21,7 @@ from celeriac._core.control.commands import (
     Argument,
     BadArguments,
     Command,
+    EndsWithWorker,
     Kind,
     check_argument,
     commands_of,
@@ -323,7 +324,9 @@ def _build_subcommand(command: Command, run: RemoteRunner) -> click.Command:
     for argument in reversed(command.arguments):
         if not argument.is_hidden:
             made = _parameter(argument)(made)
-    return click.command(name=command.name, cls=CliCommand, help=command.help)(remote_options(made))
+
+    epilog = command.lifetime.note if isinstance(command.lifetime, EndsWithWorker) else None
+    return click.command(name=command.name, cls=CliCommand, help=command.help, epilog=epilog)(remote_options(made))
 
 
 def _custom_commands(ctx: click.Context, must_import: bool = False) -> Mapping[str, CustomCommand]:

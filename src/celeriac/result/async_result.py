@@ -684,6 +684,9 @@ class AsyncResult(ResultBase, Generic[R_co]):
 
         A durable task that has begun gets `durable.Cancelled` at its next call, and is REVOKED after its clean-up.
 
+        The revocation is stored. Without a store for it (RabbitMQ without `state_backend`), it ends with the workers
+        that are running, and the first call logs a warning.
+
         With the broker ``django://``, a revocation inside ``atomic()`` takes effect with the commit.
 
         Args:
@@ -704,7 +707,9 @@ class AsyncResult(ResultBase, Generic[R_co]):
         wait: bool = False,
         timeout: float | None = None,
     ) -> None:
-        """Revoke all tasks that carry one of these stamps. See `Control.revoke_by_stamped_headers`.
+        """Revoke all tasks that carry one of these stamps. This needs the compatibility package.
+
+        A revocation by stamp ends with the worker, so use `revoke` instead. See `Control.revoke_by_stamped_headers`.
 
         The call returns when all workers have confirmed, or after `timeout` at the latest.
 
@@ -715,6 +720,9 @@ class AsyncResult(ResultBase, Generic[R_co]):
             signal: The name of the signal that `terminate` uses. Defaults to SIGTERM.
             wait: Passed on as the `reply` option.
             timeout: Seconds to wait for the workers. Defaults to 1.
+
+        Raises:
+            NotImplementedError: The compatibility package is not in use.
         """
         reply_options: dict[str, Any] = {"reply": wait} if timeout is None else {"reply": wait, "timeout": timeout}
         self.app.control.revoke_by_stamped_headers(

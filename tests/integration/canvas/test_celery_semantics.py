@@ -14,6 +14,7 @@ from celeriac import chord, group
 from celeriac.exceptions import ChordError, TaskRevokedError
 from support.paths import APPS
 from support.servers.vhosts import vhosts_of
+from support.stamps import stamps_can_be_revoked
 from support.waiting import WAIT_S, eventually
 from support.workers import Worker, lines
 
@@ -87,6 +88,7 @@ def test_a_retry_keeps_the_callers_x_headers(flows):
     assert result.get(timeout=WAIT_S) == {"x-tenant": "acme"}
 
 
+@stamps_can_be_revoked()
 def test_a_revoke_by_stamp_catches_a_task_sent_right_after_it(flows):
     for number in range(5):
         stamped = flows.add.s(1, 1).stamp(order=f"order-{number}")

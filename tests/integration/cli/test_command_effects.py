@@ -7,6 +7,7 @@ import pytest
 from celeriac import Celeriac, Exchange, Queue
 from celeriac.cli import main
 from celeriac.testing import start_worker
+from support.stamps import stamps_can_be_revoked
 from support.waiting import WAIT_S
 
 pytestmark = pytest.mark.slow
@@ -78,12 +79,15 @@ def test_a_repeated_pause_or_resumption_says_so(request, app, capsys, command, b
             assert (f"{verb.title()}d " in output) != is_repeated
 
 
+@stamps_can_be_revoked()
 def test_a_command_that_reaches_no_worker_and_is_not_stored_warns_its_caller(app, caplog):
     app.control.revoke("stored")
+    app.control.terminate("stored")
+    app.control.broadcast("revoke", {"task_id": "only broadcast"})
     app.control.rate_limit("divide", "1/s")
     app.control.revoke_by_stamped_headers({"customer": "acme"})
     commands = [record.args[0] for record in caplog.records if "not stored" in record.message]
-    assert commands == ["rate_limit", "revoke_by_stamped_headers"]
+    assert commands == ["revoke", "rate_limit", "revoke_by_stamped_headers"]
 
 
 def test_a_revocation_that_is_neither_stored_nor_received_fails(rabbit_url):

@@ -11,6 +11,7 @@ from celeriac import Celeriac, Limit, chord, group
 from celeriac._client import producer as producers
 from celeriac._core.model.errors import BrokerMisconfigured, BrokerRejected, EncodeError
 from celeriac.testing import Sandbox
+from support.stamps import stamps_can_be_revoked
 from support.waiting import WAIT_S, eventually
 from support.workers import Site
 
@@ -97,6 +98,7 @@ def test_a_retry_and_a_replacement_run_on_the_chosen_broker(sites):
         here.send("move", there.url, order_key="a").get(WAIT_S)
 
 
+@stamps_can_be_revoked()
 def test_commands_and_events_use_the_chosen_broker(sites):
     here, there = sites
     connection = here.app.connection_for_write(there.url)

@@ -20,6 +20,7 @@ from celeriac.app.control import Control
 from celeriac.canvas import group, signature
 from celeriac.exceptions import CeleriacWarning, SoftTimeLimitExceeded, TaskRevokedError, TimeLimitExceeded
 from support.reruns import never_rerun
+from support.stamps import stamps_can_be_revoked
 from support.waiting import SCALE, eventually, limit_s
 from support.workers import Site, Worker, children_of, is_alive, lines, name_of, stop_between_writes
 
@@ -325,6 +326,7 @@ def stamped(jobs: ModuleType, name: str, seconds: float, trace: str, **stamps: s
     return jobs.app.send_task(name, (seconds, trace), stamped_headers=list(stamps), **stamps)
 
 
+@stamps_can_be_revoked()
 def test_tasks_with_a_revoked_stamp_do_not_run(jobs: ModuleType, start: Start, control: Control) -> None:
     running = stamped(jobs, "jobs.sleep", 60, "first", tenant="acme")
     held = stamped(jobs, "jobs.sleep", 60, "second", tenant="acme")

@@ -6,6 +6,7 @@ import importlib
 import time
 import traceback
 import uuid
+from unittest import mock
 
 import jobs  # also so that its exceptions are known here
 
@@ -314,6 +315,16 @@ def command(side, name, arguments=None, destination=None, timeout=ANSWER_S):
     return side.app.control.broadcast(
         name, arguments=arguments or {}, destination=destination, reply=True, timeout=timeout
     )
+
+
+def revoke_stamps(side, headers, destination):
+    """Celeriac sends this command only as its compatibility package does, which this program does not import."""
+    control = side.app.control
+    if not type(control).__module__.startswith("celeriac."):
+        return command(side, "revoke_by_stamped_headers", {"headers": headers}, destination)
+
+    with mock.patch("celeriac._core.control.commands.follows_celery", return_value=True):
+        return command(side, "revoke_by_stamped_headers", {"headers": headers}, destination)
 
 
 def forget(side, task_id):

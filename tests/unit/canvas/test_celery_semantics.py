@@ -10,6 +10,7 @@ import pytest
 from celeriac import Celeriac, chain, chord, group, shared_task, signature
 from celeriac.exceptions import ChordError, EncodeError, TaskRevokedError, TimeoutError  # noqa: A004
 from celeriac.testing import Sandbox
+from support.stamps import stamps_can_be_revoked
 
 in_sandbox = pytest.mark.parametrize("jobs", ["sandbox"], indirect=True)
 
@@ -191,6 +192,7 @@ def test_a_shared_task_counts_as_its_signature(app):
 
 
 @in_sandbox
+@stamps_can_be_revoked()
 def test_a_revoke_by_stamp_catches_tasks_sent_before_and_after_it(jobs):
     before = jobs.one.s().stamp(customer="acme").delay()
     jobs.app.control.revoke_by_stamped_headers({"customer": "acme"})

@@ -15,6 +15,7 @@ from celeriac.cli.commands.inspect import _lines
 from celeriac.cli.commands.status import _node
 from celeriac.cli.invocation import Invocation
 from celeriac.cli.remote import NodeReplies, RemoteOptions, warn_missing_replies
+from support.stamps import stamps_can_be_revoked
 
 
 @pytest.fixture(autouse=True)
@@ -89,6 +90,7 @@ def test_the_names_of_commands_are_listed_for_programs(capsys: pytest.CaptureFix
         (["control", "shutdown", "-d", "w1@h"], ("shutdown", {}, 1.0, ("w1@h",), False)),
     ],
 )
+@stamps_can_be_revoked()
 def test_command_line_arguments_become_a_control_request(words: list[str], expected: Any, asked: list[Any]):
     with Celeriac("words", set_as_current=False) as app:
         main(words, app=app)

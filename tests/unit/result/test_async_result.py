@@ -18,6 +18,7 @@ from celeriac.result import allow_join_result, result_from_tuple
 from celeriac.result import backend as result_backend
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.execute import perform
+from support.stamps import stamps_can_be_revoked
 
 
 class OwnError(Exception):
@@ -421,6 +422,7 @@ def test_errors_of_a_task_whose_result_is_ignored_are_kept_if_it_says_so(app, dr
     assert [app.AsyncResult(result.id).state for result in results] == ["FAILURE", "PENDING"]
 
 
+@stamps_can_be_revoked()
 def test_tasks_are_revoked_by_their_stamps_from_a_handle(app):
     listener = app._celeriac.producer.broker().bus.subscribe([CONTROL_TOPIC])
     handle = app.AsyncResult("an-id")

@@ -2,6 +2,10 @@
 
 The node, the client methods and the command line all read these declarations. `celeriac._core.control.messages` and
 `celeriac._core.control.client` encode and send the requests.
+
+A command reaches only the workers that are running, and most commands change only their memory. The next deployment
+undoes such a change, although every worker has confirmed it. So each command that changes something declares its
+`Lifetime`, which the command line shows in its help and after the replies.
 """
 
 from __future__ import annotations
@@ -12,6 +16,8 @@ from math import inf, nan
 from typing import Any, Literal
 
 from msgspec import Struct
+
+from celeriac._core.model.advice.tolerance import follows_celery
 
 Kind = Literal["inspect", "control"]
 """The kind of a command: `inspect` commands only read, and `control` commands change something."""
@@ -47,6 +53,28 @@ class Argument(Struct, frozen=True):
     """Whether the argument is internal and not offered to users."""
 
 
+class EndsWithWorker(Struct, frozen=True):
+    """The lifetime of a change that only the workers which have received the command remember."""
+
+    change: str
+    """What ends, as the subject of a sentence, such as "The new rate"."""
+    lasting_way: str
+    """A sentence that says how to make a change that lasts. The names of options and settings are in backticks."""
+
+    @property
+    def note(self) -> str:
+        """The sentences that tell a user both."""
+        return f"{self.change} ends with the worker. {self.lasting_way}"
+
+
+Lifetime = Literal["momentary", "stored"] | EndsWithWorker
+"""How long the effect of a command lasts.
+
+A `momentary` command makes the worker do something once, and leaves nothing that it could forget. The effect of a
+`stored` command is kept in the broker or the state store. If there is no store for a revocation, its sender is warned.
+"""
+
+
 class Command(Struct, frozen=True):
     """A remote control command. Its name and its argument names are Celery's."""
 
@@ -57,6 +85,8 @@ class Command(Struct, frozen=True):
     aliases: tuple[str, ...] = ()
     is_visible: bool = True
     """Whether the command is listed in help texts."""
+    lifetime: Lifetime | None = None
+    """How long the effect lasts. It is None for a command that only reads, and for one that an app defines."""
 
 
 _SAFE = Argument(
@@ -71,6 +101,9 @@ _STORED = Argument(
 _TASK_NAME = Argument("task_name", "text", "Name of the task.", is_required=True)
 _QUEUE = Argument("queue", "text", "Name of the queue.", is_required=True)
 _BY = Argument("n", "number", "Number of children.", 1)
+
+_POOL_SIZE = EndsWithWorker("The new size", "To keep it, start the worker with `--concurrency`.")
+_BY_ID = "Keep the ids of the calls and revoke those, with `app.control.revoke(ids)` or `celeriac control revoke ID`."
 
 _DECLARED = (
     Command("ping", "inspect", "Check which workers are alive."),
@@ -146,6 +179,7 @@ _DECLARED = (
             Argument("stored", "flag", "It reads revocations from the store.", False, is_hidden=True),
         ),
         is_visible=False,
+        lifetime="stored",
     ),
     Command(
         "working_for",
@@ -154,8 +188,14 @@ _DECLARED = (
         (Argument("task_id", "text", "Id of the call. Without it, all work is listed."),),
         is_visible=False,
     ),
-    Command("shutdown", "control", "Shut down workers after their running tasks finish."),
-    Command("revoke", "control", "Revoke tasks so that they do not run.", (_IDS, _TERMINATE, _SIGNAL, _STORED)),
+    Command("shutdown", "control", "Shut down workers after their running tasks finish.", lifetime="momentary"),
+    Command(
+        "revoke",
+        "control",
+        "Revoke tasks so that they do not run.",
+        (_IDS, _TERMINATE, _SIGNAL, _STORED),
+        lifetime="stored",
+    ),
     Command(
         "terminate",
         "control",
@@ -165,17 +205,25 @@ _DECLARED = (
             _IDS,
             _STORED,
         ),
+        lifetime="stored",
     ),
-    Command("terminate_and_keep", "control", "Terminate running tasks, and keep them for a retry.", (_IDS,)),
+    Command(
+        "terminate_and_keep",
+        "control",
+        "Terminate running tasks, and keep them for a retry.",
+        (_IDS,),
+        lifetime="stored",
+    ),
     Command(
         "revoke_by_stamped_headers",
         "control",
-        "Revoke tasks that have one of these stamps, until the worker restarts.",
+        "Revoke tasks by stamp; compatibility package only.",
         (
             Argument("headers", "pairs", "Stamps, such as customer=acme.", is_required=True),
             _TERMINATE,
             _SIGNAL,
         ),
+        lifetime=EndsWithWorker("A revocation by stamp", _BY_ID),
     ),
     Command(
         "time_limit",
@@ -186,14 +234,21 @@ _DECLARED = (
             Argument("soft", "number", "Seconds until SoftTimeLimitExceeded is raised in the task."),
             Argument("hard", "number", "Seconds until the task is killed."),
         ),
+        lifetime=EndsWithWorker(
+            "The change of the limits", "To keep it, set the task's options `soft_time_limit` and `time_limit`."
+        ),
     ),
     Command(
         "rate_limit",
         "control",
         "Change the rate limit of a task.",
         (_TASK_NAME, Argument("rate_limit", "text", "Such as 10/m; 0 for none.", is_required=True)),
+        lifetime=EndsWithWorker(
+            "The new rate",
+            "To keep it, set the task's option `rate_limit`, or change a global rate with `celeriac limits set`.",
+        ),
     ),
-    Command("read_pauses", "control", "Read which tasks are paused.", is_visible=False),
+    Command("read_pauses", "control", "Read which tasks are paused.", is_visible=False, lifetime="momentary"),
     Command(
         "add_consumer",
         "control",
@@ -205,13 +260,37 @@ _DECLARED = (
             Argument("routing_key", "text", "Routing key of the binding."),
             Argument("options", "data", "Accepted for compatibility with Celery.", is_hidden=True),
         ),
+        lifetime=EndsWithWorker("The change of the queues", "To keep it, start the worker with `--queues`."),
     ),
-    Command("cancel_consumer", "control", "Stop consuming from a queue; reserved tasks still run.", (_QUEUE,)),
-    Command("enable_events", "control", "Start sending task events."),
-    Command("disable_events", "control", "Stop sending task events."),
-    Command("heartbeat", "control", "Send a heartbeat event at once."),
-    Command("pool_grow", "control", "Add processes or slots to the pool.", (_BY,)),
-    Command("pool_shrink", "control", "Remove processes or slots from the pool.", (_BY,)),
+    Command(
+        "cancel_consumer",
+        "control",
+        "Stop consuming from a queue; reserved tasks still run.",
+        (_QUEUE,),
+        lifetime=EndsWithWorker(
+            "The change of the queues",
+            "To keep it, start the worker with `--exclude-queues`, or stop all workers from consuming the queue with "
+            "`celeriac queues pause`.",
+        ),
+    ),
+    Command(
+        "enable_events",
+        "control",
+        "Start sending task events.",
+        lifetime=EndsWithWorker("The change", "To keep it, turn on the setting `worker_send_task_events`."),
+    ),
+    Command(
+        "disable_events",
+        "control",
+        "Stop sending task events.",
+        lifetime=EndsWithWorker(
+            "The change",
+            "To keep it, turn off `worker_send_task_events`, and start the worker without `--task-events`.",
+        ),
+    ),
+    Command("heartbeat", "control", "Send a heartbeat event at once.", lifetime="momentary"),
+    Command("pool_grow", "control", "Add processes or slots to the pool.", (_BY,), lifetime=_POOL_SIZE),
+    Command("pool_shrink", "control", "Remove processes or slots from the pool.", (_BY,), lifetime=_POOL_SIZE),
     Command(
         "pool_restart",
         "control",
@@ -221,6 +300,7 @@ _DECLARED = (
             Argument("reload", "flag", "Celery workers: also reload imported modules.", False, is_option=True),
             Argument("reloader", "data", "Function that reloads modules.", is_hidden=True),
         ),
+        lifetime=EndsWithWorker("The import of further modules", "To keep it, list them in the setting `imports`."),
     ),
     Command(
         "autoscale",
@@ -230,6 +310,7 @@ _DECLARED = (
             Argument("max", "number", "Maximum size of the pool."),
             Argument("min", "number", "Minimum size of the pool."),
         ),
+        lifetime=EndsWithWorker("The change of the bounds", "To keep it, give them to the worker's `--autoscale`."),
     ),
     Command(
         "election",
@@ -241,6 +322,7 @@ _DECLARED = (
             Argument("action", "data", "Action for the elected worker."),
         ),
         is_visible=False,
+        lifetime="momentary",
     ),
 )
 
@@ -253,6 +335,21 @@ _ALIASES: Mapping[str, Command] = {alias: command for command in _DECLARED for a
 def find_command(name: str) -> Command | None:
     """Return the command with this name or alias, or None."""
     return COMMANDS.get(name) or _ALIASES.get(name)
+
+
+def check_can_send(name: str) -> None:
+    """Refuse to send a revocation by stamp, unless the process has imported the compatibility package.
+
+    The workers would confirm it, and their successors would run the revoked tasks. Workers still obey the command,
+    because programs that are written for Celery send it.
+
+    Raises:
+        NotImplementedError: The command is refused. The message names revocation by id.
+    """
+    if name == "revoke_by_stamped_headers" and not follows_celery():
+        raise NotImplementedError(
+            f"{name} is refused, because workers forget it when they restart, and then run the revoked tasks. {_BY_ID}"
+        )
 
 
 def commands_of(kind: Kind) -> list[Command]:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from celeriac._core.control.commands import Command
+from celeriac._core.control.commands import Command, EndsWithWorker, check_can_send
 from celeriac.cli.failure import (
     EXIT_CONFIG,
     EXIT_FAILED,
@@ -16,7 +16,7 @@ from celeriac.cli.failure import (
     NO_REMOTE_CONTROL_HINT,
     CommandError,
 )
-from celeriac.cli.invocation import Invocation, load_app
+from celeriac.cli.invocation import Invocation, load_app, notice
 from celeriac.cli.remote import (
     NodeReplies,
     RemoteOptions,
@@ -49,13 +49,20 @@ Examples:
 \b
 Exit code: 0 success, 1 a node reported an error or a task to terminate is not running, 69 no nodes replied.
 A revocation is stored and applies even if no node replied. On RabbitMQ, that needs a state store.
+Most other changes end with the worker. The help of such a command says how to make one that lasts.
 """
 
 
 def _run(invocation: Invocation, command: Command, arguments: dict[str, Any], remote: RemoteOptions) -> int:
     from celeriac.operations.tasks.running import not_terminated
 
+    # The app is loaded first, because it may import the compatibility package, with which no command is refused.
     app = load_app(invocation)
+    try:
+        check_can_send(command.name)
+    except NotImplementedError as exc:
+        raise CommandError(str(exc), exit_code=EXIT_USAGE) from exc
+
     terminate = command.name == "terminate" or (command.name == "revoke" and arguments.get("terminate", False))
     # The ids that were to be terminated, and that no worker has said it is stopping.
     missed: Sequence[str] = ()
@@ -69,16 +76,13 @@ def _run(invocation: Invocation, command: Command, arguments: dict[str, Any], re
     if keeps and not received.exit_code:
         missed = not_terminated(arguments["task_id"], received.answers.values())
 
-    if remote.wants_json:
-        print_json(received)
-    elif is_for_scripts():
-        print_for_scripts(invocation, received)
-    else:
-        for node, answer in received.answers.items():
-            error = error_of(answer)
-            text = click.style(f"error: {error}", fg="red") if error else _reply_text(answer)
-            click.echo(f"{click.style(node, bold=True)}: {text}")
+    _print_replies(invocation, received, remote)
     warn_missing_replies(invocation, received, remote)
+
+    # The note goes to standard error, because scripts read the replies in Celery's format.
+    is_confirmed = any(error_of(answer) is None for answer in received.answers.values())
+    if is_confirmed and isinstance(command.lifetime, EndsWithWorker):
+        notice(invocation, command.lifetime.note)
 
     if missed:
         effect = "It is not revoked." if keeps else _effect_of_revocation(app)
@@ -92,6 +96,18 @@ def _run(invocation: Invocation, command: Command, arguments: dict[str, Any], re
 
 
 control = remote_group("control", _DOC, _EPILOG, _run)
+
+
+def _print_replies(invocation: Invocation, received: NodeReplies, remote: RemoteOptions) -> None:
+    if remote.wants_json:
+        print_json(received)
+    elif is_for_scripts():
+        print_for_scripts(invocation, received)
+    else:
+        for node, answer in received.answers.items():
+            error = error_of(answer)
+            text = click.style(f"error: {error}", fg="red") if error else _reply_text(answer)
+            click.echo(f"{click.style(node, bold=True)}: {text}")
 
 
 def _reply_text(answer: Any) -> Any:

@@ -81,7 +81,7 @@ def stop(cluster: Cluster, name: Name) -> None:
 
 @action("workers/resize")
 def resize(cluster: Cluster, name: Name, by: Annotated[int, Meta(ge=-100, le=100)]) -> None:
-    """Grow a worker's pool, or shrink it if `by` is negative."""
+    """Grow a worker's pool until it restarts, or shrink it if `by` is negative."""
     cluster.operations.workers.command(name, "pool_grow" if by > 0 else "pool_shrink", {"n": abs(by)})
 
 

@@ -9,6 +9,7 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
+from celeriac._core.control.commands import check_can_send
 from celeriac._core.control.messages import queue_of_task
 from celeriac._core.model.errors import ImproperlyConfigured, InvalidArgument, NotFound
 from celeriac._core.model.runs.progress import Progress
@@ -201,10 +202,15 @@ class WorkerOperations:
     def command(self, name: str, command: str, arguments: Mapping[str, Any], *, timeout_s: float = 5.0) -> None:
         """Send a remote control command to one worker, and wait for its confirmation.
 
+        Most changes end with the worker. The methods of `app.control` say which, and how to make one that lasts.
+
         Raises:
             NotFound: The worker did not answer within `timeout_s`.
             InvalidArgument: It has refused the command.
+            NotImplementedError: The command is ``revoke_by_stamped_headers``, which needs the compatibility package.
         """
+        check_can_send(command)
+
         app = self._connections.app
         broker = self._connections.broker()
         answers = diagnosis.ask_workers(app, broker, command, dict(arguments), timeout_s, destination=(name,))[0]

@@ -11,6 +11,7 @@ from celeriac._core.control.revocation import warn_of_unstored_revocation
 from celeriac.exceptions import TaskRevokedError
 from support.reruns import never_rerun
 from support.scenarios.stage import Stage, empty_stage, inspector
+from support.stamps import stamps_can_be_revoked
 from support.waiting import SCALE, eventually
 from support.workers import Site, folder, jobs, lines
 
@@ -74,6 +75,7 @@ WARNING = "a revocation reaches only running workers"
 
 @pytest.mark.never_rerun
 @pytest.mark.parametrize("has_store", [False, True])
+@stamps_can_be_revoked()
 def test_the_caller_is_warned_once_if_a_revocation_is_not_stored(rabbit_url, tmp_path, caplog, has_store):
     backend = f"sqlite:///{tmp_path}/results.db" if has_store else "rpc://"
     with Celeriac(broker=rabbit_url, backend=backend, set_as_current=False) as app:

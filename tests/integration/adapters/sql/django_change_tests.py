@@ -416,9 +416,14 @@ def client_log():
 
 
 def check_stamps_are_revoked_with_the_commit():
+    # The refusal comes at the call. After the commit, it could no longer stop the view.
+    with transaction.atomic(), pytest.raises(NotImplementedError, match="is refused"):
+        app.control.revoke_by_stamped_headers({"customer": "acme"})
+
     for block, commits in {transaction.atomic: True, rolled_back: False}.items():
         customer = new_id()
-        with block():
+        with pytest.MonkeyPatch.context() as patch, block():
+            patch.setattr("celeriac._core.control.commands.follows_celery", lambda: True)
             app.control.revoke_by_stamped_headers({"customer": customer}, timeout=WAIT_S)
         call = join.s("ab")
         call.stamp(customer=customer)

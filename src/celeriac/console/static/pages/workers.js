@@ -11,7 +11,8 @@ const COLUMNS = [
 ];
 
 function actions(page, name, queues) {
-  const done = () => `${name} has accepted the command.`;
+  const accepted = () => `${name} has accepted the command.`;
+  const done = () => `${accepted()} The change ends with the worker.`;
   const changeQueue = (label, path, field) =>
     formAction(page, label, { title: `${label}: ${name}`, fields: () => [["Queue", field()]], path, body: ({ queue }) => ({ name, queue }), done });
   return !page.info.read_only && h(
@@ -25,7 +26,7 @@ function actions(page, name, queues) {
       changeQueue("Add queue", "workers/add-queue", () => h("input", { name: "queue", required: true })),
       queues.length > 0 && changeQueue("Remove queue", "workers/remove-queue", () => h("select", { name: "queue" }, queues.map((queue) => h("option", queue)))),
       action(page, "Stop", {
-        path: "workers/stop", body: { name }, done,
+        path: "workers/stop", body: { name }, done: accepted,
         confirm: [`Stop ${name}?`, "It finishes its running tasks and exits. The console cannot start it again."],
       }),
     ),
