@@ -2,8 +2,9 @@
 
 A durable task records each finished step and gives up its slot while it waits. When it starts again, its body runs from
 the top, and recorded steps return their values instead of running. Each call has a name. If a name is used again, its
-uses are told apart by their order, so concurrent branches need different names. A *branch* is a thread or an asyncio
-task in which the body makes such calls. The records of one task are its *journal*.
+uses are told apart by their order, which has to be the same in every run. So name the steps of items by their item, as
+in ``f"save {page.id}"``, and give concurrent branches different names. A *branch* is a thread or an asyncio task in
+which the body makes such calls. The records of one task are its *journal*.
 
 A call such as `astep` must be awaited, or started as an asyncio task, before the body makes another call or returns.
 Otherwise the task fails with RuntimeError.
@@ -75,7 +76,10 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def _must_be_awaited(function: F) -> F:
-    """Let the run know of each call of a coroutine function, so that the task fails if the call is not awaited."""
+    """Let the run know of each call of a coroutine function, so that the task fails if the call is not awaited.
+
+    This is also the only moment at which an argument of ``gather`` can be seen to be in an error handler.
+    """
 
     @wraps(function)
     def make_call(*args: Any, **kwargs: Any) -> Any:
@@ -83,6 +87,7 @@ def _must_be_awaited(function: F) -> F:
         run = get_current_run()
         if run is not None and isinstance(run.durable, DurableRun):
             run.durable.unawaited.add(coroutine, args[0].name if isinstance(args[0], Step) else args[0])
+            run.durable.handlers.note_coroutine(coroutine)
         return coroutine
 
     return cast("F", make_call)
@@ -94,6 +99,8 @@ def step(name: str | Step, function: Callable[P, R], /, *args: P.args, **kwargs:
     A step that is interrupted by a kill runs again. An error that ``autoretry_for`` covers is retried here, and is raised
     only when the retries are used up. It is recorded for good if the body catches it and makes another durable call.
     `Task.retry` in the function retries the step in the same way.
+
+    In an error handler of the body, the step first waits for the steps that were running when the handler began.
 
     Args:
         name: The name of the step, or a `Step` with options.
@@ -293,7 +300,10 @@ def changed(name: str, /) -> bool:
 
 
 def done(name: str, /) -> bool:
-    """Return whether a call of this name was recorded when the task first asked here.
+    """Return whether a call of this name had ended when the task first asked here, with a value or with an error.
+
+    In an error handler of the body, a step that is still running counts too, because the handler's next durable call
+    waits for it. A call that was cancelled before it had done any work does not count.
 
     To guard a change to the code, use `changed`.
     """

@@ -1,11 +1,13 @@
-"""The check that the retry of a failed task neither repeats a recorded step under another key nor skips one.
+"""The checks that a replay neither repeats a recorded step under another key nor gives its record to other work.
 
-A user often changes the code of a failed task and then retries it. The change may rename a step, or add a use of a
-name, which shifts the numbers in the keys of the later uses. In a waiting task, `Replay` notices this, because new work
-appears before the recorded wait. A failed task has no wait ahead, so such a step looks like the next new one.
+A step is found in the journal by its name and by the number of that name's use, as in ``save#3``. Its entry also has a
+checksum of its function and arguments. The arguments of a step may change between runs, so a different checksum is no
+problem by itself. This module looks for a checksum that turns up under another key, which has two causes:
 
-Its function and its arguments are still those of its record, however. Each record has a checksum of them, and this
-module compares the checksums.
+- A body uses one name for many items, and they come in another order in a replay, as those of a set do. Some items
+  would then be processed twice, and others never. `MoveCheck` notices this in every run.
+- A user renames a step of a failed task, and then retries it. In a waiting task, `Replay` notices this, because new
+  work appears before the recorded wait. A failed task has no wait ahead, so it needs `RepeatCheck`.
 """
 
 from __future__ import annotations
@@ -19,7 +21,8 @@ from typing import Any
 
 import msgspec
 
-from celeriac._features.durable.rules import OpenStep, RecordedStep, name_of
+from celeriac._features.durable.rules import RecordedStep, name_of
+from celeriac._features.durable.writer import JournalWriter
 
 _ADVICE = "keep the names and the order of recorded steps, give an added step a name of its own, and retry the task"
 
@@ -58,12 +61,73 @@ def _stand_in(value: object) -> object:
     return type(value).__name__
 
 
+class MoveCheck:
+    """Notices that the arguments of a step have *moved*: one use of its name has lost them, and another has got them.
+
+    Both halves are needed. After a change of price, each use of ``charge`` has the arguments of the latest one, but that
+    one still has them too. A move is harmless if both uses have recorded the same value, as in a loop that has ended.
+
+    The dictionaries have a name and a checksum as their keys, and the key of a use as their values.
+    """
+
+    def __init__(self, writer: JournalWriter) -> None:
+        self._writer = writer
+        self._old_keys: dict[tuple[str, int], str] = {}
+        """The use that had these arguments in an earlier run, and has others now."""
+        self._new_keys: dict[tuple[str, int], str] = {}
+        """The use that has these arguments now, and did not have them before."""
+        self._unreached_keys = {(name_of(key), step.checksum): key for key, step in writer.journal.open_steps.items()}
+        """The use that an earlier run has left unfinished with these arguments, until this run reaches it."""
+
+    def problem_of_call(self, name: str, key: str, checksum: int) -> str | None:
+        """Note that a call is made, and return why it must neither run nor get its record, or None."""
+        entry = self._writer.step(key) or self._writer.open_step(key)
+        old_checksum = 0 if entry is None else entry.checksum
+        self._unreached_keys.pop((name, old_checksum), None)
+        if checksum in {0, old_checksum}:
+            return None
+
+        self._old_keys[name, old_checksum] = key
+        self._new_keys[name, checksum] = key
+
+        # This call may be either half of a move, depending on which of the two uses comes first.
+        for work in ((name, old_checksum), (name, checksum)):
+            old_key = self._old_keys.get(work)
+            new_key = self._new_keys.get(work)
+            if old_key and new_key and not self._have_equal_records(old_key, new_key):
+                return _problem_of_move(old_key, new_key)
+        return None
+
+    def problem_of_skipped(self) -> str | None:
+        """Return the problem if the body has not reached an unfinished use, whose arguments an earlier use has got.
+
+        That happens if a query finds only the rows that are still to do, so that the loop is shorter in the replay.
+        """
+        for work, old_key in [*self._unreached_keys.items()]:
+            if new_key := self._new_keys.get(work):
+                return _problem_of_move(old_key, new_key)
+        return None
+
+    def _have_equal_records(self, old_key: str, new_key: str) -> bool:
+        old_step = self._writer.step(old_key)
+        new_step = self._writer.step(new_key)
+        if old_step is None or new_step is None:
+            return False
+        return old_step.outcome == new_step.outcome and old_step.payload == new_step.payload
+
+
+def _problem_of_move(old_key: str, new_key: str) -> str:
+    return (
+        f"a step would get the record of another call, because {new_key!r} has the function and arguments that "
+        f"{old_key!r} had. If the items of a loop can change or come in another order, get them from a step, and name "
+        f'each step by its item, as in f"{name_of(old_key)} {{item.id}}". If you have changed the code, {_ADVICE}'
+    )
+
+
 class RepeatCheck:
     """The recorded steps for which a replay has not yet made an equal call. Several threads may use it."""
 
-    def __init__(self, records: Mapping[str, RecordedStep], open_steps: Mapping[str, OpenStep]) -> None:
-        self._checksums = {key: step.checksum for key, step in records.items()}
-        self._failed_keys = {step.checksum: key for key, step in open_steps.items() if step.checksum}
+    def __init__(self, records: Mapping[str, RecordedStep]) -> None:
         keys_by_checksum: dict[int, list[str]] = {}
         for key, step in records.items():
             if step.checksum:
@@ -74,18 +138,11 @@ class RepeatCheck:
         }
         self._lock = threading.Lock()
 
-    def problem_of_replay(self, key: str, checksum: int) -> str | None:
-        """Note that a call gets the record of `key`, and return why it must not, or None."""
+    def note_replay(self, checksum: int) -> None:
+        """Note that a call with this checksum gets a record."""
         with self._lock:
-            keys = self._unmatched_keys.get(checksum)
-            own_key = keys.pop(0) if keys else self._failed_keys.get(checksum)
-        is_own_record = self._checksums.get(key, 0) in {0, checksum}
-        if is_own_record or own_key is None or name_of(own_key) != name_of(key):
-            return None
-        return (
-            f"it would get the record of another call, because it has the function and arguments of {own_key!r}; "
-            f"{_ADVICE}"
-        )
+            if keys := self._unmatched_keys.get(checksum):
+                keys.pop(0)
 
     def problem_of_work(self, checksum: int) -> str | None:
         """Return why a call must not run, or None."""

@@ -86,6 +86,14 @@ class Replay:
         keys = (*self._open_keys, self._last_keys.get(place))
         return next((key for key in keys if key and not self._branches.has_used(key)), None)
 
+    def unreached_steps(self) -> dict[str, OpenStep]:
+        """Return the steps that branches of an earlier run have left unfinished, and that this run has yet to reach."""
+        return {
+            key: step
+            for key, step in self._writer.journal.open_steps.items()
+            if step.place != "body" and step.raised is None and not self._branches.has_used(key)
+        }
+
     def skipped_cleanup(self, place: Place = "body") -> str | None:
         """Describe the recorded clean-up that has not been reached, if there is any."""
         for key, step in self._cleanups.items():

@@ -14,7 +14,6 @@ died, and a *branch* is a thread or an asyncio task of the run that makes durabl
 from __future__ import annotations
 
 import inspect
-import time
 from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext, suppress
@@ -31,7 +30,7 @@ from celeriac._core.model.runs.exception_groups import soft_limit_in, ungrouped
 from celeriac._core.rules.prepare import start_time_of
 from celeriac._core.wire.codec.codec import Codec
 from celeriac._features.durable import rules
-from celeriac._features.durable.branches import GRACE_S, running_step
+from celeriac._features.durable.branches import running_step
 from celeriac._features.durable.calls import DurableCall
 from celeriac._features.durable.drivers import END, ON_LOOP, Driver
 from celeriac._features.durable.interruptions import Interrupted, is_declared_async
@@ -167,6 +166,7 @@ class _Work(DurableCall):
         run = self.run
         run.running_keys.add(self.key)
         self.attempt_count += 1
+        self._use.has_run = True
 
         run.restore_states()
         # An earlier attempt may have emitted values to the task's output stream. Readers are told to discard them.
@@ -210,24 +210,15 @@ class _Work(DurableCall):
         await self._record_cancellation()
 
     async def _record_cancellation(self) -> None:
-        """Record that this call raises `Cancelled`, once the work that the clean-up must not overtake has ended."""
-        run = self.run
-        if self._is_interruptible:
-            await self._wait_for_other_steps()
-        await run.wait_while(self._driver, lambda: run.interruptible_keys)
-        await self._record("cancelled")
+        """Record that this call raises `Cancelled`, once the steps of other branches have ended.
 
-    async def _wait_for_other_steps(self) -> None:
-        """Let the steps of other branches finish. A task group would cancel them as soon as this one raises."""
+        A task group would cancel those steps as soon as this one raises, and the clean-up must not overtake them.
+        """
         run = self.run
-        if run.branches.has_others or run.run.subtasks is not None:
-            # After a kill, those branches need time to get to the steps that they have to repeat.
-            deadline = time.monotonic() + GRACE_S
-            await run.wait_while(self._driver, lambda: run.repeats_lost_steps and time.monotonic() < deadline)
+        await self._wait_for_unreached_steps()
         other_keys = run.running_keys.copy()
-        await run.wait_while(self._driver, lambda: other_keys & run.running_keys)
-        if run.is_ending:
-            await run.stop(self._driver)
+        await self._wait_for_steps(lambda: (other_keys & run.running_keys) | run.interruptible_keys)
+        await self._record("cancelled")
 
     async def _wait_for_limits(self) -> None:
         """Take a turn of the step's limits for the next attempt, or suspend the run."""

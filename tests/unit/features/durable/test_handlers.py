@@ -1,0 +1,371 @@
+"""The clean-up in an error handler of the body, beside steps that are still running."""
+
+import asyncio
+import contextvars
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import pytest
+
+from celeriac import durable
+from celeriac._features.durable import calls
+
+SLOW_S = 0.1
+"""Far longer than a clean-up needs to overtake a step for which it does not wait."""
+needs_task_group = pytest.mark.skipif(sys.version_info < (3, 11), reason="Python has no TaskGroup")
+
+
+class Trip:
+    """A payment that takes a while, and a booking that ends once the payment is under way."""
+
+    def __init__(self, did):
+        self.did = did
+        self.is_paying = threading.Event()
+        self.errors_of_payment = []
+
+    async def pay(self):
+        self.is_paying.set()
+        await asyncio.sleep(SLOW_S)
+        self.did("pay", self.errors_of_payment.pop() if self.errors_of_payment else None)
+
+    async def book(self):
+        await self.until_paying()
+        raise LookupError("the hotel is full")
+
+    async def until_paying(self):
+        while not self.is_paying.is_set():  # noqa: ASYNC110 - the payment may be on another event loop
+            await asyncio.sleep(0.001)
+
+    async def be_revoked(self, result):
+        await durable.astep("revoke", self._revoke, result)
+        await durable.astep("book", int)
+
+    async def _revoke(self, result):
+        await self.until_paying()
+        await asyncio.to_thread(result.revoke)
+
+    async def refund(self):
+        await durable.astep("refund", self.did.later, "refund")
+
+
+@pytest.fixture
+def trip(did):
+    return Trip(did)
+
+
+async def in_task_group(*coroutines):
+    async with asyncio.TaskGroup() as steps:
+        for coroutine in coroutines:
+            steps.create_task(coroutine)
+
+
+@pytest.mark.parametrize("crash", [None, "before_record", pytest.param("after_record", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("clean_up", ["step", "gather", "done", "sleep", "call"])
+@pytest.mark.parametrize("cause", ["error", "revocation"])
+def test_a_clean_up_follows_the_step_that_was_running(app, sandbox, did, trip, cause, clean_up, crash):
+    @app.task
+    def refund():
+        did("refund")
+
+    @app.task(durable=True, bind=True)
+    async def order(self):
+        result = self.AsyncResult(self.request.id)
+        booking = durable.astep("book", trip.book) if cause == "error" else trip.be_revoked(result)
+        try:
+            await asyncio.gather(booking, durable.astep("pay", trip.pay))
+            await durable.astep("confirm", did.later, "confirm")
+        except (LookupError, durable.Cancelled):
+            if clean_up == "gather":
+                await asyncio.gather(durable.astep("refund", did.later, "refund"), durable.astep("log", int))
+            elif clean_up == "call":
+                await durable.acall("refund", refund.s())
+            elif clean_up == "sleep":
+                await durable.asleep("cool off", 60)
+                await trip.refund()
+            elif clean_up == "step" or durable.done("pay"):
+                await trip.refund()
+            await durable.asleep("replay", 60)
+
+    if crash is not None:
+        sandbox.crash_at(crash, order, step="pay")
+    result = order.delay()
+    sandbox.advance("1 hour")
+
+    assert did == (["pay", "pay", "refund"] if crash == "before_record" else ["pay", "refund"])
+    assert result.state == ("SUCCESS" if cause == "error" else "REVOKED")
+
+
+@pytest.mark.parametrize("interruption", [None, "kill", "retry"])
+def test_a_clean_up_follows_a_step_on_a_thread_that_a_replay_reaches_late(app, sandbox, did, trip, interruption):
+    def pay():
+        time.sleep(SLOW_S)
+        durable.step("pay", lambda: asyncio.run(trip.pay()))
+
+    @app.task(durable=True, autoretry_for=(ConnectionError,))
+    def order():
+        with ThreadPoolExecutor() as pool:
+            booking = pool.submit(
+                contextvars.copy_context().run, durable.step, "book", lambda: asyncio.run(trip.book())
+            )
+            pool.submit(contextvars.copy_context().run, pay)
+            try:
+                booking.result()
+            except LookupError:
+                if durable.done("pay"):
+                    durable.step("refund", did, "refund")
+
+    if interruption == "kill":
+        sandbox.crash_at("before_record", order, step="pay")
+    if interruption == "retry":
+        trip.errors_of_payment.append(ConnectionError())
+    order.delay().get()
+
+    assert did == (["pay", "refund"] if interruption is None else ["pay", "pay", "refund"])
+
+
+def test_a_step_that_waits_for_its_retry_counts_as_running(app, sandbox, did):
+    errors = [None, ConnectionError()]
+
+    async def book():
+        await asyncio.sleep(2 * SLOW_S)
+        raise LookupError
+
+    async def pay():
+        await asyncio.sleep(SLOW_S)  # the replay gets to the handler first
+        await durable.astep("pay", lambda: did("pay", errors.pop()))
+
+    @app.task(durable=True, autoretry_for=(ConnectionError,))
+    async def order():
+        try:
+            await asyncio.gather(durable.astep("book", book), pay())
+        except LookupError:
+            if durable.done("pay"):
+                await durable.astep("refund", did.later, "refund")
+
+    order.delay().get()
+    assert did == ["pay", "pay", "refund"]
+
+
+def test_a_clean_up_follows_a_step_after_an_error_of_plain_code(app, sandbox, did, trip):
+    @app.task(durable=True)
+    async def order():
+        try:
+            await asyncio.gather(trip.book(), durable.astep("pay", trip.pay))
+        finally:
+            await trip.refund()
+
+    with pytest.raises(LookupError):
+        order.delay().get()
+    assert did == ["pay", "refund"]
+
+
+@pytest.mark.parametrize("is_gathered", [False, True])
+def test_a_step_that_fails_while_the_clean_up_waits_is_not_retried_after_it(app, sandbox, did, trip, is_gathered):
+    @app.task(durable=True)
+    async def order():
+        try:
+            await asyncio.gather(durable.astep("book", trip.book), durable.astep("pay", trip.pay))
+        except LookupError:
+            refund = durable.astep("refund", did.later, "refund")
+            await (asyncio.gather(refund) if is_gathered else refund)
+            raise
+
+    trip.errors_of_payment.append(TimeoutError())
+    result = order.delay()
+    sandbox.drain()
+    assert app.operations.failures.retry(result.id).count == 1
+    sandbox.drain()
+
+    assert (did, result.state) == (["pay", "refund"], "FAILURE")
+
+
+@needs_task_group
+def test_a_revocation_does_not_make_a_task_group_cut_off_a_step(app, sandbox, did, trip):
+    @app.task(durable=True, bind=True)
+    async def order(self):
+        try:
+            await in_task_group(trip.be_revoked(self.AsyncResult(self.request.id)), durable.astep("pay", trip.pay))
+        finally:
+            did((durable.done("pay"), durable.done("book")))
+            await trip.refund()
+
+    result = order.delay()
+    sandbox.drain()
+    assert (did, result.state) == (["pay", (True, False), "refund"], "REVOKED")
+
+
+@needs_task_group
+def test_a_step_that_a_task_group_has_cut_off_is_done(app, sandbox, did, trip):
+    @app.task(durable=True)
+    async def order():
+        with suppress(Exception):
+            await in_task_group(durable.astep("book", trip.book), durable.astep("pay", asyncio.sleep, 600), start())
+        return durable.done("pay")
+
+    async def start():
+        await asyncio.sleep(SLOW_S)
+        trip.is_paying.set()
+
+    assert order.delay().get() is True
+
+
+@pytest.mark.parametrize("together", [asyncio.gather, pytest.param(in_task_group, marks=needs_task_group)])
+def test_the_steps_that_a_revocation_has_kept_from_running_are_not_done(app, sandbox, did, together):
+    @app.task(durable=True, bind=True)
+    async def order(self):
+        await durable.astep("revoke", asyncio.to_thread, self.AsyncResult(self.request.id).revoke)
+        try:
+            await together(*(durable.astep(name, did.later, name) for name in ("book", "pay")))
+        finally:
+            await durable.astep("report", did.later, [durable.done(name) for name in ("revoke", "book", "pay")])
+
+    order.delay()
+    sandbox.drain()
+    assert did == [[True, False, False]]
+
+
+@pytest.mark.parametrize(("kind", "is_done"), [("retried step", True), ("call", True), ("wait", False)])
+def test_a_call_that_is_cancelled_while_it_waits_is_done_if_it_has_worked(app, sandbox, did, kind, is_done):
+    @app.task
+    def charge():
+        pass
+
+    @app.task(durable=True, autoretry_for=(ConnectionError,), default_retry_delay=600)
+    def order():
+        try:
+            if kind == "retried step":
+                durable.step("pay", did, "pay", ConnectionError())
+            elif kind == "call":
+                durable.call("pay", charge.s().set(countdown=600))
+            else:
+                durable.wait_for("pay")
+        except durable.Cancelled:
+            durable.step("report", did, durable.done("pay"))
+
+    result = order.delay()
+    sandbox.advance(1)
+    result.revoke()
+    sandbox.advance(60)
+    assert did[-1] is is_done
+
+
+def test_a_running_step_is_not_done_outside_a_handler(app, sandbox, trip):
+    @app.task(durable=True)
+    async def order():
+        payment = asyncio.create_task(durable.astep("pay", trip.pay))
+        await trip.until_paying()
+        was_done = durable.done("pay")
+        await payment
+        return [was_done, durable.done("pay")]
+
+    assert order.delay().get() == [False, True]
+
+
+def test_the_steps_of_one_clean_up_do_not_wait_for_each_other(app, sandbox, did, trip):
+    has_apologized = asyncio.Event()
+
+    async def apologize():
+        has_apologized.set()
+
+    @app.task(durable=True)
+    async def order():
+        try:
+            await asyncio.gather(durable.astep("book", trip.book), durable.astep("pay", trip.pay))
+        except LookupError:
+            refund = asyncio.create_task(durable.astep("refund", asyncio.wait_for, has_apologized.wait(), 10))
+            await asyncio.sleep(0)
+            await durable.astep("apologize", apologize)
+            return await refund
+
+    assert order.delay().get() is True
+
+
+@pytest.mark.parametrize("clean_up", ["asks", "sleeps"])
+def test_a_handler_that_asks_for_a_later_step_or_waits_also_follows_that_step(app, sandbox, did, trip, clean_up):
+    is_shipping = asyncio.Event()
+
+    async def ship():
+        is_shipping.set()
+        await asyncio.sleep(SLOW_S)
+        did("ship")
+
+    async def pay_and_ship():
+        await durable.astep("pay", trip.pay)
+        await durable.astep("ship", ship)
+
+    @app.task(durable=True)
+    async def order():
+        try:
+            await asyncio.gather(durable.astep("book", trip.book), pay_and_ship())
+        except LookupError:
+            if clean_up == "sleeps":
+                await durable.asleep("cool off", 60)
+            else:
+                await durable.astep("log", is_shipping.wait)
+            if durable.done("ship"):
+                await durable.astep("recall", did.later, "recall")
+
+    order.delay().get()
+    assert did == ["pay", "ship", "recall"]
+
+
+def test_gather_that_returns_exceptions_lets_every_branch_end_before_the_clean_up(app, sandbox, did, trip):
+    async def pay_and_ship():
+        await durable.astep("pay", trip.pay)
+        await durable.astep("ship", did.later, "ship", turns=5)
+
+    @app.task(durable=True)
+    async def order():
+        outcomes = await asyncio.gather(durable.astep("book", trip.book), pay_and_ship(), return_exceptions=True)
+        if any(isinstance(outcome, BaseException) for outcome in outcomes):
+            await trip.refund()
+
+    order.delay().get()
+    assert did == ["pay", "ship", "refund"]
+
+
+@pytest.mark.parametrize("place", ["handler of a branch", "helper that a handler starts"])
+def test_a_step_of_another_coroutine_does_not_wait(app, sandbox, did, place):
+    has_reported = asyncio.Event()
+
+    async def report():
+        await durable.astep("report", has_reported.set)
+
+    async def parse():
+        try:
+            await durable.astep("parse", int, "bad")
+        except ValueError:
+            await (report() if place == "handler of a branch" else asyncio.gather(report()))
+
+    @app.task(durable=True)
+    async def load():
+        other_file = asyncio.create_task(durable.astep("load", asyncio.wait_for, has_reported.wait(), 10))
+        await (asyncio.create_task(parse()) if place == "handler of a branch" else parse())
+        return await other_file
+
+    assert load.delay().get() is True
+
+
+def test_a_step_that_blocks_a_clean_up_is_logged(app, sandbox, did, trip, caplog, monkeypatch):
+    monkeypatch.setattr(calls, "_BLOCKED_WARNING_S", 0.01)
+
+    async def listen():
+        trip.is_paying.set()
+        for _ in range(1000):
+            if "cannot go on" not in caplog.text:
+                await asyncio.sleep(0.01)
+        did("listen")
+
+    @app.task(durable=True)
+    async def order():
+        try:
+            await asyncio.gather(durable.astep("book", trip.book), durable.astep("listen", listen))
+        except LookupError:
+            await trip.refund()
+
+    order.delay().get()
+    assert "cannot go on at 'refund' until the steps ['listen'] have ended" in caplog.text
+    assert did == ["listen", "refund"]
