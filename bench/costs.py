@@ -142,7 +142,7 @@ def steps(system: System) -> Rows:
 def loops(system: System) -> Rows:
     call_costs(system, "calls", 5, 0, runs=5)  # to warm up
     yield from rows("durable call, of 100 after 2,000 steps", call_costs(system, "calls", 100, 2000, runs=100), CPU)
-    yield from rows("cycle of 400 with a step and a short sleep", call_costs(system, "polls", 400), CPU)
+    yield from rows("cycle of 400 with a step and a suspension", call_costs(system, "polls", 400), CPU)
 
 
 def limits(system: System) -> Rows:

@@ -62,7 +62,7 @@ def calls(count: int, steps_before: int) -> None:
 
 @app.task(name="polls", durable=True)
 def polls(count: int) -> None:
-    """Alternate between a step and a short sleep."""
+    """Alternate between a step and a sleep, each of which suspends the task and so costs a replay."""
     for _ in range(count):
         durable.step("text", random_text, 2)
         durable.sleep("pause", 0.02)

@@ -171,7 +171,7 @@ def sleep(name: str, until: When, /) -> None:
     """Suspend the task for some seconds or a timedelta, or until a datetime. A naive datetime is in UTC.
 
     The deadline is fixed when the task first gets here. Raises like `step`, and ValueError for a negative or infinite
-    duration. If the journal is long, a sleep of under a second may wait in place instead of suspending the task.
+    duration. Even the shortest sleep suspends the task, and so costs a message and a replay.
     """
     run_blocking(SleepCall(_current(name, "sleep"), BLOCKING, name, {}, until).perform())
 
