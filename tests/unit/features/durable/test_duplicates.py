@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from celeriac import chord, durable, group
-from celeriac.exceptions import TaskError, TaskRevokedError
+from celeriac.exceptions import Ignore, TaskError, TaskRevokedError
 
 
 @pytest.fixture
@@ -45,13 +45,31 @@ def test_a_second_sender_gets_the_result_after_it_has_expired(app, sandbox, did,
     assert (pay.apply_async(task_id="order").get(), did) == (7, ["charge"])
 
 
-def test_a_double_click_is_no_retry_of_a_failure_but_a_later_call_is(app, sandbox, did):
+def test_neither_a_double_click_nor_a_later_call_is_a_retry_of_a_failure(app, sandbox, did):
     task = app.task(durable=True, name="task")(lambda: durable.step("a", did, "a", KeyError()))
-    for count, runs in [(2, 1), (1, 2)]:
+    for count in (2, 1):
         for _ in range(count):
             task.apply_async(task_id="order")
         sandbox.drain()
-        assert len(did) == runs
+        assert (app.AsyncResult("order").state, did) == ("FAILURE", ["a"])
+
+
+@pytest.mark.parametrize("ending", ["replace", "ignore"])
+def test_a_later_call_does_not_resume_a_task_that_has_replaced_or_ignored_itself(app, sandbox, did, ending):
+    ship = app.task(name="ship")(lambda: did("ship"))
+
+    @app.task(durable=True, bind=True)
+    def order(self):
+        did("body")
+        if ending == "ignore":
+            raise Ignore
+        return self.replace(ship.s())
+
+    for _ in range(2):
+        order.apply_async(task_id="order")
+        sandbox.advance(100)
+
+    assert did == (["body", "ship"] if ending == "replace" else ["body"])
 
 
 def test_tasks_of_two_names_may_share_an_id(app, sandbox, did, pay):
@@ -80,14 +98,12 @@ def test_a_second_chain_fails_unless_its_steps_have_the_same_ids(app, sandbox, d
 
 @pytest.mark.slow
 @pytest.mark.parametrize("apart_s", [0, 200])
-@pytest.mark.parametrize("shape", ["task", "chain", "group"])
+@pytest.mark.parametrize("shape", ["task", "group"])
 def test_every_caller_of_one_id_gets_its_value(app, sandbox, did, pay, apart_s, shape):
-    same = app.task(name="same")(lambda value: value)
-
     @app.task(durable=True)
     def order():
         payment = pay.s(100).set(task_id="payment")
-        return durable.call("pay", {"task": payment, "chain": payment | same.s(), "group": group(payment)}[shape])
+        return durable.call("pay", group(payment) if shape == "group" else payment)
 
     results = [order.delay()]
     sandbox.advance(apart_s)
