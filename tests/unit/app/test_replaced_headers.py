@@ -65,11 +65,10 @@ def test_a_durable_call_gets_values_and_errors(app):
     def caller():
         with pytest.raises(ZeroDivisionError):
             durable.call("error", invert.s(0))
-        workflows = [invert.s(2), invert.s(2) | invert.s(), group(invert.s(1), invert.s(4))]
-        return [durable.call("value", workflow) for workflow in workflows]
+        return [durable.call("value", invert.s(2)), durable.call("values", group(invert.s(1), invert.s(4)))]
 
     with Sandbox(app):
-        assert caller.delay().get(timeout=60) == [0.5, 2, [1, 0.25]]
+        assert caller.delay().get(timeout=60) == [0.5, [1, 0.25]]
 
 
 def test_an_override_may_name_all_its_parameters_and_send_another_task_without_the_mark(app):

@@ -99,8 +99,12 @@ PLACES = {
     "replacement": lambda s, shape: s.replaces.si(shape),
     "nested replacement": lambda s, shape: s.replaces.si(s.replaces.si(shape) | s.note.si("after")),
     "replaced member": lambda s, shape: chord([s.replaces.si(shape)], with_errback(s)),
-    "call": lambda s, shape: s.calls.si(shape),
-    "call in a chain": lambda s, shape: s.calls.si(s.replaces.si(shape)) | s.note.si("after"),
+}
+CALLERS = {
+    "call": lambda s, members: s.calls.si(members),
+    "call in a chain": lambda s, members: s.calls.si(members) | s.note.si("after"),
+    "call in a replacement": lambda s, members: s.replaces.si(s.calls.si(members) | s.note.si("after")),
+    "nested call": lambda s, members: s.calls.si(s.calls.si(members)),
 }
 
 
@@ -109,12 +113,24 @@ PLACES = {
 @pytest.mark.parametrize(("shape", "task_id"), [*((shape, None) for shape in SHAPES), ("nested", "import 7: 100% é!")])
 def test_the_id_of_a_call_stands_for_all_its_work(shop, shape, place, task_id):
     sent = PLACES[place](shop, SHAPES[shape](shop)).apply_async(task_id=task_id)
+    check_revocation(shop, sent, clean_up=[])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("place", CALLERS)
+@pytest.mark.parametrize("task_id", [None, "import 7: 100% é!"])
+def test_the_id_of_a_durable_task_stands_for_the_tasks_that_it_has_called(shop, place, task_id):
+    members = group(shop.note.si("early"), shop.late(), shop.retries.si())
+    sent = CALLERS[place](shop, members).apply_async(task_id=task_id)
+    check_revocation(shop, sent, clean_up=["caller undone"] * (2 if place == "nested call" else 1))
+
+
+def check_revocation(shop, sent, clean_up):
     shop.late("bystander").delay()
     shop.sandbox.advance(1)
     assert shop.did == ["early"]
     shop.app.revoke(sent.id)
     shop.sandbox.advance(5)
-    clean_up = ["caller undone"] if place.startswith("call") else []
     assert shop.did == ["early", *clean_up]
     shop.sandbox.advance(3 * WEEK_S)
     assert shop.did == ["early", *clean_up, "bystander"]
@@ -176,15 +192,16 @@ def test_a_shielded_call_goes_on(shop):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_interruptible", [False, True])
-@pytest.mark.parametrize("place", ["sent", "nested replacement", "replaced member"])
-def test_a_caller_cleans_up_after_its_durable_members(shop, place, is_interruptible):
-    members = group(PLACES[place](shop, shop.sleeps.si()), shop.retries.si(), shop.note.si("x").set(queue="paused"))
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_a_caller_cleans_up_after_its_durable_members(shop, is_nested, is_interruptible):
+    sleeper = shop.calls.si(shop.sleeps.si()) if is_nested else shop.sleeps.si()
+    members = group(sleeper, shop.retries.si(), shop.note.si("x").set(queue="paused"))
     shop.app.operations.queues.pause("paused")
     sent = shop.calls.delay(members, is_interruptible)
     shop.sandbox.advance(1)
     sent.revoke()
     shop.sandbox.advance(80)
-    assert shop.did == ["sleeper undone", "caller undone"]
+    assert shop.did == ["sleeper undone", *["caller undone"] * (1 + is_nested)]
     assert sent.state == "REVOKED"
 
 

@@ -384,14 +384,15 @@ def test_a_cancellation_that_is_collected_as_a_value_is_raised_again(app, sandbo
     assert (result.state, sorted(did)) == ("REVOKED", ["refund 1", "refund 2"])
 
 
-def test_a_failed_task_that_is_revoked_cleans_up_only_when_it_is_retried(app, sandbox, did):
+def test_a_failed_task_that_is_revoked_cleans_up_and_cannot_be_retried(app, sandbox, did):
     result = saga(app, did, lambda: durable.step("fails", _failing)).delay()
     sandbox.drain()
+    assert (app.AsyncResult(result.id).state, did) == ("FAILURE", ["charge"])
 
     result.revoke()
     sandbox.advance(70)
-    assert (app.AsyncResult(result.id).state, did) == ("FAILURE", ["charge"])
+    assert (app.AsyncResult(result.id).state, did) == ("REVOKED", ["charge", "refund"])
 
-    app.operations.failures.retry(result.id)
+    assert app.operations.failures.retry(result.id).count == 0
     sandbox.advance(70)
     assert (app.AsyncResult(result.id).state, did) == ("REVOKED", ["charge", "refund"])

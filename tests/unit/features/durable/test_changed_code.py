@@ -251,21 +251,9 @@ def test_a_retry_from_a_removed_wait_goes_on_without_it(app, sandbox, release):
     assert app.AsyncResult(result.id).get() == 0
 
 
-SHAPES = {
-    "task": lambda child, _: child,
-    "group": lambda child, other: group(other, child),
-    "start of a chain": lambda child, other: child | other,
-    "end of a chain": lambda child, other: other | child,
-    "group in a chain": lambda child, other: other | group([child]),
-    "header": lambda child, other: chord([child], other),
-    "body": lambda child, other: chord([other], child),
-    "nested header": lambda child, other: chord([chord([child], other)], other.clone()),
-}
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize("shape", SHAPES)
-def test_the_caller_of_a_stopped_task_stops_too_and_resumes_with_it(app, sandbox, did, release, retry, shape):
+@pytest.mark.parametrize("is_in_group", [False, True])
+def test_the_caller_of_a_stopped_task_stops_too_and_resumes_with_it(app, sandbox, did, release, retry, is_in_group):
     other = app.task(name="other")(lambda: None)
 
     @app.task(durable=True)
@@ -276,7 +264,7 @@ def test_the_caller_of_a_stopped_task_stops_too_and_resumes_with_it(app, sandbox
     @app.task(durable=True, autoretry_for=(Exception,))
     def parent():
         try:
-            durable.call("child", SHAPES[shape](child.si(), other.si()))
+            durable.call("child", group(other.s(), child.s()) if is_in_group else child.s())
         except Exception:
             durable.step("refund", did, "refund")
 
@@ -301,14 +289,13 @@ def test_only_the_body_can_ask_for_a_change(app, sandbox, body):
 @pytest.mark.parametrize("way", ["delay", "apply", "__call__"])
 def test_each_replacement_has_new_steps_and_keys(app, sandbox, did, way):
     @app.task(durable=True, bind=True)
-    def task(self, month):
+    def task(self, month=0):
         assert durable.changed("fee")
         durable.step("charge", did, durable.key("charge"))
         durable.sleep("month", 100)
         return self.replace(task.s(month + 1)) if month < 3 else None
 
-    caller = app.task(durable=True, name="caller")(lambda: durable.call("months", task.s(0)))
-    getattr(caller, way)()
+    getattr(task, way)()
     sandbox.advance(1000)
     assert len(did) == len(set(did)) == 4
 
@@ -500,7 +487,6 @@ WAYS_TO_MAIL = {
     "partial": lambda mail, customer: durable.step("mail", partial(mail.run, customer)),
     "call": lambda mail, customer: durable.call("mail", mail.s(customer)),
     "group": lambda mail, customer: durable.call("mail", group([mail.s(customer)])),
-    "chain": lambda mail, customer: durable.call("mail", mail.s(customer) | mail.si(f"copy for {customer}")),
 }
 
 
@@ -595,13 +581,16 @@ def test_branches_that_take_a_lock_in_another_order_go_on_with_a_warning(app, sa
     assert "runs the new step 'b' although" in caplog.text
 
 
-def test_a_failed_task_that_is_sent_again_is_pending_while_it_waits(app, sandbox, release):
-    task = app.task(durable=True, name="task")(lambda: durable.wait_for(min(release)))
-    for state in ("FAILURE", "PENDING"):
-        task.apply_async(task_id="id")
-        sandbox.drain()
-        assert app.AsyncResult("id").state == state
-        release.add("go")
+def test_a_failed_task_that_is_retried_is_pending_while_it_waits(app, sandbox, release):
+    result = app.task(durable=True, name="task")(lambda: durable.wait_for(min(release))).delay()
+    sandbox.drain()
+    assert app.AsyncResult(result.id).state == "FAILURE"
+
+    release.add("go")
+    assert app.operations.failures.retry(result.id).count == 1
+    sandbox.drain()
+
+    assert app.AsyncResult(result.id).state == "PENDING"
 
 
 def test_a_waiting_task_stops_until_it_is_durable_again(app, sandbox, did, retry):

@@ -174,8 +174,8 @@ def test_a_step_that_always_kills_its_process_is_a_dead_letter_and_resumes_there
     assert (result.state, did.count("a")) == ("SUCCESS", 1)
 
 
-@pytest.mark.parametrize("again", ["retry", "send"])
-def test_a_failed_task_is_kept_and_resumes_at_its_failed_step(app, did, again):
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_a_failed_task_is_kept_and_resumes_at_its_failed_step(app, did, is_deleted):
     app.conf.update(task_keep_failures=False, task_acks_late=False)
 
     @app.task(durable=True)
@@ -187,11 +187,10 @@ def test_a_failed_task_is_kept_and_resumes_at_its_failed_step(app, did, again):
     with Sandbox(app) as sandbox:
         result = task.delay()
         sandbox.advance("3 days")
-        if again == "retry":
-            retry(app, sandbox, result)
-        else:
-            task.apply_async(task_id=result.id)
-            sandbox.drain()
+        assert len(app.operations.failures.groups().groups) == 1
+        if is_deleted:
+            assert app.operations.failures.delete(result.id).count == 1
+        retry(app, sandbox, result)
         assert (result.get(), did) == (7, ["a", "b", "b"])
 
 
@@ -529,17 +528,17 @@ def test_a_caught_error_takes_the_same_branch_in_a_replay(app, sandbox, did):
         (lambda ok, bad: ok.s(1), 1),
         (lambda ok, bad: group(), []),
         (lambda ok, bad: group(ok.s(1)), [1]),
-        (lambda ok, bad: chain(ok.s(1), group(ok.s(), ok.s())), [1, 1]),
-        (lambda ok, bad: chord([ok.s(n) for n in range(30)], ok.s()), [*range(30)]),
+        (lambda ok, bad: group(ok.s(1), group(ok.s(2), ok.s(3))), [1, 2, 3]),
+        (lambda ok, bad: group(ok.s(n) for n in range(30)), [*range(30)]),
+        (lambda ok, bad: ok.map([1, 2]), [1, 2]),
+        (lambda ok, bad: ok.chunks([[1], [2], [3]], 2), [[1, 2], [3]]),
         (lambda ok, bad: bad.s(), DeclinedError),
-        (lambda ok, bad: chain(bad.s(), *[ok.s() for _ in range(30)]), DeclinedError),
-        (lambda ok, bad: chain(bad.s(), group(ok.s(), ok.s())), DeclinedError),
-        (lambda ok, bad: group(ok.s(1), bad.s() | ok.s()), ChordError),
+        (lambda ok, bad: group(ok.s(1), bad.s()), ChordError),
         (lambda ok, bad: ok.s(1).set(countdown=10, expires=1), TaskRevokedError),
         (lambda ok, bad: group(ok.s(1), ok.s(1).set(countdown=10, expires=1)), ChordError),
     ],
 )
-def test_a_call_delivers_every_outcome_of_its_workflow(app, did, workflow, expected):
+def test_a_call_delivers_every_outcome_of_its_tasks(app, did, workflow, expected):
     ok = app.task(name="ok")(lambda value: value)
     bad = app.task(name="bad")(lambda: did("bad", DeclinedError(402, "no funds")))
 
@@ -558,14 +557,20 @@ def test_a_call_delivers_every_outcome_of_its_workflow(app, did, workflow, expec
     assert len(did) <= 1
 
 
-@pytest.mark.parametrize("retries_child", [False, True])
-def test_a_failed_call_goes_on_after_the_retry_of_either_task(app, sandbox, did, retries_child):
+def test_a_failed_call_goes_on_after_the_retry_of_the_caller_and_not_of_the_member(app, sandbox, did):
     child = app.task(name="child")(lambda: did("child", 5 if did else KeyError()))
     task = app.task(durable=True, name="task")(lambda: durable.call("child", child.s()))
     result = task.delay()
     sandbox.drain()
     assert isinstance(result.result, KeyError)
-    retry(app, sandbox, sandbox.sent_of(child)[0] if retries_child else result)
+
+    child_id = sandbox.sent_of(child)[0].id
+    report = app.operations.failures.retry(child_id)
+    sandbox.drain()
+    assert (report.count, len(did)) == (0, 1)
+    assert result.id in report.skipped[child_id]
+
+    retry(app, sandbox, result)
     assert (result.get(), len(did)) == (5, 2)
 
 
@@ -589,7 +594,7 @@ def test_a_retry_resumes_the_failed_tasks_of_a_call_and_repeats_no_other(app, di
             assert result.state == "FAILURE"
             selections = {"outermost": [result.id], "all": [FailureFilter()], "inside out": ids}[way]
             reports = [app.operations.failures.retry(each) for each in selections]
-            assert sum(report.count for report in reports) == (4 if way == "all" else 1)
+            assert sum(report.count for report in reports) == 1
             assert not any("error callbacks" in warning for report in reports for warning in report.warnings)
             sandbox.drain()
             broken.clear()
@@ -633,11 +638,12 @@ def test_durable_tasks_are_members_of_chords_children_and_replacements(app, sand
     @app.task(durable=True, bind=True)
     def outer(self):
         durable.sleep("nap", 1)
-        return self.replace(inner.s(durable.call("sum", chord([inner.s(1), inner.s(5)], total.s()))))
+        days = durable.call("days", group(inner.s(1), inner.s(5)))
+        return self.replace(chord([inner.s(1), inner.s(max(days))], total.s()))
 
     began_at = sandbox.clock.wall()
     assert outer.delay().get() == 6
-    assert sandbox.clock.wall() - began_at == pytest.approx(11 * DAY_S, abs=5)
+    assert sandbox.clock.wall() - began_at == pytest.approx(10 * DAY_S, abs=5)
 
 
 def test_a_task_that_is_revoked_in_a_step_records_it_and_ends_at_its_next_call(app, sandbox, did):

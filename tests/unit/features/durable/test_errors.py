@@ -197,7 +197,7 @@ def test_the_error_of_a_call_that_cannot_be_sent_is_recorded_like_any_other(app,
         with pytest.raises(EncodeError, match="not JSON serializable"):
             result.get()
         arguments[0] = "repaired"
-        task.apply_async(task_id=result.id)
+        app.operations.failures.retry(result.id)
         sandbox.advance(60)
     assert app.AsyncResult(result.id).get() == "done"
     assert did == ([] if is_caught else ["repaired", "repaired"])

@@ -2,7 +2,7 @@
 
 import pytest
 
-from celeriac import chord, durable, group
+from celeriac import durable, group
 from celeriac._core.model.marks.internal_tasks import INTERNAL_TASKS, SERVED_HEADER, served_by
 
 SCHEDULING = {"queue": "chat", "priority": "high"}
@@ -10,7 +10,6 @@ BODIES = {
     "value": lambda task, child: durable.call("call", child.s(1)),
     "error": lambda task, child: durable.call("call", child.s(0), propagate=False),
     "group": lambda task, child: durable.call("call", group(child.s(1), child.s(2))),
-    "chord": lambda task, child: durable.call("call", chord([child.s(1)], child.si(2))),
     "timer": lambda task, child: durable.sleep("nap", 60),
     "replacement": lambda task, child: task.replace(group(child.s(1), child.s(2))),
 }

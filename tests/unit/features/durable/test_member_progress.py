@@ -1,5 +1,7 @@
 """A task that waits for a group or a chord shows how many members have ended."""
 
+from itertools import product
+
 import pytest
 
 from celeriac import chord, durable, group
@@ -50,8 +52,10 @@ either_way = pytest.mark.parametrize("way", ["replace", "call"])
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", ["replace", "coroutine", "durable", "call"])
-@pytest.mark.parametrize("shape", SHAPES)
+@pytest.mark.parametrize(
+    ("way", "shape"),
+    [*product(["replace", "coroutine", "durable"], SHAPES), ("call", "group"), ("call", "failed member")],
+)
 def test_the_progress_is_the_number_of_members_that_have_ended(app, sandbox, part, way, shape):
     result = start(app, way, SHAPES[shape](part))
     sandbox.drain()
@@ -60,9 +64,8 @@ def test_the_progress_is_the_number_of_members_that_have_ended(app, sandbox, par
     assert shown(result) == Progress(2, 3)
 
 
-@either_way
-def test_the_progress_stays_full_until_the_body_has_ended(app, sandbox, part, way):
-    result = start(app, way, chord(members(part), part.si(1).set(countdown=100, ignore_result=False)))
+def test_the_progress_stays_full_until_the_body_has_ended(app, sandbox, part):
+    result = start(app, "replace", chord(members(part), part.si(1).set(countdown=100, ignore_result=False)))
     sandbox.advance(30)
     assert shown(result) == Progress(3, 3)
     sandbox.advance(100)
@@ -85,8 +88,9 @@ def test_a_custom_state_without_numbers_is_kept_beside_the_progress(app, sandbox
     assert (result.state, shown(result)) == ("IMPORTING", Progress(1, 3))
 
 
-@either_way
-@pytest.mark.parametrize("shape", ["task", "group of one", "later group"])
+@pytest.mark.parametrize(
+    ("way", "shape"), [*product(["replace", "call"], ["task", "group of one"]), ("replace", "later group")]
+)
 def test_only_a_workflow_that_starts_with_a_group_has_members(app, sandbox, part, way, shape):
     late = part.si(1).set(countdown=10)
     result = start(app, way, {"task": late, "group of one": group([late]), "later group": late | members(part)}[shape])
@@ -103,7 +107,7 @@ def test_a_revoked_task_has_no_progress(app, sandbox, part, way):
     assert (result.state, shown(result)) == ("REVOKED", None)
 
 
-@pytest.mark.parametrize("way", ["delay", "replace", "call"])
+@pytest.mark.parametrize("way", ["delay", "replace"])
 def test_a_map_whose_items_are_calls_counts_them(app, sandbox, way):
     nap = app.task(name="nap", shared=False, durable=True)(lambda seconds: durable.sleep("nap", seconds))
     naps = nap.map([10, 100, 100])

@@ -7,7 +7,7 @@ from contextlib import nullcontext, suppress
 import pytest
 from cryptography.fernet import Fernet
 
-from celeriac import Celeriac, chord, durable, emit, group
+from celeriac import Celeriac, durable, emit, group
 from celeriac.exceptions import EncodeError, Ignore, ImproperlyConfigured
 from celeriac.exceptions import TimeoutError as ResultTimeout
 from celeriac.testing import Sandbox
@@ -125,27 +125,19 @@ def test_a_loop_keeps_the_values_of_its_finished_items(app, mode, did):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("shape", "repeated"),
-    [
-        (group, ["b"]),
-        (lambda a, b, c: a | b | c, ["a", "b"]),
-        (lambda a, b, c: chord([a, b], c), ["a", "b"]),
-    ],
-)
-def test_the_retry_of_a_call_discards_what_its_tasks_have_written(app, mode, did, shape, repeated):
+def test_the_retry_of_a_call_discards_what_its_failed_tasks_have_written(app, mode, did):
     @app.task
     def tool(run_id, name):
         emit(name, task_id=run_id)
         if name == "b":
             fail_once(did)
 
-    @app.task(bind=True, durable=True, autoretry_for=(KeyError,) if shape is group else (Exception,))
+    @app.task(bind=True, durable=True, autoretry_for=(KeyError,))
     def agent(self):
-        durable.call("tools", shape(*(tool.si(self.request.id, name) for name in "abc")))
+        durable.call("tools", group(tool.si(self.request.id, name) for name in "abc"))
 
     values, discarded = shown(agent.delay().stream())
-    assert (sorted(values), sorted(discarded)) == (["a", "b", "c"], repeated)
+    assert (sorted(values), discarded) == (["a", "b", "c"], ["b"])
 
 
 @pytest.mark.parametrize(
@@ -195,26 +187,20 @@ def test_an_applied_task_is_repeated_with_the_code_around_it(app, mode, did, pla
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_called", [False, True])
 @pytest.mark.parametrize("preface", [[], ["preface"]])
-def test_a_replacement_follows_only_the_last_attempt(app, mode, did, preface, is_called):
+def test_a_replacement_follows_only_the_last_attempt(app, mode, did, preface):
     @app.task
-    def fallback(run_id):
-        emit("whole", task_id=run_id)
+    def fallback():
+        emit("whole")
 
     @app.task(bind=True, **RETRIED)
-    def answer(self, run_id=None):
+    def answer(self):
         for value in preface if did else ["partial"]:
-            emit(value, task_id=run_id)
+            emit(value)
         fail_once(did)
-        return self.replace(fallback.s(run_id))
+        return self.replace(fallback.s())
 
-    @app.task(bind=True, durable=True)
-    def agent(self):
-        durable.call("answer", answer.s(self.request.id))
-
-    result = agent.delay() if is_called else answer.delay()
-    assert shown(result.stream()) == ([*preface, "whole"], ["partial"])
+    assert shown(answer.delay().stream()) == ([*preface, "whole"], ["partial"])
 
 
 def test_a_finally_clause_emits_once(app, sandbox):
@@ -244,7 +230,11 @@ def test_a_journal_that_outlasts_its_stream_leaves_a_gap(app, did, fails, values
     with Sandbox(app) as sandbox:
         task_id = agent.delay().id
         sandbox.advance(700)
-        assert shown(agent.apply_async(task_id=task_id).stream()) == (values, [])
+        if fails:
+            app.operations.failures.retry(task_id)
+        else:
+            agent.apply_async(task_id=task_id)
+        assert shown(app.AsyncResult(task_id).stream()) == (values, [])
 
 
 @pytest.mark.parametrize("options", [{"unique_for": 600}, {"debounce": 5}])

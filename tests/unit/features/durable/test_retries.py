@@ -327,15 +327,11 @@ def test_a_call_that_times_out_revokes_the_members_that_have_not_ended(app, sand
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("with_body", "days", "expected"), [(False, 45, 45), (False, 100, 90), (True, 45, 30)])
-def test_a_long_call_of_a_group_ends_with_its_members_or_at_the_limit(
-    app: Celeriac, sandbox, with_body, days, expected
-):
+@pytest.mark.parametrize(("days", "expected"), [(45, 45), (100, 90)])
+def test_a_long_call_of_a_group_ends_with_its_members_or_at_the_limit(app: Celeriac, sandbox, days, expected):
     child = app.task(durable=True, name="child")(lambda days: durable.sleep("nap", days * DAY_S))
     both = group(child.s(0), child.s(days))
-    result = app.task(durable=True, name="task")(
-        lambda: durable.call("both", both | child.si(0) if with_body else both)
-    ).delay()
+    result = app.task(durable=True, name="task")(lambda: durable.call("both", both)).delay()
     value = result.get(propagate=False)
     assert round(sandbox.clock.monotonic() / DAY_S) == expected
     assert value == [None, None] if expected == days else isinstance(value, durable.WaitTimeout)

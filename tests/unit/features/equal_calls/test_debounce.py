@@ -112,7 +112,6 @@ SENDERS = {
     [
         *((name, {}) for name in SENDERS),
         ("delay", {"max_concurrency": 1, "limit_by": "doc"}),
-        ("delay", {"durable": True}),
         ("delay", {"fair_by": "doc"}),
         ("delay", {"debounce_by": ()}),
     ],
