@@ -222,7 +222,7 @@ class _Generator:
 
     def call(self, depth: int) -> list[str]:
         named, _ = self.named("call")
-        shape = self.chance.choice(["task", "chain", "group", "group", "task" if self.is_in_child else "child"])
+        shape = self.chance.choice(["task", "task", "group", "group", "task" if self.is_in_child else "child"])
         options = []
         if self.chance.random() < 0.25:
             self.program.needs_worker = True
@@ -233,8 +233,6 @@ class _Generator:
             self.task(name, depth=1)
             self.is_in_child = False
             signature = f"{name}.s()"
-        elif shape == "chain":  # only its first task fails, since a retry sends the whole chain
-            signature = f"{self.member(depth)} | plain.si(run.work({next(self.sites)}, durable.key('call')))"
         elif shape == "group":
             signature = f"group({self.member(depth)}, {self.member(depth)})"
             options += self.chance.choice([[], ["propagate=False"]])

@@ -27,7 +27,15 @@ from support.ways import WAYS, add_helper_tasks, clock_off_by, from_stranger, in
 UNIQUE = {"unique_for": 60, "unique_by": "doc"}
 DEBOUNCED = {"debounce": 5, "debounce_by": "doc"}
 UNTIL_FINISHED = {"unique_for": 10**6, "unique_by": "doc", "unique_until": "finished"}
+PERMITTED_WAYS = [way for way in WAYS if way != "durable call"]
 both_options = pytest.mark.parametrize(("options", "winner"), [(UNIQUE, 1), (DEBOUNCED, 2)], ids=["unique", "debounce"])
+
+
+def with_both_options(cases, only_unique):
+    """Return the options, the winning revision and a case. One case needs a durable task, which cannot be debounced."""
+    unique = [pytest.param(UNIQUE, 1, case, id=f"{case}-unique") for case in cases]
+    debounced = [pytest.param(DEBOUNCED, 2, case, id=f"{case}-debounce") for case in cases if case != only_unique]
+    return unique + debounced
 
 
 @pytest.fixture
@@ -57,7 +65,7 @@ def define(app, options, body=lambda _task, revision: revision, **more):
 
 @pytest.mark.slow
 @both_options
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("way", PERMITTED_WAYS)
 @pytest.mark.parametrize("plain_revision", [None, 1, 2])
 def test_equal_calls_share_one_run(app, sandbox, options, winner, way, plain_revision):
     work, runs = define(app, options)
@@ -116,8 +124,7 @@ ENDINGS = {  # the body, further options, the number of starts, and the error
 
 
 @pytest.mark.slow
-@both_options
-@pytest.mark.parametrize("ending", ENDINGS)
+@pytest.mark.parametrize(("options", "winner", "ending"), with_both_options(ENDINGS, only_unique="suspension"))
 def test_a_workflow_goes_on_as_the_shared_run_ends(app, sandbox, options, winner, ending):
     body, more, starts, error = ENDINGS[ending]
     work, runs = define(app, options, body, **more)
@@ -144,13 +151,16 @@ def test_each_call_has_its_error_callback_but_one_failure_is_kept_and_retried(ap
     assert runs == [winner, winner]
 
 
-@both_options
-def test_the_retry_of_a_durable_call_runs(app, sandbox, options, winner):
-    work, runs = define(app, options, lambda _, revision: revision / (len(runs) - 1))
-    caller = app.task(
-        name="retrying", shared=False, durable=True, autoretry_for=(ZeroDivisionError,), default_retry_delay=1
-    )(lambda: durable.call("call", work.s(winner)))
-    assert caller.delay().get() == winner
+@pytest.mark.parametrize("options", [UNIQUE, DEBOUNCED], ids=["unique", "debounce"])
+def test_a_durable_call_is_refused_and_a_step_can_send_the_task(app, sandbox, options):
+    work, runs = define(app, options)
+    with pytest.raises(TypeError, match=r"work is unique or debounced.*durable\.step\(name, work\.delay"):
+        WAYS["durable call"](work, 1).get()
+
+    app.task(name="sender", shared=False, durable=True)(lambda: durable.step("send", work.delay, 2)).delay()
+    sandbox.advance(10)
+
+    assert runs == [2]
 
 
 @both_options
@@ -402,10 +412,6 @@ def test_a_call_runs_if_its_owner_is_removed(app, sandbox, end):
     assert in_chain(work, 2).get(1) == 2
 
 
-def test_a_call_that_its_owner_waits_for_fails(app, sandbox):
-    work, _ = define(app, UNIQUE, lambda task, n: durable.call("again", task.s(n)), durable=True)
-    with pytest.raises(TaskError, match="may be waiting for it"):
-        work.delay(1).get(30)
 
 
 @pytest.mark.parametrize("wait", ["get", "join", "aget"])
@@ -494,8 +500,9 @@ def test_calls_of_a_stranger_all_run_if_a_decorator_may_have_shifted_their_key(a
     assert [from_stranger(task, user).get() for user in ("ann", "bob")] == ["ann", "bob"]
 
 
-@both_options
-@pytest.mark.parametrize("phase", ["retrying", "replaced", "suspended"])
+@pytest.mark.parametrize(
+    ("options", "winner", "phase"), with_both_options(["retrying", "replaced", "suspended"], only_unique="suspended")
+)
 def test_a_revoked_owner_leaves_the_work_to_an_equal_call(app, sandbox, options, winner, phase):
     replacement = app.task(name="replacement", shared=False)(lambda: None)
 
@@ -591,7 +598,7 @@ def test_a_final_state_frees_the_key_and_is_shared_with_the_calls_before_it(app,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("way", PERMITTED_WAYS)
 def test_a_caller_who_has_seen_the_result_can_call_again_at_once(app, sandbox, way):
     work, runs = define(app, UNTIL_FINISHED)
     for revision in range(3):

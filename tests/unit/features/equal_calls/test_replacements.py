@@ -287,7 +287,7 @@ def test_an_ordered_run_does_not_wait_for_a_replacement_that_is_behind_it(app, s
 
 
 def test_an_equal_call_that_the_replacement_waits_for_runs(app, sandbox):
-    again = app.task(name="again", durable=True, shared=False)(lambda: durable.call("again", job.si(2)))
+    again = app.task(name="again", bind=True, shared=False)(lambda task: task.replace(job.si(2)))
 
     @app.task(name="job", bind=True, shared=False, unique_by="doc", **UNTIL_FINISHED)
     def job(task, revision, doc=7):
@@ -316,15 +316,14 @@ def test_a_hook_of_the_last_task_can_send_the_next_call(app, sandbox):
 
 @pytest.mark.parametrize("ignore_result", [False, True])
 @pytest.mark.parametrize("is_cancelled", [False, True])
-@pytest.mark.parametrize("phase", ["waiting", "retrying", "replaced", "suspended", "other call retries"])
+@pytest.mark.parametrize("phase", ["waiting", "retrying", "replaced", "other call retries"])
 def test_a_debounced_call_runs_if_the_workflow_of_the_later_one_is_cancelled(
     app, sandbox, phase, is_cancelled, ignore_result
 ):
     indexed = []
     write = app.task(name="write", shared=False, ignore_result=ignore_result)(lambda sender: indexed.append(sender))  # noqa: PLW0108
-    options = {"durable": phase == "suspended", "ignore_result": ignore_result}
 
-    @app.task(name="index", bind=True, shared=False, debounce=10, debounce_by="doc", **options)
+    @app.task(name="index", bind=True, shared=False, debounce=10, debounce_by="doc", ignore_result=ignore_result)
     def index(task, sender, doc=7):
         if (sender, phase, task.request.retries) == ("user", "other call retries", 0):
             raise task.retry(countdown=3)
@@ -332,8 +331,6 @@ def test_a_debounced_call_runs_if_the_workflow_of_the_later_one_is_cancelled(
             raise task.retry(countdown=50)
         if (sender, phase) == ("export", "replaced"):
             task.replace(write.si(sender).set(countdown=50))
-        if (sender, phase) == ("export", "suspended"):
-            durable.sleep("pause", 50)
         indexed.append(sender)
 
     part = app.tasks["part"].si("succeed")
