@@ -43,7 +43,10 @@ def test_a_program_does_the_same_with_and_without_replays(kind, seed):
 def check_promises(execution: Execution, outcome: Outcome) -> None:
     for runs in execution.runs.values():
         for earlier, later in itertools.pairwise(runs):
-            assert later.seen[: len(earlier.seen)] == earlier.seen, "a replay sees something else"
+            # The cancellation of a failed task is raised in place of the error that has failed it.
+            has_failed_there = len(earlier.seen) - 1 in later.cancelled_at and "Declined" in earlier.seen[-1]
+            replayed = earlier.seen[:-1] if has_failed_there else earlier.seen
+            assert later.seen[: len(replayed)] == replayed, "a replay sees something else"
         assert not any(re.search("'(clear|fraud)'[^>]", text) for text in runs[-1].seen), "an enum has become a string"
 
     assert [work for work, count in Counter(execution.effects).items() if count > 1] == [], "an effect is repeated"

@@ -179,7 +179,7 @@ class Execution:
         if action.kind == "revoke":
             result.revoke()
         elif action.kind == "duplicate":
-            if self.is_disturbed and result.state != "FAILURE":  # that would ask for a retry
+            if self.is_disturbed:
                 self._send()
         elif action.kind == "malformed event":
             self.accepted.append(result.notify(action.event, {"number": "none"}))
@@ -293,6 +293,8 @@ class Run:
         self.owner = owner
         self.seen: list[str] = []
         self.events: list[Approval] = []
+        self.cancelled_at: set[int] = set()
+        """The positions in `seen` of the concurrent steps of which one has raised `Cancelled`."""
         self.is_killed = False
         self.visits = 0
         """How often the body has passed the edited place."""
@@ -386,6 +388,8 @@ class Run:
         for error in errors:
             if not isinstance(error, (Exception, durable.Cancelled)):
                 raise error  # a suspension or a kill
+        if any(isinstance(error, durable.Cancelled) for error in errors):
+            self.cancelled_at.add(len(self.seen))
         self.see([*order, *(outcome for outcome in outcomes if not isinstance(outcome, durable.Cancelled))])
         if errors:
             raise min(errors, key=lambda error: isinstance(error, Exception))  # a cancellation comes first

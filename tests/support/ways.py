@@ -19,7 +19,9 @@ def add_helper_tasks(app):
     app.task(name="echo", shared=False)(lambda value: value)
     app.task(name="first", shared=False)(lambda values: values[0])
     app.task(name="replace", shared=False, bind=True)(lambda self, call: self.replace(app.signature(call)))
-    app.task(name="caller", shared=False, durable=True)(lambda call: durable.call("call", app.signature(call)))
+    app.task(name="caller", shared=False, durable=True)(
+        lambda call: durable.call("call", app.signature(call), timeout=3600)
+    )
 
 
 def step(task, name, *args):

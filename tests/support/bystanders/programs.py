@@ -20,6 +20,11 @@ class TaskKind(NamedTuple):
     """Whether an equal call may run once another has finished."""
     is_durable: bool = False
 
+    @property
+    def can_be_called(self) -> bool:
+        """Whether `durable.call` takes it."""
+        return not self.shares_runs
+
 
 TASKS = {
     "plain": TaskKind(),
@@ -47,6 +52,7 @@ TASKS = {
 PARENTS = ("caller", "replaced", "sender")
 """The tasks that pass their one part to `durable.call`, to `replace` and to `delay`."""
 WORKFLOWS = ("chain", "group", "chord", "map")
+_CALLED_SHAPES = ("group", "group", "caller", "sender")
 
 ENDING_ACTS = ("revoke", "terminate", "delete", "expire")
 ACTS = (*ENDING_ACTS, "pause", "kill")
@@ -96,6 +102,7 @@ class _Drawing:
     def __init__(self, seed: int, tasks: Collection[str]) -> None:
         self._random = Random(seed)
         self._kinds = self._random.sample([kind for kind in TASKS if kind in tasks], self._random.randint(1, 3))
+        self._callable_kinds = [kind for kind in self._kinds if TASKS[kind].can_be_called] or ["plain"]
 
     def sends(self, label: str) -> list[Send]:
         random = self._random
@@ -109,14 +116,15 @@ class _Drawing:
                 return sends * 2
         return sends
 
-    def _call(self, label: str, depth: int, *, may_have_id: bool) -> Call:
+    def _call(self, label: str, depth: int, *, may_have_id: bool, is_called: bool = False) -> Call:
+        """Draw a call. If it `is_called`, it is one that `durable.call` takes: a task that is not replaced, or a group."""
         random = self._random
         task_id = f"id-{label}" if may_have_id and random.random() < 0.5 else None
         if depth == _DEPTH_MAX or random.random() < 0.4 + 0.15 * depth:
-            kind = random.choice(self._kinds)
+            kind = random.choice(self._callable_kinds if is_called else self._kinds)
             retries_once = TASKS[kind].can_retry and random.random() < 0.4
             return Call(kind, label, self._key(), task_id=task_id, retries_once=retries_once)
-        kind = random.choice([*PARENTS, *WORKFLOWS, "caller", "replaced"])
+        kind = random.choice(_CALLED_SHAPES if is_called else [*PARENTS, *WORKFLOWS, "caller", "replaced"])
         labels = [f"{label}.{index}" for index in range(1 if kind in PARENTS else random.randint(2, 3))]
         if kind == "map":
             item_kind = random.choice(self._kinds)
@@ -126,7 +134,8 @@ class _Drawing:
         else:
             # The last step of a replacement takes over the id of the task.
             may_have_id = may_have_id and kind != "replaced"
-            parts = [self._call(part, depth + 1, may_have_id=may_have_id) for part in labels]
+            are_called = is_called or kind == "caller"
+            parts = [self._call(part, depth + 1, may_have_id=may_have_id, is_called=are_called) for part in labels]
         return Call(kind, label, parts=tuple(parts), task_id=task_id if kind in PARENTS else None)
 
     def _key(self) -> str:

@@ -137,12 +137,15 @@ def test_every_way_of_calling_gives_the_message_that_delay_gives(name):
     task = declare("decorator", {key: VALUES[key] for key in (name, OPTIONS[name].needs) if key}, record)
     task.app.conf.accept_content = ["json", "pickle"]
     add_helper_tasks(task.app)
+    is_call_refused = task._celeriac.policy.compares_calls
+    calls = {way: call for way, call in CALLS.items() if not (is_call_refused and way == "durable call")}
+
     with Sandbox(task.app) as sandbox:
         task.delay("delay")
-        for way, call in CALLS.items():
+        for way, call in calls.items():
             call(task, way)
         sandbox.advance(60)
-    assert requests == dict.fromkeys(["delay", *CALLS], requests["delay"])
+    assert requests == dict.fromkeys(["delay", *calls], requests["delay"])
 
 
 class User(pydantic.BaseModel):

@@ -412,6 +412,17 @@ def test_a_call_runs_if_its_owner_is_removed(app, sandbox, end):
     assert in_chain(work, 2).get(1) == 2
 
 
+def test_a_call_that_its_owner_may_wait_for_fails(app, sandbox):
+    def body(task, revision):
+        durable.step("send", lambda: in_chain(task, revision, task_id="again").id)
+        durable.sleep("pause", 100)
+
+    work, runs = define(app, UNIQUE, body, durable=True)
+    work.delay(1)
+
+    with pytest.raises(TaskError, match="may be waiting for it"):
+        app.AsyncResult("again").get(30)
+    assert runs == [1]
 
 
 @pytest.mark.parametrize("wait", ["get", "join", "aget"])
