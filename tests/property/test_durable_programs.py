@@ -54,9 +54,10 @@ def check_promises(execution: Execution, outcome: Outcome) -> None:
     assert outcome.state != "FAILURE" or outcome.result in _OWN_FAILURES
 
     may_be_interrupted = execution.program.needs_worker
+    rounds = 1 + execution.is_revoked_after_failure  # the cancellation repeats a clean-up that has failed the task
     for work, attempts in execution.attempts.items():
         if work.tries is not None and work.owner == "main":  # the retry of a call gives a child further attempts
-            allowed = min(work.outages + 1, work.tries)
+            allowed = min(work.outages + 1, work.tries * rounds)
             assert attempts == allowed or (may_be_interrupted and attempts < allowed), f"wrong retries of {work}"
 
     for last in execution.runs.get(TASK_ID, [])[-1:]:  # there is none if it was revoked before it started

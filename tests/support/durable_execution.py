@@ -103,6 +103,7 @@ class Execution:
         self.sent_events: list[Approval] = []
         """The well-formed events that were accepted."""
         self.continuations = 0
+        self.is_revoked_after_failure = False
         self.app = Celeriac("programs", broker="memory://", backend="memory://")
         self.app.conf.task_crash_limit = 1000
         self.app.conf.result_expires = None
@@ -177,6 +178,7 @@ class Execution:
 
     def _act(self, action: Action, result: Any) -> None:
         if action.kind == "revoke":
+            self.is_revoked_after_failure |= result.state == "FAILURE"
             result.revoke()
         elif action.kind == "duplicate":
             if self.is_disturbed:
