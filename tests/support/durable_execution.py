@@ -103,6 +103,7 @@ class Execution:
         self.sent_events: list[Approval] = []
         """The well-formed events that were accepted."""
         self.continuations = 0
+        self.is_revoked_after_failure = False
         self.app = Celeriac("programs", broker="memory://", backend="memory://")
         self.app.conf.task_crash_limit = 1000
         self.app.conf.result_expires = None
@@ -177,9 +178,10 @@ class Execution:
 
     def _act(self, action: Action, result: Any) -> None:
         if action.kind == "revoke":
+            self.is_revoked_after_failure |= result.state == "FAILURE"
             result.revoke()
         elif action.kind == "duplicate":
-            if self.is_disturbed and result.state != "FAILURE":  # that would ask for a retry
+            if self.is_disturbed:
                 self._send()
         elif action.kind == "malformed event":
             self.accepted.append(result.notify(action.event, {"number": "none"}))
@@ -293,6 +295,8 @@ class Run:
         self.owner = owner
         self.seen: list[str] = []
         self.events: list[Approval] = []
+        self.cancelled_at: set[int] = set()
+        """The positions in `seen` of the concurrent steps of which one has raised `Cancelled`."""
         self.is_killed = False
         self.visits = 0
         """How often the body has passed the edited place."""
@@ -386,6 +390,8 @@ class Run:
         for error in errors:
             if not isinstance(error, (Exception, durable.Cancelled)):
                 raise error  # a suspension or a kill
+        if any(isinstance(error, durable.Cancelled) for error in errors):
+            self.cancelled_at.add(len(self.seen))
         self.see([*order, *(outcome for outcome in outcomes if not isinstance(outcome, durable.Cancelled))])
         if errors:
             raise min(errors, key=lambda error: isinstance(error, Exception))  # a cancellation comes first

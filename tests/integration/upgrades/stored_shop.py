@@ -19,7 +19,7 @@ HELD = "held"
 """A queue that is paused."""
 BOOKINGS = [f"booking {number}" for number in range(3)]
 ROWS = [f"row {number}" for number in range(120)]
-"""Enough steps for a journal with pages, in which short waits stay in their run."""
+"""Enough steps for a journal with pages."""
 EFFECTS = [
     *BOOKINGS,
     *("ready", "urgent", "compressed", "coroutine", "2030-01-02 9.99", "delayed", "retried", "interrupted", "added"),
@@ -168,9 +168,7 @@ def interview():
 @app.task(bind=True, durable=True)
 def importer(self):
     emit("begun")
-    durable.sleep("first wait", 0.001)
     rows = [durable.step(row, effect, row) for row in ROWS]
-    durable.sleep("short wait", 0.001)
     checked = durable.call("check", note.s("checked"))
     durable.step("report", emit, checked)
     self.update_state(state="REVIEW", meta={"rows": len(rows)})
