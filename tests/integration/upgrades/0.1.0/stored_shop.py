@@ -18,14 +18,16 @@ IS_RECORDING = "RECORDING" in os.environ
 HELD = "held"
 """A queue that is paused."""
 BOOKINGS = [f"booking {number}" for number in range(3)]
+FAILED_JOBS = ("retried job", "cancelled job")
 ROWS = [f"row {number}" for number in range(120)]
-"""Enough steps for a journal with pages, in which short waits stay in their run."""
+"""Enough steps for a journal with pages."""
 EFFECTS = [
     *BOOKINGS,
     *("ready", "urgent", "compressed", "coroutine", "2030-01-02 9.99", "delayed", "retried", "interrupted", "added"),
     *("paused", "unique", "debounced 2", "limited", "export acme", "item 0", "item 1", "scheduled"),
     *("first then second", "member", "right", "left+right", "repaired", "intact+repaired", "errback", "failed"),
     *("ship ann home", "woke", "part", "sum part"),
+    *("deliver retried job", "unpack cancelled job"),
     *("shared", "shared then waiter", "early then latecomer", "debounced 3", "published"),
     *("ask spent", "ask held", "second question", "imported", "mapped 1", "mapped 2", "patch ['name'] (1, 2)"),
 ]
@@ -140,6 +142,26 @@ def caller():
     durable.step("sum", effect, f"sum {value}")
 
 
+def deliver(name):
+    if IS_RECORDING:
+        raise ConnectionError("warehouse")
+    return effect(f"deliver {name}")
+
+
+@app.task(durable=True)
+def delivery(name):
+    try:
+        durable.step("pack", effect, f"pack {name}")
+        durable.step("deliver", deliver, name)
+    except durable.Cancelled:
+        durable.step("unpack", effect, f"unpack {name}")
+
+
+@app.task(durable=True)
+def failed_job(name):
+    durable.call("delivery", delivery.s(name))
+
+
 @app.task(bind=True, unique_for=CENTURY.total_seconds())
 def shared(self):
     if not self.request.retries:
@@ -168,9 +190,7 @@ def interview():
 @app.task(bind=True, durable=True)
 def importer(self):
     emit("begun")
-    durable.sleep("first wait", 0.001)
     rows = [durable.step(row, effect, row) for row in ROWS]
-    durable.sleep("short wait", 0.001)
     checked = durable.call("check", note.s("checked"))
     durable.step("report", emit, checked)
     self.update_state(state="REVIEW", meta={"rows": len(rows)})
@@ -262,6 +282,9 @@ def send_work():
     order.apply_async(task_id="order").notify("address", "home")
     caller.delay()
     wait_until(lambda: operations.durable.list(awaits="approval").tasks and operations.failures.find("repaired"))
+    for name in FAILED_JOBS:
+        failed_job.apply_async([name], task_id=name)
+    wait_until(lambda: all(map(operations.failures.find, FAILED_JOBS)))
     sleeper.delay()
     interview.delay()
     note.apply_async(["finished"], task_id="finished").get(120)
@@ -284,7 +307,8 @@ def release_work():
     app.AsyncResult("order").notify("approval", "ann")
     app.AsyncResult("importer").notify("review", "ann")
     app.schedules.trigger("yearly")
-    operations.failures.retry(["repaired"])
+    operations.failures.retry(["repaired", "retried job"])
+    app.AsyncResult("cancelled job").revoke()
     operations.queues.running_now("celery", ["delayed", "retried", "owner"]).run()
     app.AsyncResult("owner").get(120)  # before its waiter looks again, which would give up in a store over a week old
     operations.queues.resume("celery", key="tenant=acme")
