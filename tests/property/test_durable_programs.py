@@ -43,7 +43,10 @@ def test_a_program_does_the_same_with_and_without_replays(kind, seed):
 def check_promises(execution: Execution, outcome: Outcome) -> None:
     for runs in execution.runs.values():
         for earlier, later in itertools.pairwise(runs):
-            assert later.seen[: len(earlier.seen)] == earlier.seen, "a replay sees something else"
+            # The cancellation of a failed task is raised in place of the error that has failed it.
+            has_failed_there = len(earlier.seen) - 1 in later.cancelled_at and "Declined" in earlier.seen[-1]
+            replayed = earlier.seen[:-1] if has_failed_there else earlier.seen
+            assert later.seen[: len(replayed)] == replayed, "a replay sees something else"
         assert not any(re.search("'(clear|fraud)'[^>]", text) for text in runs[-1].seen), "an enum has become a string"
 
     assert [work for work, count in Counter(execution.effects).items() if count > 1] == [], "an effect is repeated"
@@ -51,9 +54,10 @@ def check_promises(execution: Execution, outcome: Outcome) -> None:
     assert outcome.state != "FAILURE" or outcome.result in _OWN_FAILURES
 
     may_be_interrupted = execution.program.needs_worker
+    rounds = 1 + execution.is_revoked_after_failure  # the cancellation repeats a clean-up that has failed the task
     for work, attempts in execution.attempts.items():
         if work.tries is not None and work.owner == "main":  # the retry of a call gives a child further attempts
-            allowed = min(work.outages + 1, work.tries)
+            allowed = min(work.outages + 1, work.tries * rounds)
             assert attempts == allowed or (may_be_interrupted and attempts < allowed), f"wrong retries of {work}"
 
     for last in execution.runs.get(TASK_ID, [])[-1:]:  # there is none if it was revoked before it started
