@@ -217,7 +217,7 @@ _DECLARED = (
     Command(
         "revoke_by_stamped_headers",
         "control",
-        "Revoke tasks by stamp; compatibility package only.",
+        "Compatibility package only: revoke by stamp.",
         (
             Argument("headers", "pairs", "Stamps, such as customer=acme.", is_required=True),
             _TERMINATE,

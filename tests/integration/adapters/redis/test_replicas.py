@@ -357,7 +357,9 @@ def test_reads_reports_and_renewals_go_on_without_the_replica(pair, open_backend
 def test_a_repeated_addition_reports_a_taken_name_unless_it_replaces_the_entry(pair, make_app):
     app = make_app(pair.master.url(publish_replicas=1))
     entry = ("nightly", app.signature("report"), "0 2 * * *")
-    repeated(lambda: app.schedules.add("earlier", app.signature("report"), "0 1 * * *", replace=True))
+    # The first use of a name makes another write before that of the entry, and the call would fail at that one.
+    repeated(lambda: app.schedules.add(*entry, replace=True))
+    make_app(pair.master.url()).schedules.remove("nightly")
 
     with pair.without_replica(), pytest.raises(OperationalError, match=UNCONFIRMED):
         app.schedules.add(*entry)
@@ -365,7 +367,7 @@ def test_a_repeated_addition_reports_a_taken_name_unless_it_replaces_the_entry(p
     with pytest.raises(InvalidEntry, match="replace=True"):
         repeated(lambda: app.schedules.add(*entry))
     repeated(lambda: app.schedules.add(*entry, replace=True))
-    assert [info.name for info in app.schedules.list()] == ["earlier", "nightly"]
+    assert [info.name for info in app.schedules.list()] == ["nightly"]
 
 
 def test_a_repeated_removal_reports_a_missing_entry_only_when_the_replica_has_the_removal(pair, make_app):
