@@ -30,7 +30,7 @@ from celeriac._core.model.calls.call import RequestFields
 from celeriac._core.model.marks.durable import CALLER_HEADER, NOTIFY_TASK, STORE_HEADER, Caller, describe_shared_member
 from celeriac._core.model.marks.internal_tasks import MAP_TASKS
 from celeriac._core.model.message import Message
-from celeriac._core.model.workflows.canvas import Chord, Group, Leaf, Node, add_error_link
+from celeriac._core.model.workflows.canvas import Chord, Group, Leaf, Node, add_error_link, tasks_of
 from celeriac._core.model.workflows.derived_ids import DerivedIds
 from celeriac._core.rules.workflow.build import concatenate, flat_members
 from celeriac._core.rules.workflow.start import freeze, options_of, starts
@@ -38,6 +38,7 @@ from celeriac._core.wire.codec.codec import Codec
 from celeriac._core.wire.codec.forms import Transmit
 from celeriac._core.wire.serialization.serializers import by_content_type
 from celeriac._features.durable.journals.call_outcomes import store_digest
+from celeriac._features.durable.repeats import checksum_of
 from celeriac._features.durable.step_values import codecs_of
 from celeriac.canvas.sending import check_node_options, split_start_actions
 
@@ -95,6 +96,15 @@ def check_call(app: AppLike, node: Node) -> None:
     """Raise the errors of `apply_async` for a signature that cannot be sent."""
     check_node_options(node, app)
     dump_workflow(app, node)
+
+
+def checksum_of_member(app: AppLike, member: Leaf) -> int:
+    """Return a checksum of a member's task and arguments. Raises the errors of `apply_async`.
+
+    It reveals nothing of hidden arguments that the journal does not have in the member's message too.
+    """
+    (dumped,) = tasks_of(dump_workflow(app, member))
+    return checksum_of((dumped.task, dumped.args, dumped.kwargs), idempotency_key="")
 
 
 def encode_member(

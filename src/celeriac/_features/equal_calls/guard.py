@@ -59,6 +59,8 @@ class EqualCallGuard(RunGuard):
 
         try:
             decision = self._gate.decide(is_redelivered=delivery.history > 0)
+            if isinstance(decision, SharedOutcome) and builder.policy.is_durable and decision.owner_id == message.id:
+                return None  # the guard of durable tasks answers a second send, without sending its callbacks again
             if isinstance(decision, SharedOutcome):
                 return _answer_equal_call(delivery, decision)
         except BackendUnavailable as error:

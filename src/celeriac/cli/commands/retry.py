@@ -24,7 +24,7 @@ Examples:
 
 A task keeps its id, and its workflow resumes. After an interruption, run the same command again for the rest.
 
-A filter or --all skips a called task that its durable task has since repeated, replaced or undone. An id retries it.
+A filter or --all skips a failure if a later call with its id has succeeded. An id retries it all the same.
 """
 
 

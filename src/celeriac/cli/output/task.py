@@ -80,7 +80,8 @@ def suggest_action(timeline: Timeline) -> None:
         ids = " ".join(map(quote, timeline.kept_ids))
         click.echo(f"Retry it with: {suggest_command(f'retry {ids}')}", err=True)
     elif timeline.action == "retry_from_step" and timeline.failure is not None:
-        command = suggest_command(f"retry {task_id} --from {quote(timeline.failure.steps[0])}")
+        failure = timeline.failure
+        command = suggest_command(f"retry {quote(failure.retry_task_id)} --from {quote(failure.retry_step)}")
         click.echo(f"The error is recorded, so a plain retry would fail again. Retry it with: {command}", err=True)
     elif timeline.failure is not None and timeline.failure.remedy == "send_again":
         click.echo(_advice_to_send_again(timeline.failure), err=True)
@@ -90,9 +91,6 @@ def suggest_action(timeline: Timeline) -> None:
 
 
 def _advice_to_send_again(failure: Failure) -> str:
-    if not failure.later_steps:
-        return "A task that it has called has recorded the error, so a retry would fail again. Send it again instead."
-
     steps = on_one_line(", ".join(map(repr, failure.later_steps[:_NAMED_STEPS_MAX])))
     return (
         f"It has caught the error and run {steps}, which may have undone earlier steps. Send it again, with a new id."

@@ -59,6 +59,8 @@ class CauseFinder:
         step_names: list[str] = []
         later_steps: list[str] = []
         remedy: Remedy = "retry"
+        retry_task_id = ""
+        retry_step = ""
 
         # Each turn finds the step that has failed `task`. If that is a call whose error the task has passed on, the
         # failed member becomes `task`.
@@ -69,11 +71,13 @@ class CauseFinder:
 
             # A plain retry would only replay a timeout, or an error that the body has caught and is recorded for good.
             # The task has to be retried from this step. If it has run further steps, which may have undone its work,
-            # or is a called task, the job has to be sent again instead.
+            # the job has to be sent again instead.
             if not step.has_failed or step.outcome == "timeout":
                 later_steps += [later.name for later in journal.steps if later.started_at > step.started_at]
-                is_of_called_task = bool(step_names)
-                remedy = "send_again" if later_steps or is_of_called_task else "retry_from_step"
+                remedy = "send_again" if later_steps else "retry_from_step"
+                if not retry_step:
+                    retry_task_id = task.id
+                    retry_step = step.name
             step_names.append(step.name)
 
             if call is None or not _has_passed_on(task, call):
@@ -96,6 +100,8 @@ class CauseFinder:
             other_count=other_count,
             remedy=remedy,
             later_steps=later_steps,
+            retry_task_id=retry_task_id,
+            retry_step=retry_step,
         )
 
     def _failed_step(

@@ -103,6 +103,10 @@ class Failure(Struct, frozen=True, kw_only=True):
     remedy: Remedy = "retry"
     later_steps: Sequence[str] = ()
     """The steps that ran after the error was caught, such as an undo."""
+    retry_task_id: str = ""
+    """For the remedy ``retry_from_step``, the task that has recorded the error. It may be a called task."""
+    retry_step: str = ""
+    """The step at which it has done so."""
 
 
 class Timeline(Struct, frozen=True, kw_only=True):

@@ -121,6 +121,59 @@ def test_a_failed_job_is_one_failure_whose_retry_sends_only_the_failed_members(s
     assert (did, shop.state(job), shop.kept_ids()) == (after, "SUCCESS", [])
 
 
+@pytest.mark.parametrize(
+    ("names", "effects"),
+    [
+        (["mail", "pack", "ship"], ["ship"]),
+        (["ship"], ["ship"]),
+        (["pack", "post", "mail"], ["post"]),
+        (["post", "pack", "mail"], []),
+        (["pack", "mail"], []),
+    ],
+    ids=["another order", "only what is left", "changed", "changed and moved", "gone"],
+)
+@pytest.mark.parametrize("hidden", [(), ["name"]], ids=["shown", "hidden"])
+def test_a_retry_finds_the_failed_member_by_its_arguments(app, sandbox, did, names, effects, hidden):
+    app.conf.task_hidden_arguments = hidden
+    shop = Shop(app, sandbox, did)
+    items = ["pack", "ship", "mail"]
+
+    @shop.define
+    def job():
+        return durable.call("parts", group(map(shop.plain.s, items)))
+
+    result = shop.fail(job.s())
+    did.clear()
+    items[:] = names
+    shop.retry(ALL)
+
+    assert did == effects
+    if effects:
+        assert app.AsyncResult(result.id).result == ["pack", *effects, "mail"]
+    else:
+        assert "is no longer in the group" in shop.failures.find(result.id).reason
+
+
+def test_another_caller_does_not_resume_a_failed_task_by_calling_its_id(shop, sandbox, did):
+    order = shop.order.s().set(task_id="order-7")
+    shop.fail(order)
+
+    with pytest.raises(ConnectionError, match="cannot ship"):
+        shop.calls.delay(order).get()
+    assert did == ["charge"]
+
+
+def test_a_unique_task_that_is_sent_twice_sends_its_callback_once(app, shop, sandbox, did):
+    @app.task(durable=True, unique_for=HOUR_S, shared=False)
+    def slow():
+        durable.sleep("rest", 5)
+
+    for _ in range(2):
+        slow.apply_async(task_id="order-7", link=shop.plain.si("mail"))
+    sandbox.advance(HOUR_S)
+    assert did == ["mail"]
+
+
 def test_the_failure_of_a_job_shows_the_task_in_which_it_has_begun(shop):
     job = shop.fail(shop.calls.s(shop.calls.s(group(shop.plain.s("pack"), shop.plain.s("ship")))))
     with pytest.raises(ChordError):
@@ -337,21 +390,161 @@ def test_a_terminated_failed_task_runs_nothing(shop, did, is_called):
     assert (did, shop.state(job), shop.kept_ids()) == (["charge"], "REVOKED", [])
 
 
-@pytest.mark.parametrize("has_refund_failed", [False, True])
-def test_the_clean_up_after_an_error_is_completed_and_not_repeated(shop, did, has_refund_failed):
+def _in_handler(fail, handle):
+    try:
+        fail()
+    except Exception:
+        handle()
+        raise
+
+
+def _in_finally(fail, handle):
+    try:
+        fail()
+    finally:
+        handle()
+
+
+def _as_other_error(fail, handle):
+    try:
+        fail()
+    except Exception:
+        handle()
+        raise ValueError("not delivered") from None
+
+
+def _before_a_wait(fail, handle):
+    try:
+        fail()
+    except Exception:
+        handle()
+        durable.sleep("rest", 5)
+        raise
+
+
+# Each way to fail, with the work of its own clean-up.
+FAILING_CALLS = {
+    "step": (lambda shop: durable.step("ship", shop.work, "ship"), []),
+    "timeout": (lambda _: durable.wait_for("approval", timeout=5), []),
+    "members": (lambda shop: durable.call("parts", group(shop.order.s(), shop.plain.s("ship"))), ["refund"]),
+}
+
+
+@pytest.mark.parametrize("step_count", [0, 30], ids=["short", "with pages"])
+@pytest.mark.parametrize("handler", [_in_handler, _in_finally, _as_other_error, _before_a_wait])
+@pytest.mark.parametrize(("fail", "own_clean_up"), FAILING_CALLS.values(), ids=FAILING_CALLS)
+def test_steps_in_the_handlers_of_the_error_do_not_keep_a_task_from_cleaning_up(
+    shop, did, fail, own_clean_up, handler, step_count
+):
+    @shop.define
+    def careful():
+        for number in range(step_count):
+            durable.step(f"prepare {number}", shop.work, "prepare")
+        try:
+            handler(lambda: fail(shop), lambda: durable.step("unlock", shop.work, "unlock"))
+        except durable.Cancelled:
+            durable.sleep("notice", 5)
+            durable.step("close", shop.work, "close")
+            raise
+
+    job = shop.fail(careful.s(), after_s=60)
+    assert did[-1] == "unlock"
+
+    did.clear()
+    shop.cancel(job)
+    assert (did, shop.state(job), shop.kept_ids()) == ([*own_clean_up, "close"], "REVOKED", [])
+
+
+@pytest.mark.parametrize("crash_point", [None, "before_body", "before_commit"])
+@pytest.mark.parametrize("broken", ["nothing", "refund", "code", "called refund"])
+def test_the_clean_up_after_an_error_is_completed_and_not_repeated(shop, sandbox, did, broken, crash_point):
     @shop.define
     def careful():
         try:
             durable.step("ship", shop.work, "ship")
         except (Exception, durable.Cancelled):
+            durable.step("unlock", shop.work, "unlock")
+            if "code" in shop.broken:
+                raise KeyError("amount") from None
             durable.step("refund", shop.work, "refund")
+            durable.call("parts", group(shop.plain.s("mail"), shop.plain.s("called refund")))
             raise
 
-    if has_refund_failed:
-        shop.broken.add("refund")
+    shop.broken.add(broken)
     job = shop.fail(careful.s())
+    if crash_point:
+        sandbox.crash_at(crash_point, careful)
     shop.cancel(job)
-    assert (did, shop.state(job), shop.kept_ids()) == (["refund"], "REVOKED", [])
+    sandbox.advance(HOUR_S)
+    assert (sorted(did), shop.state(job), shop.kept_ids()) == (
+        ["called refund", "mail", "refund", "unlock"],
+        "REVOKED",
+        [],
+    )
+
+
+def test_an_undo_is_not_repeated_under_another_name(shop, did):
+    @shop.define
+    def careful():
+        try:
+            durable.step("ship", shop.work, "ship")
+        except durable.Cancelled:
+            durable.step("refund after a cancellation", shop.work, "refund")
+            durable.step("mail", shop.work, f"mail {durable.done('refund after an error')}")
+        except Exception:
+            durable.step("refund after an error", shop.work, "refund")
+            raise
+
+    shop.cancel(shop.fail(careful.s()))
+    assert did == ["refund", "mail True"]
+
+
+def test_a_cancellation_does_not_run_a_fallback_that_has_failed(shop, did):
+    @shop.define
+    def flexible():
+        try:
+            try:
+                durable.step("ship", shop.work, "ship")
+            except ConnectionError:
+                durable.step("post", shop.work, "post")
+        except durable.Cancelled:
+            durable.step("refund", shop.work, "refund")
+
+    shop.broken.add("post")
+    job = shop.fail(flexible.s())
+    shop.cancel(job)
+    assert (did, shop.state(job)) == (["refund"], "REVOKED")
+
+
+def test_a_cancellation_lets_a_shielded_block_that_has_failed_end(shop, did):
+    @shop.define
+    def guarded():
+        with durable.shielded():
+            durable.step("ship", shop.work, "ship")
+        durable.step("mail", shop.work, "mail")
+
+    job = shop.fail(guarded.s())
+    shop.cancel(job)
+    assert (did, shop.state(job)) == (["ship"], "REVOKED")
+
+
+def test_an_error_that_the_body_raises_after_further_work_is_not_taken_back(shop, did):
+    @shop.define
+    def collecting():
+        errors = []
+        try:
+            for name in ("ship", "pack"):
+                try:
+                    durable.step(name, shop.work, name)
+                except ConnectionError as error:
+                    errors.append(error)
+            raise errors[0]
+        except durable.Cancelled:
+            durable.step("refund", shop.work, "refund")
+
+    job = shop.fail(collecting.s())
+    shop.cancel(job)
+    assert (did, shop.state(job)) == (["pack"], "REVOKED")
 
 
 def test_a_task_that_has_failed_outside_a_durable_call_ends_without_running(shop, did):
@@ -457,6 +650,10 @@ def test_the_retry_after_a_timeout_is_refused_and_names_how_to_wait_again(app, s
     (reason,) = report.warnings if by == "filter" else report.skipped.values()
     assert (report.count, shop.state(job)) == (0, "FAILURE")
     assert f"`celeriac retry {'ID' if waiting_id == job.id else waiting_id} --from approval`" in reason
+
+    if by != "journal":
+        timeline = app.operations.timelines.read(job.id)
+        assert (timeline.action, timeline.failure.retry_task_id) == ("retry_from_step", waiting_id)
 
     assert app.operations.durable.retry(waiting_id, from_step="approval").count == 1
     app.AsyncResult(waiting_id).notify("approval", "yes")

@@ -88,7 +88,7 @@ def test_a_called_task_does_not_replace_itself(app, order, task_with, did, way, 
     charge = task_with()
     pay = app.task(name="pay", bind=True, durable=is_durable, shared=False)(lambda task: task.replace(charge.si()))
 
-    with pytest.raises(TypeError, match=r"cannot replace itself; give it durable=True"):
+    with pytest.raises(TypeError, match=r"cannot replace itself; let its caller make the further call"):
         getattr(order, way)([pay.si()]).get()
     assert did == ["handled"]
 

@@ -95,7 +95,7 @@ const BUTTONS = {
   terminate: terminateButton,
   terminate_and_keep: terminateAndKeepButton,
   retry: (page, { kept_ids: ids }) => retryButton(page, { ids }),
-  retry_from_step: (page, { id, failure }) => retryFromButton(page, id, failure.steps[0], `Retry from ${failure.steps[0]}`),
+  retry_from_step: (page, { failure }) => retryFromButton(page, failure.retry_task_id, failure.retry_step, `Retry from ${failure.retry_step}`),
   delete: (page, { kept_ids: ids }) => deleteButton(page, { ids }),
   run_now: (page, { id, queue }) => runNowButton(page, { queue, ids: [id] }),
 };
@@ -174,7 +174,7 @@ function advice({ id, action: proposed, failure, durable, kept_ids: keptIds }) {
     const steps = quoted(failure.later_steps.slice(0, 3));
     return `The job caught the error and ran ${steps}, which may have undone earlier steps. No retry repeats those, so fix the cause and send the job again, with a new id.`;
   }
-  if (proposed === "retry_from_step") return `The error is recorded, so a plain retry would fail again. Fix the cause, and retry from ${quoted(failure.steps)}.`;
+  if (proposed === "retry_from_step") return `The error is recorded, so a plain retry would fail again. Fix the cause, and retry from ${quoted([failure.retry_step])}.`;
   if (failure.remedy !== "retry") return "Another task has recorded the error, so a retry here would fail again. Fix the cause, and send the job again.";
   if (proposed !== "retry") return "It is not kept, so it cannot be retried here. Send it again once the cause is fixed.";
   if (!keptIds.includes(id)) return "Fix the cause, and retry. The workflow then goes on.";
