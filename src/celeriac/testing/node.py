@@ -167,7 +167,6 @@ def _finished(child: _Child, job: fx.Job, result: JobResult) -> ev.JobFinished:
         result.runtime_s,
         result.records,
         result.follow_ups,
-        is_superseded=result.summary is not None and result.summary.discard_reason == "superseded",
     )
 
 

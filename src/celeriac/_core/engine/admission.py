@@ -206,7 +206,7 @@ def _admit_with_lanes(
         # This is the first message that the node leaves in that lane, so the held jobs must get there before it.
         if held_count and lane not in limiter.lanes:
             counts[limiter] -= _move_held(state, limiter, lane, out)
-        move_to_lane(out, delivery, lane)
+        move_to_lane(out, job.compared_delivery or delivery, lane)
     _add_lane(state, limiter, lane)
     return False
 
@@ -257,7 +257,7 @@ def _move_held(state: EngineState, limiter: Limiter, lane: str, out: StepOutput)
     ]
     for job in moved_jobs:
         state.limited.remove(job)
-        move_to_lane(out, job.arrival.delivery, lane)
+        move_to_lane(out, job.compared_delivery or job.arrival.delivery, lane)
     return len(moved_jobs)
 
 

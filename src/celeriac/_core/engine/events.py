@@ -84,8 +84,6 @@ class JobFinished(Struct, frozen=True, gc=False):
     follow_ups: tuple[Message, ...] = ()
     retiring: bool = False
     """Whether the child has reached its task or memory limit. It then returns its unstarted jobs and exits."""
-    is_superseded: bool = False
-    """Whether the child has revoked the call in favor of a later one, and has already called its hooks."""
 
 
 class RunReport(Protocol):

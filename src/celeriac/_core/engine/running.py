@@ -177,9 +177,9 @@ def _free_slot(
             stop_waiting(state, child, job, now, out)
 
 
-def _was_cancelled_in_run(job: InFlightJob, event: JobFinished) -> bool:
+def _was_cancelled_in_run(job: InFlightJob) -> bool:
     """Return whether a revoked job is a run of a durable task, whose failure path is still to come."""
-    return job.task.is_durable and not (job.is_failure_path or event.is_superseded)
+    return job.task.is_durable and not job.is_failure_path
 
 
 def _has_found_commit(job: InFlightJob, event: JobFinished) -> bool:
@@ -212,7 +212,7 @@ def _settle_finished(state: EngineState, job: InFlightJob, event: JobFinished, n
         keep_if_repeated(state, [job], now, out)
     elif isinstance(event.verdict, Release) and job.is_failure_path:
         settle_without_child(out, job, event.verdict.after_s)  # its failure handling cannot run now
-    elif event.state == REVOKED and _was_cancelled_in_run(job, event):
+    elif event.state == REVOKED and _was_cancelled_in_run(job):
         final = job.final or revocation_of(job.arrival.delivery, job.head, now) or REVOKED_FINAL
         schedule_failure_path(state, out, now, job, ACK, final, again=True)
     elif event.state == SKIPPED and isinstance(event.verdict, Bury):
@@ -287,6 +287,7 @@ def _queue_for_turn(state: EngineState, compared: InFlightJob, properties: bytes
     arrival = replace(compared.arrival, delivery=delivery)
     task = state.tasks.get(compared.head.task, compared.task)
     job = InFlightJob(state.take_seq(), arrival, compared.head, task, message_state=compared.message_state)
+    job.compared_delivery = compared.arrival.delivery
     if task.limits is None:
         requeue_jobs(state, out, now, [job])
     else:

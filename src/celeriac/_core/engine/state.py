@@ -66,7 +66,7 @@ from celeriac._core.limits.definitions import LimitCosts
 from celeriac._core.model.calls.policy import EnginePolicy, PoolPolicy, TaskPolicy
 from celeriac._core.model.marks.attempts import has_ended_with_worker
 from celeriac._core.model.marks.equal_calls import WAITING_BYTES
-from celeriac._core.model.message import Head, Receipt, Verdict
+from celeriac._core.model.message import Delivery, Head, Receipt, Verdict
 
 INTERRUPT_DEATH_S = 5.0
 """A child that dies this soon after an interrupt is assumed to have died of it, so its other jobs count no crash."""
@@ -194,6 +194,12 @@ class InFlightJob(Struct, gc=False):
     """The start time that the state store has granted, if any."""
     costs: LimitCosts | None = None
     """How much the job counts against each rate limit that has a `cost`, by the name of the limit."""
+    compared_delivery: Delivery | None = None
+    """For a call that a child has compared with equal ones and that is to run, the delivery as the broker has it.
+
+    That is what moves to a lane if the job has to wait there. The call is then compared again before it takes a turn,
+    because an equal call may have made its run needless meanwhile.
+    """
 
     @property
     def acked(self) -> bool:

@@ -6,6 +6,7 @@ With ``unique_for=60``, the first of the equal calls within a minute runs, and t
 
 With ``debounce=5``, a call waits for five seconds, and an equal call within that time *supersedes* it, so that only the
 last one runs. Debounced calls that follow each other so closely form a *burst*, which lasts at most `debounce_max`.
+In a backlog, a call also gives way to a later burst, if a run of its key has started since it was sent.
 
 Calls are *equal* if they have the same *key*. It consists of the task's name and a digest of the arguments, or of those
 that `unique_by` or `debounce_by` names.
@@ -91,7 +92,8 @@ Outside this folder
 - `app/task_internals.py` creates the guard, and `worker/node/permits.py` requires a state store at the start.
 - `_core/engine/arrivals.py` lets a message with ``celeriac_waiting`` pass the limits. With `_core/engine/settle.py`, it
   leaves the final state of a unique call to a child, which has to update the owner's record.
-- `_core/engine/running.py` gives such a message its turn under the limits once a child has found that it is to run.
+- `_core/engine/running.py` gives such a message its turn under the limits once a child has found that it is to run. If
+  it has to wait in a lane for that, `_core/engine/admission.py` leaves the property on it, so that it is compared again.
 - `_core/execution/body.py` notes a final state before the hooks, whose calls are then stamped as following that run.
 - `_core/model/runs/run.py` and `worker/child/outcome.py` keep the result of a unique task longer by its period, because
   equal calls read it.
@@ -101,8 +103,7 @@ Outside this folder
   records a purge, and `operations/waiting/actions.py` a move to another queue.
 - `operations/failed/actions.py` does not retry a failed call that was superseded. `operations/deployment/hand_back.py` drops such
   calls, and recognizes the calls that wait for an owner, which Celery would run.
-- `worker/observers/base.py` reports a call that a child has found superseded as revoked, and `_core/engine/running.py`
-  settles it even if it is durable.
+- `worker/observers/base.py` reports a call that a child has found superseded as revoked.
 - `testing/sandbox.py` does not count the copies of a delayed call as further calls.
 - `cli/hand_back.py` and `console/static/pages/task.js` have the texts that operators see for these cases.
 """

@@ -1,7 +1,8 @@
 """The rules by which a worker decides which of several equal calls runs (ADR 91).
 
 Calls are *equal* if they have the same *key*, which consists of the task's name and a digest of the arguments.
-Debounced calls that follow each other closely form a *burst*, whose last call runs and *supersedes* the others.
+Debounced calls that follow each other closely form a *burst*, whose last call runs and *supersedes* the others. If
+bursts come faster than their runs can start, a call also gives way to a later burst (`later_burst`).
 
 The `KeyHistory` of a key remembers the latest calls that have started, the *owners*, and the latest bursts of debounced
 calls. The functions here add a call to that history, and find the owners whose run can stand for it. For a unique task,
@@ -197,6 +198,34 @@ def _has_run_before_commit(history: KeyHistory, burst: Burst, call: ComparedCall
     own_runs = [owner for owner in history.owners if owner.stamp.token == burst.last.stamp.token]
     runs = [*own_runs, *_later_owners(history, burst.last)]
     return any(owner.started_at < _committed_by(call.stamp) for owner in runs)
+
+
+def later_burst(history: KeyHistory, call: ComparedCall) -> Burst | None:
+    """Return the later calls to which a call that has not started gives way outside its own burst, or None.
+
+    A call gives way to the later ones that are waiting if a run of its key has started since it was sent. Without that
+    condition an endless stream would never run in a backlog, where every call has a later one behind it. With it, the
+    first burst after the start of a run keeps its place in the queue.
+
+    The result is a burst of the last calls of the waiting bursts, so that the next newest runs if the newest does not.
+    """
+    if not any(owner.started_at > call.stamp.sent_at for owner in history.owners):
+        return None
+
+    later = [burst for burst in history.bursts if _will_run_for(history, burst.last, call)]
+    if not later:
+        return None
+
+    newest, *others = sorted(later, key=attrgetter("last.order"), reverse=True)
+    for other in others:
+        newest = newest.with_call(other.last)
+    return newest
+
+
+def _will_run_for(history: KeyHistory, last: ComparedCall, call: ComparedCall) -> bool:
+    """Return whether the last call of a burst is later than `call`, and has its run, or a later one, still to come."""
+    is_later = supersedes(last, call) and _can_follow(call.stamp, last.order)
+    return is_later and not history.has_started(last) and not _later_owners(history, last)
 
 
 def displaced_call(before: KeyHistory, burst: Burst) -> ComparedCall | None:

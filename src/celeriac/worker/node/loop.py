@@ -561,7 +561,6 @@ class Node:
         follow_ups = frame.follow_ups
         if follow_ups:
             follow_ups = on_server_clock(follow_ups, self._context.broker.server_clock())
-        is_superseded = frame.summary is not None and frame.summary.discard_reason == "superseded"
 
         return ev.JobFinished(
             child=child,
@@ -572,7 +571,6 @@ class Node:
             records=frame.records,
             follow_ups=follow_ups,
             retiring=frame.retiring,
-            is_superseded=is_superseded,
         )
 
     def _from_spawner(self, events: list[ev.Event]) -> None:

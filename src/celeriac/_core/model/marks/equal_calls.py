@@ -40,6 +40,8 @@ class SendStamp(Struct, frozen=True, omit_defaults=True):
     """Whether it was published with the delay until its burst is due, so that it is due when a worker receives it."""
     finished_run_id: str = ""
     """If it was sent by the hooks for a final state, the id of that run, whose end is not stored yet."""
+    awaited: Moment | None = None
+    """If it waits for a later debounced call that is due, since when it has done so, and the token of that call."""
 
     @property
     def order(self) -> Moment:
