@@ -31,6 +31,7 @@ app.task(name="once", unique_for=600, unique_by="name", acks_late=False, shared=
 app.task(name="debounced", debounce=1, debounce_by="name", max_concurrency=1, shared=False)(work)
 app.task(name="finished", unique_for=600, unique_by="name", unique_until="finished", shared=False)(work)
 app.task(name="last", debounce=0.1, debounce_by="name", shared=False)(work)
+app.task(name="one_at_a_time", debounce=0.1, debounce_by="name", max_concurrency=1, shared=False)(work)
 app.task(name="sleep", shared=False)(lambda duration_s: time.sleep(duration_s) or duration_s)
 app.task(name="echo", shared=False)(lambda value: value)
 member = app.task(name="member", ignore_result=True, shared=False)(work)

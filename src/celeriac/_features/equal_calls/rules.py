@@ -217,9 +217,7 @@ def later_burst(history: KeyHistory, call: ComparedCall) -> Burst | None:
         return None
 
     newest, *others = sorted(later, key=attrgetter("last.order"), reverse=True)
-    for other in others:
-        newest = newest.with_call(other.last)
-    return newest
+    return replace(newest, fallbacks=tuple(other.last for other in others[:_FALLBACKS_MAX]))
 
 
 def _will_run_for(history: KeyHistory, last: ComparedCall, call: ComparedCall) -> bool:

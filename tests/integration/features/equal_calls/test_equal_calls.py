@@ -71,6 +71,24 @@ def test_the_other_calls_choose_another_to_run_when_their_owner_is_terminated(sh
     assert started(shop, "debounced") == [2, 1]
 
 
+@pytest.mark.parametrize(("name", "slots"), [("one_at_a_time", "2"), ("last", "1")], ids=["limit", "busy worker"])
+def test_debounced_calls_do_not_pile_up_behind_a_slow_run(shop, name, slots):
+    task = shop.app.tasks[name]
+    shop.start_worker("-c", slots)
+    task.delay(name, 0)
+    eventually(lambda: shop.lines(name))
+    results = []
+    for revision in range(1, 7):
+        results.append(task.delay(name, revision))
+        time.sleep(0.2)  # so that each call is a burst of its own
+
+    (shop.folder / "open").touch()
+    eventually(lambda: all(result.ready() for result in results))
+    _, *later_runs = started(shop, name)
+    assert len(later_runs) <= 2
+    assert later_runs[-1] == 6
+
+
 def test_a_unique_task_can_be_called_again_as_soon_as_its_result_is_seen(shop):
     task = shop.app.tasks["finished"]
     shop.start_worker("-c", "1")

@@ -16,7 +16,7 @@ from celeriac.cli import main
 from celeriac.exceptions import BackendUnavailable, ImproperlyConfigured, TaskRevokedError
 from celeriac.operations import FailureFilter
 from celeriac.testing import Sandbox
-from support.ways import clock_off_by, in_batch, in_transaction
+from support.ways import add_helper_tasks, clock_off_by, in_batch, in_chain, in_transaction
 
 
 @pytest.fixture
@@ -297,7 +297,7 @@ def test_a_burst_that_is_committed_after_a_later_call_has_run_runs_once(app, san
     assert [revision for _, revision in runs] == [3, 2]
 
 
-def test_each_burst_of_a_backlog_runs_once_although_a_key_remembers_fewer(app, sandbox):
+def test_the_first_and_the_last_burst_of_a_backlog_run_although_a_key_remembers_fewer(app, sandbox):
     index, runs = define(app, sandbox)
     app.operations.queues.pause("celery")
     for burst in range(20):
@@ -306,7 +306,163 @@ def test_each_burst_of_a_backlog_runs_once_although_a_key_remembers_fewer(app, s
         sandbox.advance(60)
     app.operations.queues.resume("celery")
     sandbox.advance(10)
-    assert [revision for _, revision in runs] == [*range(20)]
+    assert [revision for _, revision in runs] == [0, 19]
+
+
+def in_workflow(task, revision, **options):
+    """Send a call whose outcome a further step needs, and return the result of that step."""
+    if "echo" not in task.app.tasks:
+        add_helper_tasks(task.app)
+    return in_chain(task, revision, **options)
+
+
+PILING_SENDERS = {"delay": SENDERS["delay"], "batch": in_batch, "transaction": in_transaction, "workflow": in_workflow}
+
+
+def revisions_of(runs):
+    return [revision for _, revision in runs]
+
+
+def send_bursts(sandbox, task, senders):
+    """Send a call through each sender, with pauses that are longer than `debounce`. The revisions count from 0."""
+    results = []
+    for revision, send in enumerate(senders):
+        results.append(send(task, revision))
+        sandbox.advance(6)
+    return results
+
+
+@pytest.mark.parametrize("options", [{}, {"max_concurrency": 1}, {"acks_late": False}], ids=str)
+@pytest.mark.parametrize("sender", PILING_SENDERS)
+def test_the_calls_of_a_backlog_give_way_to_the_newest(app, sandbox, sender, options):
+    index, runs = define(app, sandbox, **options)
+    app.operations.queues.pause("celery")
+    results = send_bursts(sandbox, index, [PILING_SENDERS[sender]] * 6)
+    sandbox.advance(1000)  # after which the newest call must not be taken for lost
+    app.operations.queues.resume("celery")
+    sandbox.advance(10)
+    assert revisions_of(runs) == [0, 5]
+    if sender == "workflow":
+        assert [result.result for result in results] == [0, 5, 5, 5, 5, 5]
+    else:
+        assert [result.state for result in results] == ["SUCCESS", *["REVOKED"] * 4, "SUCCESS"]
+        assert f"superseded by the later call {results[5].id}" in app.operations.tasks.why(results[1].id).text
+
+
+def test_identical_calls_of_a_backlog_give_way_but_not_to_another_key(app, sandbox):
+    index, runs = define(app, sandbox, debounce_by=None)
+    app.operations.queues.pause("celery")
+    send_bursts(sandbox, index, [lambda task, _: task.delay("same")] * 5 + [lambda task, _: task.delay("other")])
+    app.operations.queues.resume("celery")
+    sandbox.advance(10)
+    assert revisions_of(runs) == ["same", "same", "other"]
+
+
+@pytest.mark.parametrize("interval_s", [60, 3600])
+@pytest.mark.parametrize("scope", ["worker", "global"])
+@pytest.mark.parametrize("sender", PILING_SENDERS)
+def test_calls_that_give_way_behind_a_rate_limit_take_no_turn(app, sandbox, sender, scope, interval_s):
+    index, runs = define(app, sandbox, rate_limit=f"{3600 // interval_s}/h", rate_scope=scope)
+    results = send_bursts(sandbox, index, [PILING_SENDERS[sender]] * 7)
+    sandbox.advance(2 * interval_s)
+    assert [(round(at), revision) for at, revision in runs] == [(5, 0), (5 + interval_s, 1), (5 + 2 * interval_s, 6)]
+    sandbox.advance(2 * interval_s)
+    assert len(runs) == 3
+    assert all(result.ready() for result in results)
+
+
+@pytest.mark.parametrize("sender", ["delay", "workflow"])
+def test_an_endless_stream_behind_a_rate_limit_gets_every_turn(app, sandbox, sender):
+    index, runs = define(app, sandbox, rate_limit="2/m")
+    send_bursts(sandbox, index, [PILING_SENDERS[sender]] * 40)
+    assert [round(at) for at, _ in runs] == [*range(5, 240, 30)]
+    ages_s = [at - 6 * revision for at, revision in runs]
+    assert max(ages_s) <= 2 * 30
+
+
+def test_at_most_once_calls_that_wait_for_a_rate_limit_all_run(app, sandbox):
+    index, runs = define(app, sandbox, rate_limit="1/m", acks_late=False)
+    send_bursts(sandbox, index, [SENDERS["delay"]] * 5)
+    sandbox.advance(220)
+    assert revisions_of(runs) == [*range(5)]
+
+
+def test_an_endless_stream_runs_although_each_call_has_a_later_one_behind_it(app, sandbox):
+    index, runs = define(app, sandbox)
+    for revision in range(20):  # each call spends 24 seconds in the backlog
+        app.operations.queues.pause(f"queue{revision}")
+        index.apply_async([revision], queue=f"queue{revision}")
+        sandbox.advance(3)
+        if revision >= 4:
+            app.operations.queues.resume(f"queue{revision - 4}")
+        sandbox.advance(3)
+    assert revisions_of(runs) == [0, 5, 10, 15]
+
+
+@pytest.mark.parametrize("ignore_result", [False, True])
+@pytest.mark.parametrize("end", ["cancelled", "expired", "lost"])
+@pytest.mark.parametrize("sender", ["delay", "workflow"])
+def test_the_next_newest_call_runs_if_the_workflow_of_the_newest_never_does(app, sandbox, sender, end, ignore_result):
+    index, runs = define(app, sandbox, ignore_result=ignore_result)
+    app.operations.queues.pause("celery")
+    send_bursts(sandbox, index, [PILING_SENDERS[sender]] * 4)
+    last = in_workflow(index, 4, queue="last", expires=30 if end == "expired" else None)
+    sandbox.drain()
+    app.operations.queues.pause("last")
+    app.operations.queues.resume("celery")
+    sandbox.advance(40)
+    assert revisions_of(runs) == [0]
+
+    if end == "cancelled":
+        app.control.revoke(last.id)
+    if end == "lost":
+        app._celeriac.producer.broker().admin.purge("last")
+    app.operations.queues.resume("last")
+    sandbox.advance(600)
+    assert revisions_of(runs) == [0, 3]
+
+
+def test_a_workflow_goes_on_if_all_later_calls_are_lost(app, sandbox):
+    index, runs = define(app, sandbox)
+    app.operations.queues.pause("lost")
+    app.operations.queues.pause("celery")
+    index.delay(0)
+    sandbox.advance(6)
+    waiting = in_workflow(index, 1)
+    index.apply_async([2], queue="lost")
+    sandbox.advance(6)
+    index.apply_async([3], queue="lost")
+    app._celeriac.producer.broker().admin.purge("lost")
+    app.operations.queues.resume("celery")
+    assert waiting.get(600) == 1
+    assert revisions_of(runs) == [0, 1]
+
+
+@pytest.mark.parametrize("end", ["cancelled", "rolled back"])
+def test_a_backlog_does_not_give_way_to_a_call_that_is_already_gone(app, sandbox, end):
+    index, runs = define(app, sandbox)
+    app.operations.queues.pause("celery")
+    send_bursts(sandbox, index, [SENDERS["delay"]] * 4)
+    if end == "cancelled":
+        index.delay(4).revoke()
+    else:
+        with pytest.raises(ZeroDivisionError):
+            in_transaction(index, 4, before_commit=lambda: 1 / 0)
+    app.operations.queues.resume("celery")
+    sandbox.advance(10)
+    assert revisions_of(runs) == [0, 3]
+
+
+def test_cancelling_the_newest_call_does_not_bring_back_those_that_gave_way(app, sandbox):
+    index, runs = define(app, sandbox)
+    app.operations.queues.pause("celery")
+    send_bursts(sandbox, index, [SENDERS["delay"]] * 3)
+    last = index.delay(3)
+    app.operations.queues.resume("celery")
+    sandbox.advance(2)
+    last.revoke()
+    sandbox.advance(600)
+    assert revisions_of(runs) == [0]
 
 
 @pytest.mark.slow

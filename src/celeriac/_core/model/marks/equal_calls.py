@@ -40,8 +40,10 @@ class SendStamp(Struct, frozen=True, omit_defaults=True):
     """Whether it was published with the delay until its burst is due, so that it is due when a worker receives it."""
     finished_run_id: str = ""
     """If it was sent by the hooks for a final state, the id of that run, whose end is not stored yet."""
-    awaited: Moment | None = None
-    """If it waits for a later debounced call that is due, since when it has done so, and the token of that call."""
+    awaited_order: Moment | None = None
+    """The `order` of the latest debounced call that was due, and for whose start this one has waited."""
+    awaited_since: float = 0.0
+    """When it began to wait for that call, which counts as lost if it has not started some minutes later."""
 
     @property
     def order(self) -> Moment:
