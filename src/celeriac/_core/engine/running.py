@@ -287,11 +287,13 @@ def _queue_for_turn(state: EngineState, compared: InFlightJob, properties: bytes
     arrival = replace(compared.arrival, delivery=delivery)
     task = state.tasks.get(compared.head.task, compared.task)
     job = InFlightJob(state.take_seq(), arrival, compared.head, task, message_state=compared.message_state)
-    job.compared_delivery = compared.arrival.delivery
     if task.limits is None:
         requeue_jobs(state, out, now, [job])
-    else:
-        admit(state, [job], now, out)
+        return
+
+    if task.limits.has_rate:
+        job.compared_delivery = compared.arrival.delivery
+    admit(state, [job], now, out)
 
 
 def on_refused(state: EngineState, event: OutcomeRefused, now: Now, out: StepOutput) -> None:

@@ -195,10 +195,11 @@ class InFlightJob(Struct, gc=False):
     costs: LimitCosts | None = None
     """How much the job counts against each rate limit that has a `cost`, by the name of the limit."""
     compared_delivery: Delivery | None = None
-    """For a call that a child has compared with equal ones and that is to run, the delivery as the broker has it.
+    """For a call under a rate limit that a child has compared with equal ones, the delivery as the broker has it.
 
     That is what moves to a lane if the job has to wait there. The call is then compared again before it takes a turn,
-    because an equal call may have made its run needless meanwhile.
+    because an equal call may have made its run needless meanwhile. Under a concurrency limit alone that would only cost
+    time, since a call that gives way frees its place at once.
     """
 
     @property

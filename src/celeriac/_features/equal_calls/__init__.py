@@ -93,7 +93,8 @@ Outside this folder
 - `_core/engine/arrivals.py` lets a message with ``celeriac_waiting`` pass the limits. With `_core/engine/settle.py`, it
   leaves the final state of a unique call to a child, which has to update the owner's record.
 - `_core/engine/running.py` gives such a message its turn under the limits once a child has found that it is to run. If
-  it has to wait in a lane for that, `_core/engine/admission.py` leaves the property on it, so that it is compared again.
+  it has to wait in a lane for a rate limit, `_core/engine/admission.py` leaves the property on it, so that it is compared
+  again.
 - `_core/execution/body.py` notes a final state before the hooks, whose calls are then stamped as following that run.
 - `_core/model/runs/run.py` and `worker/child/outcome.py` keep the result of a unique task longer by its period, because
   equal calls read it.

@@ -71,8 +71,12 @@ def test_the_other_calls_choose_another_to_run_when_their_owner_is_terminated(sh
     assert started(shop, "debounced") == [2, 1]
 
 
-@pytest.mark.parametrize(("name", "slots"), [("one_at_a_time", "2"), ("last", "1")], ids=["limit", "busy worker"])
-def test_debounced_calls_do_not_pile_up_behind_a_slow_run(shop, name, slots):
+@pytest.mark.parametrize(
+    ("name", "slots", "is_killed"),
+    [("one_at_a_time", "2", False), ("one_at_a_time", "2", True), ("last", "1", False)],
+    ids=["limit", "killed", "busy worker"],
+)
+def test_debounced_calls_do_not_pile_up_behind_a_slow_run(shop, name, slots, is_killed):
     task = shop.app.tasks[name]
     shop.start_worker("-c", slots)
     task.delay(name, 0)
@@ -82,6 +86,8 @@ def test_debounced_calls_do_not_pile_up_behind_a_slow_run(shop, name, slots):
         results.append(task.delay(name, revision))
         time.sleep(0.2)  # so that each call is a burst of its own
 
+    if is_killed:
+        os.kill(int(shop.lines(name)[0].split()[1]), signal.SIGKILL)
     (shop.folder / "open").touch()
     eventually(lambda: all(result.ready() for result in results))
     _, *later_runs = started(shop, name)

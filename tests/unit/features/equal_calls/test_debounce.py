@@ -387,16 +387,18 @@ def test_at_most_once_calls_that_wait_for_a_rate_limit_all_run(app, sandbox):
     assert revisions_of(runs) == [*range(5)]
 
 
-def test_an_endless_stream_runs_although_each_call_has_a_later_one_behind_it(app, sandbox):
+@pytest.mark.parametrize(("offset_s", "expected"), [(0, [0, 5, 10, 15]), (-60, [0, 15])])
+def test_an_endless_stream_runs_although_each_call_has_a_later_one_behind_it(app, sandbox, offset_s, expected):
     index, runs = define(app, sandbox)
     for revision in range(20):  # each call spends 24 seconds in the backlog
         app.operations.queues.pause(f"queue{revision}")
-        index.apply_async([revision], queue=f"queue{revision}")
+        with clock_off_by(sandbox, offset_s):
+            index.apply_async([revision], queue=f"queue{revision}")
         sandbox.advance(3)
         if revision >= 4:
             app.operations.queues.resume(f"queue{revision - 4}")
         sandbox.advance(3)
-    assert revisions_of(runs) == [0, 5, 10, 15]
+    assert revisions_of(runs) == expected
 
 
 @pytest.mark.parametrize("ignore_result", [False, True])

@@ -140,6 +140,11 @@ class TaskLimits(Struct, frozen=True):
         """The arguments that are the cost of a call under one of the limits."""
         return tuple(limit.cost for limit in self.shared if limit.cost is not None)
 
+    @property
+    def has_rate(self) -> bool:
+        """Whether one of the limits is a rate, whose turn is used up even by a call that ends at once."""
+        return bool(self.interval_s) or any(limit.interval_s for limit in self.shared)
+
 
 def key_label(arguments: tuple[KeyArgument, ...]) -> str:
     """Return the names of a key's parameters, as in ``customer,region``."""
