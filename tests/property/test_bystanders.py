@@ -24,7 +24,7 @@ from support.proof_size import sized
 
 pytestmark = pytest.mark.slow
 
-SEEDS = (*range(30), 61)
+SEEDS = (*range(30), 61, 328)
 _PROOF_SEEDS = 3000
 _SEEDS_PER_PROOF = 20
 
