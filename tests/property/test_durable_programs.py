@@ -18,10 +18,12 @@ from support.proof_size import examples
 pytestmark = pytest.mark.slow
 
 _OWN_FAILURES = ("Declined", "ConnectionError", "ChordError", "WaitTimeout")
+_SEED_OF_LOST_RACE = 519
+"""Its program is killed between the error of one concurrent step and the end of the next."""
 
 
-@pytest.mark.proof_variants(r"-([3-9]\d|\d{3})$")  # from the seed 30 on
-@pytest.mark.parametrize("seed", range(examples(600)))
+@pytest.mark.proof_variants(rf"-(?!{_SEED_OF_LOST_RACE})([3-9]\d|\d{{3}})$")  # the others from the seed 30 on
+@pytest.mark.parametrize("seed", sorted({*range(examples(600)), _SEED_OF_LOST_RACE}))
 @pytest.mark.parametrize("kind", ["def", "async def"])
 def test_a_program_does_the_same_with_and_without_replays(kind, seed):
     program = generate(seed, is_async=kind == "async def")
