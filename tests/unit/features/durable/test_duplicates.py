@@ -55,9 +55,7 @@ def test_neither_a_double_click_nor_a_later_call_is_a_retry_of_a_failure(app, sa
 
 
 @pytest.mark.parametrize("ending", ["replace", "ignore"])
-def test_a_later_call_resumes_a_task_that_has_raised_ignore_but_not_one_that_has_replaced_itself(
-    app, sandbox, did, ending
-):
+def test_a_later_call_does_not_resume_a_task_that_has_replaced_or_ignored_itself(app, sandbox, did, ending):
     ship = app.task(name="ship")(lambda: did("ship"))
 
     @app.task(durable=True, bind=True)
@@ -71,7 +69,7 @@ def test_a_later_call_resumes_a_task_that_has_raised_ignore_but_not_one_that_has
         order.apply_async(task_id="order")
         sandbox.advance(100)
 
-    assert did == (["body", "ship"] if ending == "replace" else ["body", "body"])
+    assert did == (["body", "ship"] if ending == "replace" else ["body"])
 
 
 def test_tasks_of_two_names_may_share_an_id(app, sandbox, did, pay):
