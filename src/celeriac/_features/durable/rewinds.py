@@ -44,7 +44,7 @@ class ErrorTrail:
         self._handler_keys.append(key)
 
     def note_error(self, error: BaseException, key: str) -> None:
-        """Note that a call which is no clean-up raises an error."""
+        """Note that a call which a cancellation can reach raises an error."""
         self._raised[id(error)] = _Raised(key, len(self._handler_keys))
 
     def clear(self) -> None:

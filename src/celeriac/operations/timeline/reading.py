@@ -41,6 +41,7 @@ _HISTORY_IS_OFF = (
     "To record it, start the workers with --task-history, or set worker_task_history = True."
 )
 _HISTORY_HAS_EXPIRED = "The task history has {what}, so {missing} may be missing. It has expired, or was not recorded."
+_CANCELLATION_IS_DUE = "It was cancelled after it had failed, and cleans up when a worker takes it."
 _STEPS_HAVE_EXPIRED = "The task has succeeded, and its steps have expired (result_expires)."
 
 
@@ -223,6 +224,8 @@ class TimelineOperations:
     # The suggested action and the notes
 
     def _action_for(self, task: TaskDetails, failure: Failure | None, kept_ids: Sequence[str]) -> Action | None:
+        if task.journal is not None and task.journal.is_cancellation_due:
+            return None
         if kept_ids:
             return _retry_action(failure, is_own_failure=task.id in kept_ids)
 
@@ -240,6 +243,8 @@ class TimelineOperations:
         journal = task.journal
         if journal is not None and journal.has_expired_steps:
             yield _STEPS_HAVE_EXPIRED
+        if journal is not None and journal.is_cancellation_due:
+            yield _CANCELLATION_IS_DUE
 
         missing = "attempts" if journal is None else "crashes, retries, log lines and most finished members"
         if task.attempts:

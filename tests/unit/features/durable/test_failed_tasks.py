@@ -1,5 +1,6 @@
 """A failed job is one failure, which only a retry resumes and a cancellation cleans up."""
 
+import asyncio
 from datetime import datetime, timedelta, timezone
 
 import pytest
@@ -359,6 +360,8 @@ def test_a_failed_task_is_cancelled_before_a_worker_has_taken_it(shop, sandbox, 
 
     report = shop.failures.retry(order.id)
     assert (report.count, "it was cancelled" in report.skipped[order.id]) == (0, True)
+    timeline = shop.app.operations.timelines.read(order.id)
+    assert (timeline.action, "cleans up when a worker takes it" in timeline.notes[0]) == (None, True)
     with pytest.raises(TaskRevokedError):
         shop.order.apply_async(task_id=order.id)
 
@@ -592,6 +595,57 @@ def test_a_revocation_during_the_step_that_fails_leads_to_the_clean_up(app, shop
     job = unlucky.apply_async(task_id="order-7", link_error=shop.plain.si("alert"))
     sandbox.advance(1)
     assert (did, job.state, shop.kept_ids()) == (["refund"], "REVOKED", [])
+
+
+def test_a_cancellation_that_gather_has_collected_does_not_hide_the_failure_beside_it(app, shop, sandbox, did):
+    async def pay():
+        app.AsyncResult("order-7").revoke()
+        await asyncio.sleep(0.02)
+        raise ConnectionError
+
+    async def book():
+        await durable.astep("reserve", did.later, "reserve", turns=1)
+        await durable.astep("confirm", did.later, "confirm")
+
+    @shop.define
+    async def both():
+        try:
+            outcomes = await asyncio.gather(book(), durable.astep("pay", pay), return_exceptions=True)
+            raise outcomes[1]
+        except durable.Cancelled:
+            await durable.astep("refund", did.later, "refund")
+
+    job = both.apply_async(task_id="order-7")
+    sandbox.advance(1)
+    assert (did, job.state) == (["reserve", "refund"], "REVOKED")
+
+
+def test_the_clean_up_waits_for_a_failure_that_may_yet_be_kept(shop, sandbox, did):
+    order = shop.fail(shop.order.s())
+    shop.failures.delete(order.id)
+    order.revoke()
+
+    sandbox.advance(25)
+    assert did == ["charge"]
+    sandbox.advance(10)
+    assert (did, shop.state(order)) == (["charge", "refund"], "REVOKED")
+
+
+def test_a_failed_call_may_be_changed_to_another_durable_task(shop, did):
+    called = [shop.order]
+
+    @shop.define
+    def post():
+        return durable.step("post", shop.work, "post")
+
+    @shop.define
+    def job():
+        return durable.call("deliver", called[0].s())
+
+    result = shop.fail(job.s())
+    called[0] = post
+    shop.retry(ALL)
+    assert (did, shop.state(result)) == (["charge", "post"], "SUCCESS")
 
 
 @pytest.mark.parametrize("point", ["before_body", "before_record", "after_record", "before_commit"])
