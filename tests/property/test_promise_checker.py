@@ -2,7 +2,8 @@
 
 A history is written as operations, one each second. ``a charge`` is work of the job ``a``, which may be followed by
 ``refused``, ``marked``, ``begins`` or ``ends``. ``a SUCCESS`` and ``a present`` are what a client sees, and ``a cancel undone`` is
-a transaction that is rolled back. Other words are the actions in `history.py`. A job is sent first unless its send is written.
+a transaction that is rolled back. A state may be followed by the class of its error, and ``a release`` is the clean-up
+of the task that does the parts. Other words are the actions in `history.py`. A job is sent first unless its send is written.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import re
 import pytest
 from msgspec.structs import replace
 
-from support.apps.promise_jobs import Entry, Job
+from support.apps.promise_jobs import Entry, Job, release_of
 from support.paths import ROOT
 from support.shop.checker import find_breaches, report
 from support.shop.history import History
@@ -20,7 +21,7 @@ from support.shop.plans import CLIENT_ACTIONS
 
 ORDER = Job("a", "order", parts=("charge",), timeout_s=3, on_error="undo")
 FALLBACK = replace(ORDER, on_error="fallback")
-CHORD = Job("a", "import", parts=("one", "two"), shape="chord", on_error="undo")
+CHORD = Job("a", "export", parts=("one", "two"), shape="chord")
 APPROVAL = Job("a", "approval", parts=("ship",), timeout_s=3)
 EXPORT = Job("a", "export", parts=("one", "two"))
 UNIQUE = replace(EXPORT, kind="unique_sync")
@@ -28,6 +29,24 @@ PERIODIC = replace(EXPORT, kind="sync", period_s=3)
 DEPOSIT = Job("a", "deposit", parts=("read", "write"))
 LIMITED_DEPOSIT = replace(DEPOSIT, rate_limited_parts=("write",))
 SAVE = Job("a", "save", parts=("index",))
+PLAIN_ORDER = Job("a", "order", parts=("charge",))
+TIMED_ORDER = replace(PLAIN_ORDER, timeout_s=1)
+CANCELLABLE = replace(PLAIN_ORDER, on_error="undo if cancelled")
+RELEASING = replace(ORDER, parts=("charge", "ship"), shape="steps", has_releases=True)
+LINKED = replace(PLAIN_ORDER, has_callbacks=True)
+INVOICE = Job("a", "invoice", parts=("bill",), has_chosen_id=True)
+ARCHIVE = Job("a", "archive", parts=("one", "two"), shape="unordered steps")
+CALLED_CHAIN = replace(ORDER, shape="chain")
+CALLED_UNIQUE = replace(PLAIN_ORDER, features=("called", "unique"))
+FEATURED = Job("a", "featured", parts=("write",))
+UNDEFINED = replace(FEATURED, features=("durable", "ordered"))
+AT_MOST_ONCE = replace(FEATURED, features=("fair", "early_ack"))
+TIME_LIMITED = replace(FEATURED, features=("fair", "time_limit"))
+
+ERRORS = {
+    "TypeError": "TypeError: it is unique, and no group",
+    "ValueError": "ValueError: durable=True cannot go with ordered_by",
+}
 
 # The promise, the job, a history that breaks the promise, and a similar one that is allowed.
 CASES = [
@@ -36,8 +55,21 @@ CASES = [
     (1, APPROVAL, "a wait, a approve, a timeout", "a wait, deploy, deploy, a approve, a timeout"),
     (2, ORDER, "a charge begins, a cancel, a undo, a charge ends", "a charge begins, a cancel, a charge ends, a undo"),
     (2, ORDER, "a wait, a timeout, a undo, a charge", "a wait, a charge begins, a timeout, a undo"),
-    (2, CHORD, "a one begins, kill, a cancel, a undo, a one marked", "a one, kill, a cancel, a undo, a one marked"),
-    (2, CHORD, "a one refused, kill, a undo, a two", "a one refused, kill, a one marked, a undo, a two"),
+    (
+        2,
+        CHORD,
+        "a cancel, a one begins, kill, a REVOKED, a one marked",
+        "a cancel, a one, kill, a REVOKED, a one marked",
+    ),
+    (2, CHORD, "a one refused, kill, a FAILURE, a two", "a one refused, kill, a one marked, a FAILURE, a two"),
+    (2, RELEASING, "a charge, a cancel, a undo, a release", "a charge, a cancel, a release, a undo"),
+    (
+        2,
+        RELEASING,
+        "a ship begins, a cancel, a release, a ship ends",
+        "a ship begins, a cancel, a ship ends, a release",
+    ),
+    (2, CANCELLABLE, "a charge refused, a FAILURE, a undo", "a charge refused, a FAILURE, a cancel, a undo"),
     (2, ORDER, "a charge refused, kill, a undo, a charge marked", "a charge refused, kill, a charge marked, a undo"),
     (2, FALLBACK, "delete, a fallback, a charge", "a wait, a timeout, a fallback, a charge"),
     (2, EXPORT, "a cancel, a one begins, a REVOKED, a one ends", "a terminate, a one begins, a REVOKED, a one ends"),
@@ -56,6 +88,13 @@ CASES = [
     (3, EXPORT, "a cancel, a REVOKED, a FAILURE", "a cancel, a PENDING, a FAILURE"),
     (3, EXPORT, "a one refused, retry, a FAILURE, a PENDING", "a one refused, a FAILURE, retry, a PENDING"),
     (3, ORDER, "a charge, a SUCCESS, retry, a PENDING", "a charge, a SUCCESS, retry"),
+    (
+        3,
+        PLAIN_ORDER,
+        "a charge refused, a FAILURE, a resend, a PENDING",
+        "a charge refused, a FAILURE, a cancel, a REVOKED",
+    ),
+    (3, INVOICE, "a bill refused, a FAILURE, a cancel, a REVOKED", "a bill refused, a FAILURE, a resend, a PENDING"),
     (4, DEPOSIT, "a read, deploy, b read, a write", "a read, kill, b read, a write"),
     (4, DEPOSIT, "a read begins, b read, a read ends", "a read refused, b read, a read"),
     (4, DEPOSIT, "a read begins, kill, a read marked, b read, a write", "a announce, b read, a read"),
@@ -64,6 +103,23 @@ CASES = [
     (5, ORDER, "a charge refused, a charge, retry, a charge", "a charge refused, retry, a charge"),
     (5, ORDER, "a charge refused, a undo, retry, a charge", "a charge refused, a undo refused, retry, a undo"),
     (5, FALLBACK, "a charge refused, a fallback, retry, a charge", "a charge refused, a fallback, retry"),
+    (
+        5,
+        INVOICE,
+        "a resend, a bill, a SUCCESS, a retry, a bill",
+        "a resend, a bill, a SUCCESS, expire, a retry, a bill",
+    ),
+    (
+        5,
+        TIMED_ORDER,
+        "a wait, a timeout, a charge, a retry, a charge",
+        "a wait, a timeout, a charge, a restart, a charge",
+    ),
+    (6, AT_MOST_ONCE, "a PENDING, deploy, rest", "a PENDING, kill, rest"),
+    (6, TIME_LIMITED, "a write, a FAILURE", "a write begins, a FAILURE"),
+    (6, ARCHIVE, "a one, a FAILURE KeyError", "a one, a FAILURE JournalMismatch"),
+    (6, LINKED, "a charge, a SUCCESS", "a charge, a SUCCESS, a link"),
+    (6, LINKED, "a charge refused, a FAILURE", "a charge refused, a FAILURE, a link_error"),
     (6, EXPORT, "a PENDING, rest", "a PENDING, a one, a two, a SUCCESS, rest"),
     (6, EXPORT, "a one, a SUCCESS", "a one, a two, a SUCCESS"),
     (6, EXPORT, "a one, a FAILURE", "a one refused, a FAILURE"),
@@ -73,12 +129,36 @@ CASES = [
     (7, ORDER, "a charge, deploy, failover, a charge marked", "a charge begins, deploy, failover, a charge marked"),
     (7, ORDER, "a charge, kill, a charge", "a charge, kill, a charge marked"),
     (7, ORDER, "a charge, deploy, kill, a charge marked", "a charge begins, deploy, kill, a charge marked"),
+    (
+        7,
+        ORDER,
+        "a charge begins, kill before commit, a charge ends, a charge marked",
+        "a charge begins, kill, a charge ends, a charge marked",
+    ),
+    (7, LINKED, "a link, a resend, a link", "a link, kill, a link"),
+    (7, LINKED, "a link_error, a resend, a link_error", "a link_error, retry, a link_error"),
+    (8, PLAIN_ORDER, "a charge refused, a FAILURE, discard, repair", "a charge refused, a FAILURE, delete, repair"),
+    (
+        8,
+        TIMED_ORDER,
+        "a wait, a timeout, a FAILURE, repair, a retry, a timeout",
+        "a wait, a timeout, a FAILURE, repair, a restart, a timeout",
+    ),
     (8, EXPORT, "a one, a two refused, a FAILURE, retry, a two, rest", "a one, a two refused, a FAILURE, rest"),
     (8, EXPORT, "a one refused, a FAILURE, repair", "a one refused, a FAILURE, discard, repair"),
     (9, EXPORT, "a cancel, deploy, a one", "a cancel, a one"),
     (9, EXPORT, "b cancel, a REVOKED", "a cancel, a REVOKED"),
     (9, EXPORT, "a cancel, failover, a one", "a cancel, failover, a one marked"),
     (9, PERIODIC, "a unschedule, failover, a present", "failover, a present"),
+    (9, RELEASING, "a charge, b cancel, a release", "a charge, a cancel, a release"),
+    (10, CANCELLABLE, "a charge refused, a cancel, a REVOKED", "a charge refused, a FAILURE"),
+    (
+        10,
+        PLAIN_ORDER,
+        "a charge refused, a FAILURE, a cancel, rest",
+        "a charge refused, a FAILURE, a cancel, a REVOKED, rest",
+    ),
+    (10, RELEASING, "a charge, a cancel, a undo, a REVOKED", "a charge, a ship refused, a cancel, a undo, a REVOKED"),
     (10, ORDER, "a charge, a cancel, a REVOKED", "a charge, a terminate, a REVOKED"),
     (11, SAVE, "b cancel", "b index"),
     (11, SAVE, "a send", "a send undone"),
@@ -90,6 +170,11 @@ CASES = [
     (12, APPROVAL, "a approve undone, a ship", "a approve undone, a approve, a ship"),
     (12, EXPORT, "a cancel undone, a REVOKED, a cancel", "a cancel undone, a cancel, a REVOKED"),
     (12, ORDER, "a cancel undone, a undo, a cancel", "a cancel undone, a charge refused, a undo"),
+    (13, UNDEFINED, "a send", "a define ValueError"),
+    (13, UNDEFINED, "a define TypeError", "a define ValueError"),
+    (13, CALLED_UNIQUE, "a charge, a SUCCESS", "a FAILURE TypeError"),
+    (13, CALLED_UNIQUE, "a FAILURE KeyError", "a FAILURE TypeError"),
+    (13, CALLED_CHAIN, "a undo, a FAILURE TypeError", "a FAILURE TypeError, a cancel, a undo"),
 ]
 
 
@@ -97,7 +182,7 @@ def history_of(job, text):
     names = ["a", "b"] if re.search(r"\bb ", text) else ["a"]
     entries = []
     for name in names:
-        action = "request" if f"{name} send" in text else "send"
+        action = "request" if re.search(rf"{name} (send|define)", text) else "send"
         entries.append(Entry(name, 0, action, name, outcome="done", request=replace(job, name=name)))
 
     for second, line in enumerate(text.split(", "), start=1):
@@ -105,8 +190,20 @@ def history_of(job, text):
         match line.split():
             case [action]:
                 entry = replace(entry, action=action)
-            case [name, action] if action in {"wait", "timeout", *CLIENT_ACTIONS}:
+            case ["kill", *moment]:
+                entry = replace(entry, action="kill", subject=" ".join(moment))
+            case [name, action] if action in {"wait", "timeout", "resend", "retry", *CLIENT_ACTIONS}:
                 entry = replace(entry, action=action, job=name)
+            case [name, "restart"]:
+                entry = replace(entry, action="retry", job=name, subject="from step")
+            case [name, "define", error]:
+                entry = replace(entry, action="define", job=name, error=ERRORS[error])
+            case [name, "link" | "link_error" as link]:
+                entry = replace(entry, action="callback", job=name, subject=link)
+            case [name, "release"]:
+                entry = replace(entry, job=name, subject=release_of(job.parts))
+            case [name, state, error] if state.isupper():
+                entry = replace(entry, action="see", job=name, subject=state, error=ERRORS.get(error, error))
             case [name, action, "undone"]:
                 entry = replace(entry, action="transaction", job=name, subject=action, outcome="rolled back")
             case [name, "present" | "absent" as presence]:
@@ -128,6 +225,12 @@ def history_of(job, text):
 def test_a_breach_is_told_from_what_is_allowed(promise, job, broken, allowed):
     assert {breach.promise for breach in find_breaches(history_of(job, broken))} == {promise}
     assert find_breaches(history_of(job, allowed)) == []
+
+
+def test_a_job_that_runs_although_it_should_be_refused_is_judged_like_any_other():
+    breaches = find_breaches(history_of(CALLED_CHAIN, "a charge, a charge"))
+
+    assert {breach.promise for breach in breaches} == {7, 13}
 
 
 def test_every_promise_of_the_reference_is_checked():

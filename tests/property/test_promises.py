@@ -17,9 +17,7 @@ SEEDS = (*range(60), 67, 111, 194, 277, 279, 2262)
 
 @pytest.fixture(scope="module")
 def player():
-    player = SandboxPlayer()
-    with player.app:
-        yield player
+    return SandboxPlayer()
 
 
 def check(player, seed):

@@ -2,6 +2,9 @@
 
 Each task takes a tenant, by which operators select it, and the `Job` that it works for. All that it does is to spend
 time and to write that into the history.
+
+Most tasks exist in every play. A *featured* task has a pair of the features in `support.pairs`, and exists only in the
+plays that draw this pair. The `Setup` of a play lists those tasks, because a worker cannot import `support`.
 """
 
 from __future__ import annotations
@@ -9,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Literal
@@ -21,10 +24,17 @@ from msgspec.structs import replace
 from celeriac import Celeriac, Limit, chain, chord, current_task, durable, group
 
 HISTORY_FILE = "history.jsonl"
+SETUP_FILE = "setup.json"
 SETTINGS_VARIABLE = "SHOP_SETTINGS"
 """The environment variable with further settings of the app, as JSON."""
 PAUSE_S = 1.0
 """How long a retry, a durable sleep or a debounced call waits."""
+TIME_LIMIT_S = 5.0
+"""The hard time limit of a featured task that has one."""
+CALL_STEP = "parts"
+"""The name of the `durable.call` with which an order or an import has its parts done."""
+APPROVAL_EVENT = "approved"
+_SLOW_FACTOR = 2.5
 
 
 class Job(msgspec.Struct, frozen=True, omit_defaults=True, repr_omit_defaults=True):
@@ -40,15 +50,26 @@ class Job(msgspec.Struct, frozen=True, omit_defaults=True, repr_omit_defaults=Tr
     """How the parts become tasks. See `workflow_of`."""
     work_s: float = 0.0
     """How long each part takes."""
+    slow_part: str = ""
+    """A part that takes longer, so that concurrent steps end at different times."""
+    features: tuple[str, ...] = ()
+    """The features of the task that does the parts, as the lowercase names of members of `support.pairs.Feature`."""
     refusals: tuple[str, ...] = ()
     """The provider refuses a part as often as it is named here."""
+    hangs: tuple[str, ...] = ()
+    """The provider answers only after `TIME_LIMIT_S`, as often as a part is named here."""
     rate_limited_parts: tuple[str, ...] = ()
     """The steps that share the provider's rate limit with those of other jobs."""
     is_urgent: bool = False
     """Whether it has a high priority, so that it overtakes a backlog."""
     retried_by: Literal["operator", "task", "caller"] = "operator"
     timeout_s: float | None = None
-    on_error: Literal["fail", "undo", "fallback"] = "fail"
+    on_error: Literal["fail", "undo", "undo if cancelled", "fallback"] = "fail"
+    has_releases: bool = False
+    """Whether each durable task that does its parts has a clean-up of its own for a cancellation. See `release_of`."""
+    has_chosen_id: bool = False
+    """Whether its name is its task id, so that a client can send it a second time."""
+    has_callbacks: bool = False
     period_s: float | None = None
     """If it is set, a schedule sends the job. Each run then has the name ``NAME/ID``."""
 
@@ -69,10 +90,24 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     is_marked: bool = False
     """Whether the task was told that it may have run before."""
     request: Job | None = None
+    error: str = ""
+    """The class and the text of an error that a client has seen."""
+
+
+class Setup(msgspec.Struct, frozen=True):
+    """What the app needs for one play, beyond what it always has."""
+
+    settings: dict[str, Any] = {}
+    options_by_task: dict[str, dict[str, Any]] = {}
+    """The options of the decorator for each featured task."""
 
 
 class ProviderError(Exception):
     """The provider has refused a request, which therefore had no effect."""
+
+
+class ProviderBusy(ProviderError):
+    """The refusal of a job that is to be retried by its task. Featured tasks retry after this error only."""
 
 
 class Recorder:
@@ -94,6 +129,9 @@ class Recorder:
 
     async def aspend(self, duration_s: float) -> None:
         await asyncio.sleep(duration_s)
+
+    def prepare_loop(self) -> None:
+        """Prepare the running event loop for steps that spend time concurrently. A real clock needs nothing."""
 
     def add(self, entry: Entry) -> None:
         with self._path.open("ab") as file:
@@ -130,50 +168,98 @@ class Provider:
 
     def work(self, job: Job, part: str) -> None:
         with self._request(job, part):
-            self._recorder.spend(job.work_s)
+            self._recorder.spend(self._duration_s(job, part))
 
     async def awork(self, job: Job, part: str) -> None:
         with self._request(job, part):
-            await self._recorder.aspend(job.work_s)
+            await self._recorder.aspend(self._duration_s(job, part))
+
+    def work_in_bulk(self, jobs: list[Job]) -> list[ProviderError | None]:
+        """Do the only part of each job in one request, and return the error of each."""
+        errors: list[ProviderError | None] = [None] * len(jobs)
+        with self._bulk_request(jobs, errors):
+            self._recorder.spend(max(self._duration_s(job, job.parts[0]) for job in jobs))
+        return errors
+
+    async def awork_in_bulk(self, jobs: list[Job]) -> list[ProviderError | None]:
+        errors: list[ProviderError | None] = [None] * len(jobs)
+        with self._bulk_request(jobs, errors):
+            await self._recorder.aspend(max(self._duration_s(job, job.parts[0]) for job in jobs))
+        return errors
+
+    @contextmanager
+    def _bulk_request(self, jobs: list[Job], errors: list[ProviderError | None]) -> Iterator[None]:
+        # The function of a batch has no request, so it has to take each item for a possible repeat.
+        entries = [self._begin(job, job.parts[0], is_marked=True) for job in jobs]
+        yield
+        errors[:] = map(self._end, jobs, entries)
 
     @contextmanager
     def _request(self, job: Job, part: str) -> Iterator[None]:
-        recorder = self._recorder
-        begun = recorder.begin(
-            "work",
-            job=job.name,
-            subject=part,
-            processes=(recorder.process(),),
-            is_marked=current_task.request.attempt > 1,
-        )
+        begun = self._begin(job, part, is_marked=current_task.request.attempt > 1)
         yield
+        if error := self._end(job, begun):
+            raise error
 
-        if self._refuses(job, part):
-            recorder.end(begun, "refused")
-            raise ProviderError(f"{part} of {job.name}")
-        recorder.end(begun)
+    def _begin(self, job: Job, part: str, *, is_marked: bool) -> Entry:
+        processes = (self._recorder.process(),)
+        return self._recorder.begin("work", job=job.name, subject=part, processes=processes, is_marked=is_marked)
 
-    def _refuses(self, job: Job, part: str) -> bool:
-        if part not in job.refusals:
-            return False
+    def _end(self, job: Job, begun: Entry) -> ProviderError | None:
+        part = begun.subject
+        is_refused = part in job.refusals and self._count_faults(job, part, "refused") < job.refusals.count(part)
+        self._recorder.end(begun, "refused" if is_refused else "done")
+        if not is_refused:
+            return None
 
+        error_class = ProviderBusy if job.retried_by == "task" else ProviderError
+        return error_class(f"{part} of {job.name}")
+
+    def _duration_s(self, job: Job, part: str) -> float:
+        # The request that is being made has its first entry already, so it is counted.
+        if part in job.hangs and self._count_faults(job, part, None) <= job.hangs.count(part):
+            return 2 * TIME_LIMIT_S
+        return _SLOW_FACTOR * job.work_s if part == job.slow_part else job.work_s
+
+    def _count_faults(self, job: Job, part: str, outcome: str | None) -> float:
+        """Return how many entries of a part have an outcome. After the repair, all faults count as used up."""
         entries = self._recorder.entries()
-        is_repaired = any(entry.action == "repair" for entry in entries)
-        count = sum((entry.job, entry.subject, entry.outcome) == (job.name, part, "refused") for entry in entries)
-        return not is_repaired and count < job.refusals.count(part)
+        if any(entry.action == "repair" for entry in entries):
+            return float("inf")
+        return sum((entry.job, entry.subject, entry.outcome) == (job.name, part, outcome) for entry in entries)
 
 
 _RETRIES = {"autoretry_for": (ProviderError,), "max_retries": 2, "default_retry_delay": PAUSE_S}
 _PROVIDER_RATE = Limit("provider", rate="30/m")
+_PART_TASKS_BY_SHAPE = {
+    "steps": "steps",
+    "group of steps": "steps",
+    "unordered steps": "unordered_steps",
+    "coroutines": "async_part",
+}
 
 
 def part_task_of(job: Job) -> str:
-    """Return the name of the task that does a job's parts."""
-    if job.shape == "steps":
-        return "steps"
-    if job.shape == "coroutines":
-        return "async_part"
+    """Return the name of the task that does a job's parts. That of a featured task is like ``durable+unique``."""
+    if job.features:
+        return "+".join(job.features)
+    return _PART_TASKS_BY_SHAPE.get(job.shape) or _plain_task_of(job)
+
+
+def _plain_task_of(job: Job) -> str:
     return "retrying_part" if job.retried_by == "task" else "part"
+
+
+def parts_by_member(job: Job) -> list[tuple[str, ...]]:
+    """Return the parts that each durable task of a job does as its steps."""
+    if job.shape == "group of steps":
+        return [job.parts[:2], job.parts[2:]]
+    return [job.parts[:-1] if "replace" in job.features else job.parts]
+
+
+def release_of(parts: tuple[str, ...]) -> str:
+    """Return the name of the work with which the durable task that does these parts cleans up, such as ``release read``."""
+    return f"release {parts[0]}"
 
 
 def workflow_of(app: Celeriac, job: Job) -> Any:
@@ -182,8 +268,13 @@ def workflow_of(app: Celeriac, job: Job) -> Any:
         return app.tasks["fan_out"].si(job.tenant, replace(job, shape=job.shape.removeprefix("replaced by ")))
 
     task = app.tasks[part_task_of(job)]
-    if job.shape == "steps":
+    if "batch" in job.features:
+        return task.si(job)
+    if job.features or job.shape in {"steps", "unordered steps"}:
         return task.si(job.tenant, job)
+    if job.shape == "group of steps":
+        members = [replace(job, shape="steps", parts=parts) for parts in parts_by_member(job)]
+        return group([task.si(job.tenant, member) for member in members], app=app)
 
     parts = [(app.tasks["index"] if part == "index" else task).si(job.tenant, job, part) for part in job.parts]
     match job.shape:
@@ -200,108 +291,274 @@ def workflow_of(app: Celeriac, job: Job) -> Any:
 
 
 def signature_of(app: Celeriac, job: Job) -> Any:
-    """Return what a client sends for a job. A kind that has no task of its own is a plain workflow."""
-    if job.kind in app.tasks:
-        options = {"priority": "high"} if job.is_urgent else {}
-        return app.tasks[job.kind].si(job.tenant, job).set(**options)
-    return workflow_of(app, job)
+    """Return what a client sends for a job. A kind that has no task of its own is the signature of its parts."""
+    signature = app.tasks[job.kind].si(job.tenant, job) if job.kind in app.tasks else workflow_of(app, job)
+
+    if job.is_urgent:
+        signature.set(priority="high")
+    if job.has_chosen_id:
+        signature.set(task_id=job.name)
+    if job.has_callbacks:
+        signature.link(app.tasks["callback"].si((job.name, "link")))
+        signature.link_error(app.tasks["callback"].si((job.name, "link_error")))
+    return signature
 
 
-def make_app(recorder: Recorder, broker: str | None = None, backend: str | None = None) -> Celeriac:
-    """Return the shop's app."""
-    app = Celeriac("promise_jobs", broker=broker, backend=backend, set_as_current=False)
-    app.conf.update(msgspec.json.decode(os.environ.get(SETTINGS_VARIABLE, "{}")))
-    provider = Provider(recorder)
+class _Bodies:
+    """The functions of the shop's tasks."""
 
-    def note(action: str, job: Job) -> None:
-        durable.step(action, recorder.note, action, job=job.name)
+    def __init__(self, app: Celeriac, recorder: Recorder) -> None:
+        self._app = app
+        self._recorder = recorder
+        self._provider = Provider(recorder)
 
-    def part(tenant: str, job: Job, name: str):
-        provider.work(job, name)
+    # Ordinary tasks.
 
-    async def async_part(tenant: str, job: Job, name: str):
-        await provider.awork(job, name)
+    def part(self, tenant: str, job: Job, name: str):
+        self._provider.work(job, name)
 
-    def steps(tenant: str, job: Job):
-        options = _RETRIES if job.retried_by == "task" else {}
-        for name in job.parts:
-            limits = [_PROVIDER_RATE] if name in job.rate_limited_parts else []
-            durable.step(durable.Step(name, limits=limits, **options), provider.work, job, name)
-            if name == "announce":
-                durable.sleep("notice", PAUSE_S)
+    async def async_part(self, tenant: str, job: Job, name: str):
+        await self._provider.awork(job, name)
+
+    def only_part(self, tenant: str, job: Job):
+        self._provider.work(job, job.parts[0])
+
+    async def async_only_part(self, tenant: str, job: Job):
+        await self._provider.awork(job, job.parts[0])
+
+    def batch(self, jobs: list[Job]):
+        return self._provider.work_in_bulk(jobs)
+
+    async def async_batch(self, jobs: list[Job]):
+        return await self._provider.awork_in_bulk(jobs)
 
     def fan_out(self, tenant: str, job: Job):
-        return self.replace(workflow_of(app, job))
-
-    def call_parts(job: Job) -> None:
-        options = _RETRIES if job.retried_by == "caller" else {}
-        has_timeout = job.timeout_s is not None
-        step = durable.Step("parts", interruptible=has_timeout and job.on_error == "undo", **options)
-
-        if has_timeout:
-            note("wait", job)
-        durable.call(step, workflow_of(app, job), timeout=job.timeout_s)
-
-    def order_or_import(tenant: str, job: Job):
-        try:
-            call_parts(job)
-        except (Exception, durable.Cancelled) as error:
-            if job.on_error == "fail":
-                raise
-
-            with durable.shielded():
-                if isinstance(error, durable.WaitTimeout):
-                    note("timeout", job)
-                if job.on_error == "fallback":
-                    durable.step("fallback", provider.work, job, "fallback")
-                    return
-                if job.kind == "order":
-                    durable.call("refund", app.tasks["refund"].s(tenant, job, "undo"))
-                else:
-                    durable.step("undo", provider.work, job, "undo")
-            raise
-
-    def approval(tenant: str, job: Job):
-        note("wait", job)
-        try:
-            durable.wait_for("approved", str, timeout=job.timeout_s)
-        except durable.WaitTimeout:
-            note("timeout", job)
-            durable.step("fallback", provider.work, job, "fallback")
-        else:
-            steps(tenant, job)
-
-    def reminder(tenant: str, job: Job):
-        provider.work(job, "remind")
+        return current_task.replace(workflow_of(self._app, job))
 
     def sync(self, tenant: str, job: Job):
         if job.period_s is not None:
-            job = replace(job, name=f"{job.name}/{self.request.id[-6:]}")
-        provider.work(job, "list")
-        return self.replace(workflow_of(app, job))
+            job = replace(job, name=f"{job.name}/{current_task.request.id[-6:]}")
+        self._provider.work(job, "list")
+        return self.fan_out(tenant, job)
+
+    def hand_over(self, tenant: str, job: Job):
+        return current_task.replace(self._last_part_of(job))
+
+    async def async_hand_over(self, tenant: str, job: Job):
+        return current_task.replace(self._last_part_of(job))
+
+    def batch_hand_over(self, jobs: list[Job]):
+        return self._app.tasks[part_task_of(jobs[0])].replace(self._last_part_of(jobs[0]))
+
+    def _last_part_of(self, job: Job) -> Any:
+        return self._app.tasks[_plain_task_of(job)].si(job.tenant, job, job.parts[-1])
+
+    def callback(self, link: tuple[str, str]):
+        """It has one parameter, because an error callback with more is called with the error instead of being sent."""
+        name, subject = link
+        self._recorder.note("callback", job=name, subject=subject)
+
+    # Durable tasks that do the parts as steps.
+
+    def steps(self, tenant: str, job: Job):
+        (parts,) = parts_by_member(job)
+        try:
+            for name in parts:
+                durable.step(_step_of(job, name), self._provider.work, job, name)
+                if name == "announce":
+                    durable.sleep("notice", PAUSE_S)
+        except durable.Cancelled:
+            if job.has_releases:
+                durable.step("release", self._provider.work, job, release_of(parts))
+            raise
+
+        return self.hand_over(tenant, job) if "replace" in job.features else None
+
+    async def async_steps(self, tenant: str, job: Job):
+        (parts,) = parts_by_member(job)
+        try:
+            for name in parts:
+                await durable.astep(_step_of(job, name), self._provider.awork, job, name)
+                if name == "announce":
+                    await durable.asleep("notice", PAUSE_S)
+        except durable.Cancelled:
+            if job.has_releases:
+                await durable.astep("release", self._provider.awork, job, release_of(parts))
+            raise
+
+    def unordered_steps(self, tenant: str, job: Job):
+        """Use one name for all parts, and take them in another order in each run, as a loop over a set may."""
+        self._recorder.note("run", job=job.name)
+        run_count = sum((entry.action, entry.job) == ("run", job.name) for entry in self._recorder.entries())
+        first = run_count % len(job.parts)
+
+        for name in job.parts[first:] + job.parts[:first]:
+            durable.step(_step_of(job, "save"), self._provider.work, job, name)
+
+    async def booking(self, tenant: str, job: Job):
+        self._recorder.prepare_loop()
+        try:
+            await self._gather_parts(job)
+        except (Exception, durable.Cancelled) as error:
+            if _handles(job, error) and any(durable.done(name) for name in job.parts):
+                await self._undo_booking(job)
+            raise
+
+    async def _gather_parts(self, job: Job) -> None:
+        async def branch(*names: str) -> None:
+            for name in names:
+                await durable.astep(_step_of(job, name), self._provider.awork, job, name)
+
+        if job.shape == "gathered steps":
+            await asyncio.gather(*map(branch, job.parts))
+            return
+
+        branches = [branch(job.parts[0]), branch(*job.parts[1:])]
+        if job.shape == "gathered branches":
+            await asyncio.gather(*branches)
+            return
+
+        # A cancellation that `gather` has returned is raised again by the next durable call.
+        outcomes = await asyncio.gather(*branches, return_exceptions=True)
+        for outcome in outcomes:
+            if isinstance(outcome, Exception):
+                raise outcome
+        await durable.astep("finish", asyncio.sleep, 0)
+
+    async def _undo_booking(self, job: Job) -> None:
+        if job.shape != "gathered steps":
+            await durable.astep("undo", self._provider.awork, job, "undo")
+            return
+
+        with durable.shielded():
+            undo = durable.astep("undo", self._provider.awork, job, "undo")
+            await asyncio.gather(undo, durable.astep("apologize", asyncio.sleep, 0))
+
+    # Durable tasks that wait.
+
+    def order_or_import(self, tenant: str, job: Job):
+        try:
+            self._call_parts(job)
+        except (Exception, durable.Cancelled) as error:
+            if isinstance(error, durable.WaitTimeout):
+                self._note_timeout(job)
+            if not _handles(job, error):
+                raise
+
+            with durable.shielded():
+                if job.on_error == "fallback":
+                    durable.step("fallback", self._provider.work, job, "fallback")
+                    return
+                if job.kind == "order":
+                    durable.call("refund", self._app.tasks["refund"].s(tenant, job, "undo"))
+                else:
+                    durable.step("undo", self._provider.work, job, "undo")
+            raise
+
+    def _call_parts(self, job: Job) -> None:
+        options = _RETRIES if job.retried_by == "caller" else {}
+        has_timeout = job.timeout_s is not None
+        step = durable.Step(CALL_STEP, interruptible=has_timeout and job.on_error.startswith("undo"), **options)
+
+        if has_timeout:
+            self._note_wait(job)
+        durable.call(step, workflow_of(self._app, job), timeout=job.timeout_s)
+
+    def approval(self, tenant: str, job: Job):
+        self._note_wait(job)
+        try:
+            durable.wait_for(APPROVAL_EVENT, str, timeout=job.timeout_s)
+        except durable.WaitTimeout as error:
+            self._note_timeout(job)
+            if not _handles(job, error):
+                raise
+            durable.step("fallback", self._provider.work, job, "fallback")
+        else:
+            self.steps(tenant, job)
+
+    def _note_wait(self, job: Job) -> None:
+        durable.step("wait", self._recorder.note, "wait", job=job.name)
+
+    def _note_timeout(self, job: Job) -> None:
+        """This is no step, because a step would handle the timeout. Each replay therefore notes it again."""
+        self._recorder.note("timeout", job=job.name)
+
+
+def _step_of(job: Job, name: str) -> durable.Step:
+    options = _RETRIES if job.retried_by == "task" else {}
+    limits = [_PROVIDER_RATE] if name in job.rate_limited_parts else []
+    return durable.Step(name, limits=limits, **options)
+
+
+def _handles(job: Job, error: BaseException) -> bool:
+    if job.on_error == "undo if cancelled":
+        return isinstance(error, durable.Cancelled)
+    return job.on_error != "fail"
+
+
+def make_app(recorder: Recorder, broker: str | None = None, backend: str | None = None) -> Celeriac:
+    """Return the shop's app, without featured tasks."""
+    app = Celeriac("promise_jobs", broker=broker, backend=backend, set_as_current=False)
+    app.conf.update(msgspec.json.decode(os.environ.get(SETTINGS_VARIABLE, "{}")))
+    bodies = _Bodies(app, recorder)
 
     def declare(name: str, body: Any, **options: Any) -> None:
         app.task(name=name, shared=False, **options)(body)
 
     unique = {"unique_for": 86_400, "unique_by": "tenant", "unique_until": "finished"}
-    declare("part", part)
-    declare("retrying_part", part, **_RETRIES)
-    declare("async_part", async_part)
-    declare("steps", steps, durable=True)
-    declare("fan_out", fan_out, bind=True)
-    declare("refund", part)
-    declare("index", part, debounce=2 * PAUSE_S, debounce_by="tenant")
-    declare("order", order_or_import, durable=True)
-    declare("import", order_or_import, durable=True)
-    declare("approval", approval, durable=True)
-    declare("deposit", steps, durable=True, limits=[Limit("account", max_concurrency=1, by="tenant")])
-    declare("sync", sync, bind=True)
-    declare("unique_sync", sync, bind=True, **unique)
-    declare("unstored_sync", sync, bind=True, ignore_result=True, **unique)
-    declare("statement", steps, durable=True, **unique)
-    declare("reminder", reminder, **unique, **_RETRIES)
+    declare("part", bodies.part)
+    declare("retrying_part", bodies.part, **_RETRIES)
+    declare("async_part", bodies.async_part)
+    declare("steps", bodies.steps, durable=True)
+    declare("unordered_steps", bodies.unordered_steps, durable=True)
+    declare("fan_out", bodies.fan_out)
+    declare("refund", bodies.part)
+    declare("callback", bodies.callback)
+    declare("index", bodies.part, debounce=2 * PAUSE_S, debounce_by="tenant")
+    declare("order", bodies.order_or_import, durable=True)
+    declare("import", bodies.order_or_import, durable=True)
+    declare("approval", bodies.approval, durable=True)
+    declare("booking", bodies.booking, durable=True)
+    declare("deposit", bodies.steps, durable=True, limits=[Limit("account", max_concurrency=1, by="tenant")])
+    declare("sync", bodies.sync)
+    declare("unique_sync", bodies.sync, **unique)
+    declare("unstored_sync", bodies.sync, ignore_result=True, **unique)
+    declare("statement", bodies.steps, durable=True, **unique)
+    declare("reminder", bodies.only_part, **unique, **_RETRIES)
     return app
 
 
+def set_up(app: Celeriac, recorder: Recorder, setup: Setup) -> dict[str, Exception]:
+    """Add what a play needs to an app that has not been used yet. Return the error of each definition that is refused."""
+    app.conf.update(setup.settings)
+    bodies = _Bodies(app, recorder)
+    retries = _RETRIES | {"autoretry_for": (ProviderBusy,)}
+
+    errors: dict[str, Exception] = {}
+    for name, options in setup.options_by_task.items():
+        features = name.split("+")
+        decorator = app.batch_task if "batch" in features else app.task
+        try:
+            decorator(name=name, shared=False, lazy=False, **retries, **options)(_featured_body(bodies, features))
+        except ValueError as error:
+            errors[name] = error
+    return errors
+
+
+def _featured_body(bodies: _Bodies, features: list[str]) -> Callable[..., Any]:
+    is_coroutine = "coroutine" in features
+    if "batch" in features and "replace" in features:
+        return bodies.batch_hand_over
+    if "batch" in features:
+        return bodies.async_batch if is_coroutine else bodies.batch
+    if "durable" in features:
+        return bodies.async_steps if is_coroutine else bodies.steps
+    if "replace" in features:
+        return bodies.async_hand_over if is_coroutine else bodies.hand_over
+    return bodies.async_only_part if is_coroutine else bodies.only_part
+
+
 if __name__ == "promise_jobs":  # in a worker or a scheduler
-    app = make_app(Recorder())
+    _recorder = Recorder()
+    app = make_app(_recorder)
+    set_up(app, _recorder, msgspec.json.decode(Path(SETUP_FILE).read_bytes(), type=Setup))

@@ -9,10 +9,11 @@ from typing import NamedTuple
 
 import pytest
 
+from support.apps.promise_jobs import part_task_of, parts_by_member, release_of
+from support.pairs import Moment
+from support.shop.features import CALLER_KINDS, is_debounced, is_durable, is_unique, refusal_of
 from support.shop.history import FINAL_STATES, History, Operation
 
-_UNIQUE_KINDS = ("unique_sync", "unstored_sync", "statement", "reminder")
-_DURABLE_KINDS = ("order", "import", "approval", "deposit", "statement")
 _REPORTED_MAX = 3
 
 
@@ -55,26 +56,36 @@ class _JobChecker:
         self._job = history.jobs[name]
         self._work = history.work(name)
         self._handlers = history.handlers(name)
+        self._releases = history.releases(name)
         self._state = history.state(name)
+        self._is_durable = is_durable(self._job)
+        self._refusal = refusal_of(self._job)
 
     def breaches(self) -> Iterator[Breach]:
         yield from self._check_timeout()
         yield from self._check_handler_is_last()
+        yield from self._check_releases_are_in_order()
         yield from self._check_final_state_is_last()
         yield from self._check_runs_are_apart()
         yield from self._check_final_state_stays()
         yield from self._check_place_is_kept()
         yield from self._check_repeats()
+        yield from self._check_callback_repeats()
         yield from self._check_end()
+        yield from self._check_callback_follows()
         yield from self._check_schedule_goes_on()
         yield from self._check_schedule_is_kept()
         yield from self._check_retry_resumes()
         yield from self._check_cancellation()
         yield from self._check_cause_of_end()
         yield from self._check_clean_up()
+        yield from self._check_members_clean_up()
+        yield from self._check_failed_job_is_cancelled()
         yield from self._check_debounced_run()
         yield from self._check_work_follows_commit()
         yield from self._check_revocation_follows_commit()
+        yield from self._check_definition()
+        yield from self._check_refusal()
 
     def _breach(self, promise: int, text: str, *others: str) -> Breach:
         return Breach(promise, f"{self._name} {text}", (self._name, *others))
@@ -83,29 +94,64 @@ class _JobChecker:
         return self._history.of(self._name, *actions)
 
     def _is_retried_between(self, first: int, last: int) -> bool:
-        return bool(self._history.between(self._name, "retry", first, last))
+        """Sending an ordinary task again with its id counts as a retry. Sending a durable one again does not."""
+        actions = ["retry"] if self._is_durable else ["retry", "resend"]
+        return any(self._history.between(self._name, action, first, last) for action in actions)
+
+    def _is_failure_cancelled_between(self, first: int, last: int) -> bool:
+        """Return whether a durable job that had failed at `first` may have been cancelled before `last`."""
+        cancels = [
+            cancel
+            for action in ("cancel", "terminate")
+            for cancel in self._history.between(self._name, action, first, last)
+        ]
+        return self._is_durable and self._history.state(self._name, before=first + 1) == "FAILURE" and bool(cancels)
+
+    def _restarts(self) -> list[Operation]:
+        """Return the retries that let the job wait again. They ask for its called tasks to run again."""
+        return [retry for retry in self._of("retry") if retry.subject == "from step"]
+
+    def _errors(self) -> list[str]:
+        """Return the errors with which the client has seen the job fail."""
+        return [seen.error for seen in self._of("see") if seen.subject == "FAILURE"]
 
     def _sharers(self) -> list[str]:
         """Return this job, and those whose run and outcome it may share."""
-        is_unique = self._job.kind in _UNIQUE_KINDS
-        return [self._name, *(self._history.with_same_key(self._name) if is_unique else ())]
+        may_share = is_unique(self._job) or "debounced" in self._job.features
+        return [self._name, *(self._history.with_same_key(self._name) if may_share else ())]
 
-    # The limits of the promises. The shop has no expired results, no states of its own and no compatibility package.
-    # Its clients do not die, and meet no failover in a transaction.
+    # The limits of the promises. The shop has no states of its own, no compatibility package, and no callback that undoes
+    # work. Its clients do not die, and meet no failover in a transaction.
 
     def _has_plain_timeout(self) -> bool:
-        return self._job.on_error == "fallback" and bool(self._of("timeout"))
+        return self._job.on_error in {"fail", "fallback"} and bool(self._of("timeout"))
+
+    def _may_have_hit_time_limit(self) -> bool:
+        work = [work for name in self._sharers() for work in self._history.of(name, "work")]
+        return "time_limit" in self._job.features and any(each.outcome is None for each in work)
+
+    def _may_be_lost(self) -> bool:
+        """Return whether a task that runs at most once may have been lost with its process."""
+        return "early_ack" in self._job.features and bool(self._of("kill", "failover"))
+
+    def _may_have_expired(self) -> bool:
+        return "expires" in self._job.features
+
+    def _has_moved_step(self) -> bool:
+        """Return whether the job has stopped because its body has taken the parts in another order."""
+        has_stopped = any(error.startswith("JournalMismatch") for error in self._errors())
+        return self._job.shape == "unordered steps" and has_stopped
 
     def _is_terminated(self) -> bool:
-        """Deleting the message of a durable task terminates it. Only a filter without a task selects that of a job."""
-        is_durable = self._job.kind in _DURABLE_KINDS
-        is_deleted = any(not deletion.subject for deletion in self._of("delete"))
-        return bool(self._of("terminate")) or (is_durable and is_deleted)
+        """Deleting the message of a durable task terminates it. A filter that names a called task does not select it."""
+        own_tasks = {""} if self._job.kind in CALLER_KINDS else {"", part_task_of(self._job)}
+        is_deleted = any(deletion.subject in own_tasks for deletion in self._of("delete"))
+        return bool(self._of("terminate")) or (self._is_durable and is_deleted)
 
     def _is_deleted_workflow(self, seen: Operation) -> bool:
         """Return whether a state is the one that a deletion stores at once for a workflow without a durable caller."""
         is_deleted = any(deletion.began < seen.began for deletion in self._of("delete"))
-        return is_deleted and seen.subject == "REVOKED" and self._job.kind not in _DURABLE_KINDS
+        return is_deleted and seen.subject == "REVOKED" and not self._is_durable
 
     def _is_killed(self, work: Operation) -> bool:
         """Return whether the process of some work was killed or cut off before its outcome was certainly stored.
@@ -118,6 +164,18 @@ class _JobChecker:
             if is_hit and work.began < kill.ended and not is_stored:
                 return True
         return False
+
+    def _has_stored_outcome(self, work: Operation) -> bool:
+        """Return whether work is a called task's, and its worker was killed only after storing its outcome for the caller.
+
+        Only the sandbox can place a kill there. It comes while the work ends, and names that process first.
+        """
+        kills = self._history.between(self._name, "kill", work.began, work.ended)
+        is_killed_at_commit = [(kill.subject, kill.processes[0]) for kill in kills] == [
+            ("before commit", *work.processes)
+        ]
+        is_called = self._job.kind in CALLER_KINDS and self._refusal is None
+        return is_called and is_killed_at_commit
 
     def _is_marked_repeat(self, work: Operation) -> bool:
         return work.is_marked and self._history.has_begun(self._name, "kill", "failover", before=work.began)
@@ -141,7 +199,7 @@ class _JobChecker:
             if (killed.outcome is not None and work in repeats) or (killed.outcome == "refused" and has_succeeded):
                 # A single task that has ended its member of a call does not repeat. Without a durable caller it may,
                 # if a failover has come between its result and its acknowledgement.
-                is_cut_off = self._job.kind not in _DURABLE_KINDS and bool(self._of("failover"))
+                is_cut_off = not self._is_durable and bool(self._of("failover"))
                 return is_cut_off or self._job.shape.endswith(("chord", " group"))
         return False
 
@@ -182,8 +240,23 @@ class _JobChecker:
             elif work.ended > handler.began and not (self._has_plain_timeout() or self._is_revived_by_kill(work)):
                 yield self._breach(2, f"works on {work.subject} after its {handler.subject} has begun")
 
+    def _check_releases_are_in_order(self) -> Iterator[Breach]:
+        for parts in parts_by_member(self._job):
+            for release in [release for release in self._releases if release.subject == release_of(parts)][:1]:
+                is_restarted = bool(self._restarts())
+                if not is_restarted and any(
+                    work.subject in parts and work.ended > release.began for work in self._work
+                ):
+                    yield self._breach(2, f"works on after its {release.subject} has begun")
+
+        if self._has_plain_timeout() or not self._handlers:
+            return
+        for release in self._releases:
+            if release.ended > self._handlers[0].began:
+                yield self._breach(2, f"works on {release.subject} after its {self._handlers[0].subject} has begun")
+
     def _check_final_state_is_last(self) -> Iterator[Breach]:
-        if self._has_plain_timeout() or self._is_terminated():
+        if self._has_plain_timeout() or self._is_terminated() or self._is_asked_for_twice():
             return
 
         for seen in self._of("see"):
@@ -194,11 +267,14 @@ class _JobChecker:
                 is_late = seen.subject in FINAL_STATES and work.ended > seen.began
                 if not is_late or self._is_retried_between(seen.began, work.began):
                     continue
+                if work not in self._work and self._is_failure_cancelled_between(seen.began, work.began):
+                    continue
                 if not self._is_revived_by_kill(work):
                     yield self._breach(2, f"works on {work.subject} after it was {seen.subject}")
 
     def _check_runs_are_apart(self) -> Iterator[Breach]:
-        if self._job.kind not in {"sync", *_UNIQUE_KINDS} or not self._work or self._is_terminated():
+        runs_alone = self._job.kind == "sync" or is_unique(self._job)
+        if not runs_alone or not self._work or self._is_terminated():
             return
 
         for other in self._history.with_same_key(self._name):
@@ -217,25 +293,29 @@ class _JobChecker:
             return False
 
         # A run that has failed has ended, although an operator can revive it.
-        refusals = [work for work in earlier if work.outcome == "refused"]
+        refusals = [work for work in earlier if work.outcome != "done"]
         return not any(self._is_retried_between(refusal.ended, later[0].began) for refusal in refusals)
 
-    # 3. A final state changes only if somebody retries the call.
+    # 3. A final state changes only if somebody retries the call, or cancels a durable task that has failed.
 
     def _check_final_state_stays(self) -> Iterator[Breach]:
+        if self._is_asked_for_twice():
+            return
+
         for earlier, later in pairwise(self._of("see")):
             if earlier.subject not in FINAL_STATES:
                 continue
 
             is_repeated = any(self._is_revived_by_kill(work) and work.ended > earlier.began for work in self._work)
-            may_change = is_repeated or self._is_retried_between(earlier.began, later.began)
+            is_cancelled = self._is_failure_cancelled_between(earlier.began, later.began)
+            may_change = is_repeated or is_cancelled or self._is_retried_between(earlier.began, later.began)
             if earlier.subject == "SUCCESS" or not may_change:
                 yield self._breach(3, f"was {earlier.subject}, and then {later.subject}")
 
     # 4. A durable task gives up its place only where it waits.
 
     def _check_place_is_kept(self) -> Iterator[Breach]:
-        if self._job.kind != "deposit":
+        if self._job.kind != "deposit" and self._job.features != ("durable", "concurrency_limit"):
             return
 
         held_spans = [(work.began, work.ended) for work in self._work]
@@ -261,7 +341,7 @@ class _JobChecker:
         for work in self._of("work"):
             earlier = last_tries.get(work.subject)
             last_tries[work.subject] = work
-            if earlier is None or earlier.outcome == "refused" or (work.is_marked and self._is_killed(earlier)):
+            if earlier is None or earlier.outcome == "refused" or self._may_repeat(earlier, work):
                 continue
 
             if not self._is_retried_between(0, work.began):
@@ -269,18 +349,63 @@ class _JobChecker:
             elif earlier.outcome == "done":
                 yield self._breach(5, f"repeats {work.subject} after a retry")
 
+    def _may_repeat(self, earlier: Operation, work: Operation) -> bool:
+        if work.is_marked and self._is_killed(earlier) and not self._has_stored_outcome(earlier):
+            return True
+        if any(earlier.began < restart.ended and restart.began < work.began for restart in self._restarts()):
+            return True
+        return self._is_asked_for_twice(before=work.began)
+
+    def _is_asked_for_twice(self, before: float = float("inf")) -> bool:
+        """Return whether an ordinary task was sent again and also retried, while no stored success could prevent that."""
+        if self._is_durable or not self._of("resend"):
+            return False
+
+        return any(
+            retry.began < before
+            and (
+                self._history.state(self._name, before=retry.began) != "SUCCESS"
+                or self._history.has_begun(self._name, "expire", before=retry.began)
+            )
+            for retry in self._of("retry")
+        )
+
+    def _check_callback_repeats(self) -> Iterator[Breach]:
+        if self._of("kill", "failover") or self._is_asked_for_twice():
+            return
+
+        subjects = [callback.subject for callback in self._of("callback")]
+        if subjects.count("link") > 1:
+            yield self._breach(7, "repeats its callback")
+
+        # Each run that is asked for can fail once more. The clean-up after a cancellation is such a run.
+        actions = ("retry", "cancel") if self._is_durable else ("retry", "resend")
+        if subjects.count("link_error") > 1 + len(self._of(*actions)):
+            yield self._breach(7, "repeats its error callback")
+
     # 6. No call is lost.
 
     def _check_end(self) -> Iterator[Breach]:
         history = self._history
         for rest in self._of("rest"):
             state = history.state(self._name, before=rest.began)
-            if state is not None and state not in FINAL_STATES:
+            is_lost = self._may_be_lost() and not self._is_durable
+            if state is not None and state not in FINAL_STATES and not is_lost:
                 yield self._breach(6, f"stays {state}")
 
         is_done = any(map(self._has_done_all, self._sharers())) or "fallback" in history.parts_done(self._name)
         if self._state == "SUCCESS" and not is_done:
             yield self._breach(6, "has succeeded without doing its work")
+
+    def _check_callback_follows(self) -> Iterator[Breach]:
+        if not self._job.has_callbacks or self._of("delete") or self._may_be_lost():
+            return
+
+        subjects = {callback.subject for callback in self._of("callback")}
+        states = {seen.subject for seen in self._of("see")}
+        for state, subject in [("SUCCESS", "link"), ("FAILURE", "link_error")]:
+            if state in states and subject not in subjects:
+                yield self._breach(6, f"was {state}, but its {subject} never runs")
 
     def _has_done_all(self, name: str, before: float = float("inf")) -> bool:
         own_parts = set(self._history.jobs[name].parts) - {"index"}  # an equal call may do that
@@ -317,17 +442,29 @@ class _JobChecker:
     # 8. A failure is kept, and its retry lets the job go on.
 
     def _check_retry_resumes(self) -> Iterator[Breach]:
-        is_given_up = self._of("cancel", "terminate", "delete", "discard")
-        if is_given_up or self._job.on_error == "undo" or not self._work:
+        is_failure_gone = self._of("discard") or any(expiry.subject == "failures" for expiry in self._of("expire"))
+        is_given_up = self._of("cancel", "terminate", "delete") or (is_failure_gone and not self._is_durable)
+        has_begun = self._work or self._of("timeout")
+        if is_given_up or self._job.on_error == "undo" or not has_begun:
+            return
+        if self._has_moved_step() or self._may_have_expired() or self._is_superseded():
             return
 
         for rest in self._of("rest"):
             has_failed = self._history.state(self._name, before=rest.began) == "FAILURE"
-            if has_failed and not self._handlers and self._has_done_all(self._name, before=rest.began):
+            has_other_cause = self._handlers or self._of("timeout") or self._may_be_lost()
+            if has_failed and not has_other_cause and self._has_done_all(self._name, before=rest.began):
                 yield self._breach(8, "stays FAILURE, although all its work is done")
 
-        if self._state == "FAILURE" and self._of("repair"):
+        has_timed_out_again = any(
+            restart.began < timeout.began for restart in self._restarts() for timeout in self._of("timeout")
+        )
+        if self._state == "FAILURE" and self._of("repair") and not has_timed_out_again:
             yield self._breach(8, "stays FAILURE, although everything was retried after the repair")
+
+    def _is_superseded(self) -> bool:
+        """Return whether the job is debounced, and an equal call has done its work."""
+        return is_debounced(self._job) and any(map(self._has_done_all, self._sharers()))
 
     # 9. A revocation ends the work in the call's name, and nothing else.
 
@@ -335,50 +472,98 @@ class _JobChecker:
         for cancel in self._of("cancel", "terminate"):
             for work in self._work:
                 is_late = work.began_at_s > cancel.ended_at_s + self._history.lag_s
-                if is_late and not (self._is_marked_repeat(work) or self._is_retried_between(cancel.ended, work.began)):
+                # A call counts as running while it waits in a worker for its batch.
+                if not is_late or "batch" in self._job.features:
+                    continue
+                if not (self._is_marked_repeat(work) or self._is_retried_between(cancel.ended, work.began)):
                     yield self._breach(9, f"begins {work.subject} after its revocation")
 
     def _check_cause_of_end(self) -> Iterator[Breach]:
         history = self._history
-        if self._of("cancel", "terminate", "delete") or self._job.kind == "save":  # a later save supersedes it
+        if self._of("cancel", "terminate", "delete") or self._may_have_expired():
             return
 
         states = {seen.subject for seen in self._of("see")}
-        if "REVOKED" in states:
+        if "REVOKED" in states and not is_debounced(self._job):  # a later call supersedes it
             yield self._breach(9, "is REVOKED, although nobody has revoked it")
 
         is_refused = any(work.outcome == "refused" for name in self._sharers() for work in history.work(name))
         has_had_error = "FAILURE" in states or self._handlers
-        if has_had_error and not (is_refused or self._of("timeout")):
+        is_stopped = self._may_have_hit_time_limit() or self._may_be_lost() or self._has_moved_step()
+        if has_had_error and not (is_refused or is_stopped or self._of("timeout") or self._refusal):
             yield self._breach(6, "has failed without a cause")
 
     # 10. A durable task that has begun gets to clean up.
 
     def _check_clean_up(self) -> Iterator[Breach]:
-        if self._job.on_error != "undo" or self._is_terminated():
+        if not self._job.on_error.startswith("undo") or self._is_terminated():
             return
 
-        is_owed = self._work and self._state in {"FAILURE", "REVOKED"}
-        is_given_up = self._handlers and self._of("discard") and self._handlers[-1].outcome == "refused"
-        if is_owed and not is_given_up and "undo" not in self._history.parts_done(self._name):
+        undone_states = {"FAILURE", "REVOKED"} if self._job.on_error == "undo" else {"REVOKED"}
+        is_owed = self._work and self._state in undone_states
+        if is_owed and "undo" not in self._history.parts_done(self._name):
             yield self._breach(10, f"is {self._state} without its undo")
         if self._state == "SUCCESS" and self._handlers:
             yield self._breach(5, "has succeeded after its undo")
+
+    def _check_members_clean_up(self) -> Iterator[Breach]:
+        """Check the releases of the durable tasks that do the parts, of which the job's own task may be the only one."""
+        if self._releases and not self._of("cancel", "terminate", "delete", "timeout"):
+            yield self._breach(9, "is released, although nobody has revoked it")
+
+        is_stopped = self._is_terminated() or self._of("delete") or self._may_have_hit_time_limit()
+        if not self._job.has_releases or self._state != "REVOKED" or is_stopped:
+            return
+
+        done = self._history.parts_done(self._name)
+        for parts in parts_by_member(self._job):
+            tries = [work for work in self._work if work.subject in parts]
+            is_owed = tries and not done.issuperset(parts) and not self._is_error_handled(tries[-1])
+            if is_owed and release_of(parts) not in done:
+                yield self._breach(10, f"is REVOKED without its {release_of(parts)}")
+
+    def _is_error_handled(self, work: Operation) -> bool:
+        """Return whether work was refused, and the caller may have got that error before it learned of a revocation."""
+        if work.outcome != "refused" or not self._handlers or self._job.on_error == "undo if cancelled":
+            return False
+        revoked_at_s = min((cancel.ended_at_s for cancel in self._of("cancel")), default=float("inf"))
+        return work.ended_at_s < revoked_at_s + self._history.lag_s
+
+    def _check_failed_job_is_cancelled(self) -> Iterator[Breach]:
+        """A task that has failed outside a durable call, as by the ``raise`` after its undo, may stay FAILURE."""
+        is_outside_call = self._handlers or self._refusal or self._may_have_hit_time_limit() or self._has_moved_step()
+        has_handed_over = "replace" in self._job.features
+        if not self._is_durable or is_outside_call or has_handed_over or not self._of("rest"):
+            return
+
+        state = self._history.state(self._name, before=self._of("rest")[0].began)
+        has_run = self._work or self._of("timeout")  # otherwise it may only share the failure of an equal call
+        if self._of("cancel") and state == "FAILURE" and has_run and not self._is_terminated():
+            yield self._breach(10, "stays FAILURE after its cancellation")
 
     # 11. A debounced call is followed by a run.
 
     def _check_debounced_run(self) -> Iterator[Breach]:
         history = self._history
-        is_deleted = any(not deletion.subject for deletion in self._of("delete"))
         sends = [send for send in self._of("send") if send.outcome == "done"]
-        if self._job.kind != "save" or is_deleted or not sends:
+        if not is_debounced(self._job) or self._refusal or not sends:
+            return
+
+        own_tasks = {"", part_task_of(self._job)} if self._job.features else {""}
+        is_deleted = any(deletion.subject in own_tasks for deletion in self._of("delete"))
+        if is_deleted or self._may_have_expired() or self._may_be_lost():
             return
 
         (send,) = sends
-        names = [name for name, job in history.jobs.items() if job.tenant == self._job.tenant and "index" in job.parts]
-        runs = [work for name in names for work in history.work(name) if work.subject == "index"]
+        part = self._job.parts[0]
+        names = [
+            name
+            for name, job in history.jobs.items()
+            if (job.tenant, job.features) == (self._job.tenant, self._job.features) and part in job.parts
+        ]
+        runs = [work for name in names for work in history.work(name) if work.subject == part]
         if not any(run.began > send.began for run in runs):
-            yield self._breach(11, "is never indexed", *(name for name in names if name != self._name))
+            yield self._breach(11, "is followed by no run", *(name for name in names if name != self._name))
 
     # 12. What a client does in a transaction takes effect with the commit. The checks above demand that effect.
 
@@ -395,7 +580,9 @@ class _JobChecker:
 
     def _check_revocation_follows_commit(self) -> Iterator[Breach]:
         is_revoked_in_transaction = any(each.subject in {"cancel", "terminate"} for each in self._of("transaction"))
-        if not is_revoked_in_transaction or self._job.kind == "save":  # a later save supersedes it
+        if not is_revoked_in_transaction or is_debounced(self._job):  # a later call supersedes it
+            return
+        if self._refusal or self._may_have_expired() or self._may_have_hit_time_limit() or self._may_be_lost():
             return
 
         effects = [seen for seen in self._of("see") if seen.subject == "REVOKED"]
@@ -405,3 +592,33 @@ class _JobChecker:
         for effect in effects:
             if not self._history.has_begun(self._name, "cancel", "terminate", "delete", before=effect.began):
                 yield self._breach(12, f"comes to {effect.subject}, although no revocation is committed")
+
+    # 13. What cannot keep the promises is refused. The checks above also judge a job that has run nevertheless.
+
+    def _is_expected(self, error: str) -> bool:
+        refusal = self._refusal
+        return refusal is not None and error.startswith(refusal.error.__name__) and refusal.text in error
+
+    def _check_definition(self) -> Iterator[Breach]:
+        for definition in self._of("define"):
+            if not self._is_expected(definition.error):
+                yield self._breach(13, f"cannot be defined: {definition.error}")
+
+        if self._refusal and self._refusal.moment is Moment.DEFINITION and self._of("send"):
+            yield self._breach(13, "is not refused at its definition")
+
+    def _check_refusal(self) -> Iterator[Breach]:
+        refusal = self._refusal
+        if refusal is None or refusal.moment is Moment.DEFINITION:
+            return
+
+        if self._work:
+            yield self._breach(13, "is not refused, and works")
+        if refusal.moment is Moment.CALL and self._handlers and not self._of("cancel"):
+            yield self._breach(13, "has caught its refusal")
+
+        has_other_cause = self._of("cancel", "terminate", "delete", "timeout") or any(
+            handler.outcome == "refused" for handler in self._handlers
+        )
+        if not has_other_cause and not all(map(self._is_expected, self._errors())):
+            yield self._breach(13, "fails with another error than its refusal")

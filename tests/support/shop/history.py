@@ -4,14 +4,18 @@ These are the actions in it:
 
 - Of tasks: ``work`` on a part, which ends as ``done`` or ``refused``, or never if it is stopped. The parts ``undo`` and
   ``fallback`` handle an error. ``wait`` comes just before a wait with a timeout, and ``timeout`` after it has run out.
-- Of clients: ``send``, ``approve``, ``cancel``, ``terminate`` and ``unschedule``. A send ends as ``in doubt`` if its error
+  A *release*, such as ``release charge``, is the work with which a durable task that does parts cleans up. ``callback``
+  has the subject ``link`` or ``link_error``, and ``run`` is the start of a body that takes its parts in another order.
+- Of clients: ``send``, ``resend``, ``approve``, ``cancel``, ``terminate`` and ``unschedule``. A send ends as ``in doubt`` if its error
   says that the broker may have it. ``see`` is written whenever a job's state has changed, and ``list`` says whether a
-  schedule is ``present`` or ``absent``.
+  schedule is ``present`` or ``absent``. ``define`` stands in place of a send if the definition of the job's task is refused.
 - A client's ``transaction`` has one of these actions as its subject, and ends as ``done`` or ``rolled back``. The action
   itself begins just before the commit, because it must have no effect until then. After a rollback it is missing.
 - Of the operator: ``retry``, ``delete`` and ``discard`` by a filter, which end as ``missed`` if they change nothing.
+  A ``retry`` that has a job is by its id. With the subject ``from step``, it lets the job wait again after a timeout.
 - Of the world: ``deploy``, ``downtime``, ``kill``, ``calm`` after the last incident, the ``repair`` of the provider, and
   ``rest`` when nothing runs any more. A ``failover`` lasts from a server's fault until the others have taken over.
+  ``expire`` begins the days after which the ``results``, or also the ``failures``, are gone.
 """
 
 from __future__ import annotations
@@ -24,6 +28,7 @@ from support.apps.promise_jobs import Entry, Job
 FINAL_STATES = ("SUCCESS", "FAILURE", "REVOKED")
 HANDLERS = ("undo", "fallback")
 _LINES_MAX = 60
+_ERROR_CHARS_MAX = 160
 
 
 @dataclass
@@ -39,6 +44,7 @@ class Operation:
     tenant: str
     processes: tuple[int, ...]
     is_marked: bool
+    error: str
     began: int
     began_at_s: float
     ended: int = 0
@@ -81,7 +87,10 @@ class History:
 
     def work(self, name: str) -> list[Operation]:
         """Return a job's work, without the handling of errors."""
-        return [work for work in self.of(name, "work") if work.subject not in HANDLERS]
+        return [work for work in self.of(name, "work") if not work.subject.startswith((*HANDLERS, "release"))]
+
+    def releases(self, name: str) -> list[Operation]:
+        return [work for work in self.of(name, "work") if work.subject.startswith("release")]
 
     def handlers(self, name: str) -> list[Operation]:
         return [work for work in self.of(name, "work") if work.subject in HANDLERS]
@@ -103,12 +112,12 @@ class History:
         return any(operation.began < before for operation in self.of(name, *actions))
 
     def with_same_key(self, name: str) -> list[str]:
-        """Return the other jobs of the same kind and tenant."""
+        """Return the other jobs of the same kind, features and tenant."""
         job = self.jobs[name]
         return [
             other_name
             for other_name, other in self.jobs.items()
-            if other_name != name and (other.kind, other.tenant) == (job.kind, job.tenant)
+            if other_name != name and _key_of(other) == _key_of(job)
         ]
 
     def describe(self, names: Collection[str], until: float = float("inf")) -> str:
@@ -120,7 +129,13 @@ class History:
 
     def _line_of(self, operation: Operation) -> str:
         origin_s = self.operations[0].began_at_s
-        words = [operation.job, operation.action, operation.subject, operation.tenant]
+        words = [
+            operation.job,
+            operation.action,
+            operation.subject,
+            operation.tenant,
+            operation.error[:_ERROR_CHARS_MAX],
+        ]
         if operation.outcome != "done":
             words.append(f"({operation.outcome or 'stopped'})")
         if operation.is_marked:
@@ -132,6 +147,10 @@ class History:
         return f"{times}  {' '.join(filter(None, words))}"
 
 
+def _key_of(job: Job) -> tuple[object, ...]:
+    return job.kind, job.features, job.tenant
+
+
 def _operation_of(entry: Entry, position: int) -> Operation:
     return Operation(
         action=entry.action,
@@ -140,6 +159,7 @@ def _operation_of(entry: Entry, position: int) -> Operation:
         tenant=entry.tenant,
         processes=entry.processes,
         is_marked=entry.is_marked,
+        error=entry.error,
         began=position,
         began_at_s=entry.at_s,
     )

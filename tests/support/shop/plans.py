@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from random import Random
 from typing import Literal, NamedTuple
 
 from msgspec.structs import replace
 
 from support.apps.promise_jobs import Job, part_task_of
+from support.pairs import PAIRS, Feature
+from support.shop.features import CALLER_KINDS, is_debounced, is_durable, is_unique, names_of
 
 KINDS = (
     "order",
@@ -23,20 +25,30 @@ KINDS = (
     "reminder",
     "export",
     "save",
+    "booking",
+    "archive",
+    "invoice",
 )
+"""The kinds that are drawn by weight. Each plan also has jobs of the kind ``featured``, and a backlog of ``mail``."""
 INCIDENTS = ("cancel", "terminate", "retry", "delete", "discard", "deploy", "downtime", "kill child", "kill worker")
 """``delete`` removes waiting tasks, and ``discard`` removes failures."""
 CLIENT_ACTIONS = ("send", "approve", "cancel", "terminate", "unschedule")
 """What a client can do in a transaction. Sending a periodic job adds its schedule, and ``unschedule`` removes that."""
 
-_KIND_WEIGHTS = (6, 5, 2, 4, 1, 1, 1, 1, 1, 3, 1)
+_KIND_WEIGHTS = (7, 7, 2, 4, 1, 1, 1, 1, 1, 3, 1, 3, 1, 1)
 _INCIDENT_WEIGHTS = (5, 1, 5, 3, 1, 3, 1, 2, 2)
 _FAN_OUTS = ("group", "chord", "chain", "chain to group", "steps", "replaced by chord", "replaced by group")
+_CALLED_SHAPES = ("group", "steps", "group of steps", "coroutines")
+_REFUSED_SHAPES = ("chain", "chord", "chain to group", "replaced by task", "replaced by chord", "replaced by group")
+_GATHERED_SHAPES = ("gathered steps", "gathered branches", "gathered outcomes")
+"""Each part is a branch; or the last two are one; or they are one, and `gather` has ``return_exceptions=True``."""
+_PAIR_STRIDE = 7
+"""It has no divisor in common with the number of pairs, so stepping by it reaches every pair, and mixes the features."""
 _TENANTS = ("acme", "globex", "initech", "hooli")
 _KILLS_MAX = 2
 """A third crash would make a task a dead letter."""
 _FAILOVER_SLOT_COUNT = 4
-_NOT_WITH_FAILOVER = ("kill child", "kill worker", "downtime", "terminate")
+_NOT_WITH_FAILOVER = ("kill child", "kill worker", "downtime", "terminate", "resend")
 
 
 class Size(NamedTuple):
@@ -44,6 +56,8 @@ class Size(NamedTuple):
 
     draw_count: int
     """How often jobs are drawn. Those that compete for a key come several at a time."""
+    pair_count: int
+    """How many pairs of features get jobs. Consecutive seeds take the pairs in turn, so few seeds cover them all."""
     incident_count: int
     backlog_count: int
     tenant_count: int
@@ -51,10 +65,10 @@ class Size(NamedTuple):
     """The time within which the jobs are sent."""
 
 
-SMALL = Size(draw_count=3, incident_count=3, backlog_count=1, tenant_count=2, duration_s=6.0)
-LARGE = Size(draw_count=16, incident_count=14, backlog_count=3, tenant_count=4, duration_s=25.0)
-MEDIUM = Size(draw_count=8, incident_count=4, backlog_count=1, tenant_count=2, duration_s=10.0)
-BUSY = Size(draw_count=60, incident_count=30, backlog_count=1, tenant_count=4, duration_s=30.0)
+SMALL = Size(draw_count=3, pair_count=2, incident_count=3, backlog_count=1, tenant_count=2, duration_s=6.0)
+LARGE = Size(draw_count=12, pair_count=12, incident_count=14, backlog_count=3, tenant_count=4, duration_s=25.0)
+MEDIUM = Size(draw_count=8, pair_count=1, incident_count=4, backlog_count=1, tenant_count=2, duration_s=10.0)
+BUSY = Size(draw_count=60, pair_count=4, incident_count=30, backlog_count=1, tenant_count=4, duration_s=30.0)
 """Several jobs are in progress at any moment, so that a short fault meets some of them."""
 
 
@@ -73,7 +87,7 @@ class Transaction(NamedTuple):
 
 
 class Event(NamedTuple):
-    """What is to happen: one of `CLIENT_ACTIONS` or `INCIDENTS`, or a ``failover``."""
+    """What is to happen: one of `CLIENT_ACTIONS` or `INCIDENTS`, a ``resend`` of a job under its id, or a ``failover``."""
 
     at_s: float
     action: str
@@ -81,6 +95,8 @@ class Event(NamedTuple):
     """The job that it aims at. A filter selects that job's tenant, and a kill prefers its process."""
     awaited_entries: int = 0
     """It is put off for a while, until the job's work has begun or ended so often. Few incidents would hit otherwise."""
+    awaits_failure: bool = False
+    """It is put off in the same way until the client has seen the job fail."""
     task: str = ""
     """The task that a filter selects, or nothing for all."""
     moment: str = "during"
@@ -95,6 +111,11 @@ class Plan(NamedTuple):
     slot_count: int
     """The slots of each worker."""
     events: tuple[Event, ...]
+    expiry: Literal["results", "failures"] | None = None
+    """What expires before the provider is repaired: the results, or also the kept failures. It takes a simulated clock."""
+
+    def without(self, is_left_out: Callable[[Event], bool]) -> Plan:
+        return self._replace(events=tuple(event for event in self.events if not is_left_out(event)))
 
 
 def chosen_seeds(default: range) -> range:
@@ -115,6 +136,8 @@ def draw_plan(seed: int, size: Size) -> Plan:
 
     for kind in random.choices(KINDS, _KIND_WEIGHTS, k=size.draw_count):
         drawing.add_jobs(kind)
+    for turn in range(seed * size.pair_count, (seed + 1) * size.pair_count):
+        drawing.add_featured_jobs(PAIRS[turn * _PAIR_STRIDE % len(PAIRS)])
     sends = [event for event in drawing.events if event.action == "send"]
 
     for action in random.choices(INCIDENTS, _INCIDENT_WEIGHTS, k=size.incident_count):
@@ -122,7 +145,7 @@ def draw_plan(seed: int, size: Size) -> Plan:
     for _ in range(size.backlog_count):
         drawing.add_backlog(random.choice(sends))
 
-    return Plan(seed, slot_count, _in_order(drawing.events))
+    return Plan(seed, slot_count, _in_order(drawing.events), expiry=random.choice([None, None, "results", "failures"]))
 
 
 def draw_plan_with_transactions(seed: int, size: Size) -> Plan:
@@ -144,6 +167,7 @@ def draw_plan_with_failover(seed: int, size: Size) -> Plan:
 
     It has no kills, which would be a second rare fault, and no downtime, in which the fault would meet no work. It has no
     ``terminate`` either: a client whose send is in doubt has no id, so it is unknown which equal calls would be terminated.
+    For the same reason it has no second sends, which run an ordinary task once more.
     """
     plan = draw_plan(seed, size)
     random = Random(f"failover {seed}")
@@ -220,12 +244,45 @@ class _Drawing:
         competes_for_key = kind in {"deposit", "unique_sync", "statement", "reminder", "save"}
         for _ in range(random.randint(2, 3) if competes_for_key else 1):
             job = self._job(kind, tenant)
-            self._add(at_s, "send", job)
+            self._add_send(at_s, job)
             if kind == "approval":
                 self._add(at_s + random.uniform(0, 1.5 * job.timeout_s), "approve", job)
             if kind == "export" and "index" in job.parts:
                 self._add(at_s + random.uniform(-1, 2), "send", self._job("save", tenant))
             at_s += random.uniform(0, 2)
+
+    def add_featured_jobs(self, pair: tuple[Feature, Feature]) -> None:
+        random = self._random
+        at_s = random.uniform(0, self._size.duration_s)
+        tenant = random.choice(_TENANTS[: self._size.tenant_count])
+
+        features_between_calls = {
+            Feature.UNIQUE,
+            Feature.DEBOUNCED,
+            Feature.CONCURRENCY_LIMIT,
+            Feature.RATE_LIMIT,
+            Feature.ORDERED,
+            Feature.FAIR,
+            Feature.BATCH,
+        }
+        for _ in range(2 if features_between_calls.intersection(pair) else 1):
+            self._add_send(at_s, self._featured_job(names_of(pair), tenant))
+            at_s += random.choice([0.1, random.uniform(0, 2)])
+
+    def _add_send(self, at_s: float, job: Job) -> None:
+        """Add the send of a job, and what its client does about that job later."""
+        random = self._random
+        self._add(at_s, "send", job)
+        may_fail = bool(job.refusals or job.hangs or job.timeout_s)
+
+        if job.has_chosen_id:
+            # An ordinary task runs whenever it is sent, so its client sends it again only after a failure.
+            awaits_failure = not is_durable(job) or (may_fail and random.random() < 0.7)
+            self._add(at_s + random.uniform(0, 4), "resend", job, awaits_failure=awaits_failure)
+        if is_durable(job) and may_fail and random.random() < 0.3:
+            self._add(at_s + random.uniform(0, 6), "cancel", job, awaits_failure=True)
+        elif (job.kind == "booking" or job.has_releases) and random.random() < 0.3:
+            self._add(at_s, "cancel", job, awaited_entries=random.choice([1, 2, 3, 4]))
 
     def add_backlog(self, near: Event) -> None:
         at_s = near.at_s + self._random.uniform(0, 3)
@@ -237,7 +294,7 @@ class _Drawing:
         job = send.job
 
         # No client has the id of a periodic run, and cancelling the last save of a burst cancels the burst.
-        if action in {"cancel", "terminate"} and (job.period_s or job.kind == "save"):
+        if action in {"cancel", "terminate"} and (job.period_s or is_debounced(job)):
             return
         kill_count = sum(event.action.startswith("kill") for event in self.events)
         if action.startswith("kill") and kill_count == _KILLS_MAX:
@@ -273,24 +330,90 @@ class _Drawing:
         if refused_part != "index":  # its outcome is shared with other jobs
             job = replace(job, refusals=(refused_part,) * random.choice([0, 0, 0, 1, 2, 3]))
 
+        job = self._with_client_options(job)
         if kind == "deposit":
             limited_parts = self._limit_random.choice([(), (), (), ("check",), ("read", "write")])
             return replace(job, rate_limited_parts=limited_parts)
         if kind == "approval":
-            return replace(job, timeout_s=random.choice([2.0, 6.0]))
-        if kind in {"order", "import"}:
+            return replace(job, timeout_s=random.choice([2.0, 6.0]), on_error=random.choice(["fail", "fallback"]))
+        if kind == "booking":
+            return self._with_concurrent_steps(job)
+        if kind in {"archive", "invoice"}:  # they are of interest only if they run more than once
+            return replace(job, refusals=(refused_part,) * random.choice([1, 1, 3]))
+        if kind in CALLER_KINDS:
             return self._with_error_handling(job)
         return job
+
+    def _featured_job(self, features: tuple[str, ...], tenant: str) -> Job:
+        random = self._random
+        kind = "order" if "called" in features else "featured"
+        has_steps = "durable" in features
+        parts = (*random.choice([(), ("announce",)]), "read", "write") if has_steps else ("write",)
+        job = Job(
+            name=f"{kind}-{len(self.events)}",
+            kind=kind,
+            tenant=tenant,
+            parts=parts,
+            shape="steps" if has_steps else "task",
+            features=features,
+            work_s=random.choice([0.1, 0.4, 0.8]),
+            retried_by=random.choice(["operator", "task"]),
+            refusals=(random.choice(parts),) * random.choice([0, 0, 1, 1, 3]),
+        )
+
+        # The task that replaces a featured one has no time limit.
+        if "time_limit" in features and "replace" not in features and random.random() < 0.4:
+            job = replace(job, hangs=(random.choice(parts),))
+
+        job = self._with_client_options(job)
+        return self._with_error_handling(job) if kind == "order" else job
+
+    def _with_client_options(self, job: Job) -> Job:
+        """Draw the id, the callbacks and the releases of a job that a client sends as a single task."""
+        random = self._random
+        if job.kind in {"export", "save"} or job.kind.endswith("sync"):
+            return job
+
+        # Equal calls share an outcome, so a client cannot tell whether a second send would run.
+        shares_outcome = is_unique(job) or is_debounced(job)
+        has_steps = job.shape in {"steps", "group of steps"}
+        return replace(
+            job,
+            has_chosen_id=job.kind == "invoice" or (not shares_outcome and random.random() < 0.3),
+            has_callbacks=random.random() < 0.3,
+            has_releases=has_steps and random.random() < 0.5,
+        )
+
+    def _with_concurrent_steps(self, job: Job) -> Job:
+        random = self._random
+        # A plain `gather` does not stop a branch after the error of another, so its next step would follow the undo.
+        may_be_refused = job.parts[1:] if job.shape == "gathered branches" else job.parts
+        refusals = random.choices(may_be_refused, k=random.choice([0, 1, 1, 2, 4]))
+        return replace(
+            job,
+            slow_part=random.choice(job.parts),
+            refusals=(*refusals, *random.choice([(), (), (), ("undo",)])),
+            on_error=random.choice(["fail", "undo", "undo", "undo if cancelled"]),
+        )
 
     def _work_of(self, kind: str) -> tuple[str, tuple[str, ...]]:
         """Return a shape and its parts."""
         random = self._random
         pages = ("page 1", "page 2", "page 3")
         match kind:
+            case "order" if random.random() < 0.4:
+                return "steps", ("charge", "ship")
             case "order":
-                return random.choice(["task", "task", "steps", "coroutines", "replaced by task"]), ("charge",)
+                return random.choice(["task", "task", "coroutines"]), ("charge",)
             case "import":
-                return random.choice([*_FAN_OUTS, "group", "coroutines"]), ("chunk 1", "chunk 2", "chunk 3")
+                shape = random.choice(_REFUSED_SHAPES if random.random() < 0.2 else _CALLED_SHAPES)
+                return shape, ("chunk 1", "chunk 2", "chunk 3")
+            case "booking":
+                return random.choice(_GATHERED_SHAPES), ("pay", "reserve", "confirm")
+            case "archive":
+                return "unordered steps", pages
+            case "invoice":
+                return "task", ("bill",)
             case "approval":
                 return "steps", ("ship",)
             case "deposit" | "statement":
@@ -309,18 +432,15 @@ class _Drawing:
 
     def _with_error_handling(self, job: Job) -> Job:
         random = self._random
-
-        # A caller sends a workflow again from its first task, so it would ask for repeats.
-        has_single_members = job.shape in {"task", "group", "steps", "coroutines"}
-        if has_single_members and random.random() < 0.5:
+        if random.random() < 0.5:
             job = replace(job, retried_by="caller")
 
-        on_error = random.choice(["fail", "undo", "undo", "fallback"])
-        if on_error == "fail":
-            return job
+        on_error = random.choice(["fail", "undo", "undo", "undo if cancelled", "fallback"])
+        handler = "fallback" if on_error == "fallback" else "undo"
+        is_handler_refused = on_error != "fail" and random.random() < 0.25
         return replace(
             job,
             on_error=on_error,
-            timeout_s=random.choice([None, None, 1.0, 3.0, 6.0, 9.0]),
-            refusals=job.refusals + random.choice([(), (), (), (on_error,)]),
+            timeout_s=random.choice([None, None, None, 1.0, 3.0, 6.0, 9.0]),
+            refusals=(*job.refusals, handler) if is_handler_refused else job.refusals,
         )

@@ -2,26 +2,42 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 
 from celeriac import Celeriac, current_task
 from celeriac.beat import EntryNotFound
-from celeriac.operations import FailureFilter, WaitingFilter
+from celeriac.exceptions import TaskRevokedError
+from celeriac.operations import BulkAction, FailureFilter, WaitingFilter
 from celeriac.testing import Sandbox
-from support.apps.promise_jobs import PAUSE_S, Entry, Job, Recorder, make_app, part_task_of, signature_of
+from support.apps.promise_jobs import (
+    APPROVAL_EVENT,
+    CALL_STEP,
+    PAUSE_S,
+    SETUP_FILE,
+    Entry,
+    Job,
+    Recorder,
+    make_app,
+    part_task_of,
+    set_up,
+    signature_of,
+)
+from support.shop.features import is_durable, needs_sql_broker, setup_of
 from support.shop.history import FINAL_STATES, History
 from support.shop.plans import Event, Plan
-from support.waiting import SCALE
+from support.waiting import SCALE, WAIT_S
 from support.workers import Site, Worker
 
 T = TypeVar("T")
@@ -31,6 +47,13 @@ _DOWNTIME_S = 5.0
 _PUT_OFF_S_MAX = 10.0
 _QUIET_S = 2.5 * PAUSE_S
 """Longer than any delay in the shop for which no client waits."""
+_EXPIRY_S = {"results": 2 * 86_400.0, "failures": 8 * 86_400.0}
+"""By default, results are kept for a day, failures for seven, and the journal of a failed task for thirty."""
+_QUIET_AFTER_EXPIRY_S = 60.0
+"""Longer than any delay in the shop. A job whose result has expired does not show that it is in progress again."""
+_SQL_BROKERS = ("postgresql", "django")
+_SETTLE_TURNS = 50
+"""Within so many turns of an event loop, each branch of a durable task gets to its next step."""
 
 
 class World(ABC):
@@ -42,13 +65,23 @@ class World(ABC):
     """After so long without progress, the play goes on. The checker then says what is missing."""
 
     def __init__(self, app: Celeriac, recorder: Recorder, plan: Plan) -> None:
+        if not (app.conf.broker_url or "").startswith(_SQL_BROKERS):
+            plan = plan.without(lambda event: needs_sql_broker(event.job))
+
         self.app = app
         self.recorder = recorder
         self.plan = plan
+        self.setup = setup_of(event.job for event in plan.events)
+        self._definition_errors = set_up(app, recorder, self.setup)
+
         self._agenda = list(plan.events)
         self._began_at_s = 0.0
         self._task_ids: dict[str, str] = {}
+        self._sent_jobs: dict[str, Job] = {}
         self._states: dict[str, str] = {}
+        self._expired_names: set[str] = set()
+        """The jobs whose results have expired. Their state PENDING says nothing, so it is not recorded."""
+        self._quiet_s = _QUIET_S
         self._scheduled_jobs: dict[str, Job] = {}
         """The periodic jobs for which a client has tried to add a schedule."""
 
@@ -71,6 +104,10 @@ class World(ABC):
     @abstractmethod
     def kill(self, event: Event) -> None:
         """Kill a child or a worker, and record that."""
+
+    def expire(self) -> None:
+        """Let the days pass that `Plan.expiry` asks for. With a real clock, nothing expires."""
+        return
 
     def ask(self, request: Callable[[], T]) -> T:
         """Return the answer to a request that is safe to repeat."""
@@ -99,6 +136,7 @@ class World(ABC):
         self._end_schedules()
         self._come_to_rest()
         if self._have_all_ended():  # otherwise a promise is broken already, and each further wait would stall too
+            self.expire()
             self._repair()
 
         return History(self.recorder.entries(), self.lag_s)
@@ -110,6 +148,45 @@ class World(ABC):
         for tasks in [part_tasks, [""]] if self.plan.seed % 2 else [[""]]:
             if sum(self._apply_filter("retry", tenant="", task=task) for task in tasks):
                 self._come_to_rest()
+
+        # A durable task can be retried by its id also when no filter finds its failure any more.
+        if sum(map(self._retry_by_id, self._failed_durable_jobs())):
+            self._come_to_rest()
+
+    def _failed_durable_jobs(self) -> list[Job]:
+        jobs = [job for name, job in self._sent_jobs.items() if self._states[name] == "FAILURE" and is_durable(job)]
+        return list({self._task_ids[job.name]: job for job in jobs}.values())  # equal calls can have the same id
+
+    def _retry_by_id(self, job: Job) -> int:
+        """Retry a job. If that is refused because of a timeout which the job has not handled, let it wait again."""
+        operations = self.app.operations
+        task_id = self._task_ids[job.name]
+        retrying = operations.failures.retrying([task_id])
+        reason = self.ask(retrying.preview).skipped.get(task_id, "")
+
+        is_timeout_handled = job.on_error in {"undo", "fallback"}
+        if "--from" not in reason or is_timeout_handled:
+            return self._run_bulk_action(retrying, "retry", self._names_with_id(task_id))
+
+        from_step = APPROVAL_EVENT if job.kind == "approval" else CALL_STEP
+        retrying = operations.durable.retrying(task_id, from_step=from_step)
+        return self._run_bulk_action(retrying, "retry", [job.name], subject="from step")
+
+    def resend_after_expiry(self) -> None:
+        """Send each failed durable job a second time if it has a chosen id, although its result has expired."""
+        self._expired_names = set(self._task_ids)
+        self._quiet_s = _QUIET_AFTER_EXPIRY_S
+
+        jobs = [job for job in self._failed_durable_jobs() if job.has_chosen_id]
+        for job in jobs:
+            self._resend(Event(0.0, "resend", job))
+        if not jobs:
+            return
+
+        # Once a worker has had the second send, the client has to see the failure again.
+        self._wait_until(self._is_at_rest)
+        self._expired_names -= {job.name for job in jobs}
+        self._come_to_rest()
 
     # Waiting.
 
@@ -156,7 +233,7 @@ class World(ABC):
         return all(state in FINAL_STATES for state in self._states.values())
 
     def _is_at_rest(self) -> bool:
-        if self._idle_s() < _QUIET_S or not self._have_all_ended():
+        if self._idle_s() < self._quiet_s or not self._have_all_ended():
             return False
 
         (counts,) = self.ask(partial(self.app.operations.queues.list, QUEUE, exact=True))
@@ -172,13 +249,17 @@ class World(ABC):
     def read_states(self) -> None:
         """Record the states that have changed."""
         for name, task_id in self._task_ids.items():
-            state = self.ask(partial(self._state_of, task_id))
-            if state != self._states.get(name):
+            state, error = self.ask(partial(self._state_of, task_id))
+            is_expired = state == "PENDING" and name in self._expired_names
+            if state != self._states.get(name) and not is_expired:
                 self._states[name] = state
-                self.recorder.note("see", job=name, subject=state)
+                self.recorder.note("see", job=name, subject=state, error=error)
 
-    def _state_of(self, task_id: str) -> str:
-        return self.app.AsyncResult(task_id).state  # a new result object has no cached state
+    def _state_of(self, task_id: str) -> tuple[str, str]:
+        """Return the state of a task, and its error if it has failed."""
+        result = self.app.AsyncResult(task_id)  # a new result object has no cached state
+        state = result.state
+        return state, _text_of(result.result) if state == "FAILURE" else ""
 
     def _list_schedules(self) -> set[str]:
         """Record which of the clients' schedules exist, and return their names."""
@@ -207,6 +288,8 @@ class World(ABC):
 
     def would_hit(self, event: Event) -> bool:
         """Return whether the work for which an event is put off has come far enough."""
+        if event.awaits_failure:
+            return self._states.get(event.job.name) == "FAILURE"
         return len(self.work_entries(event.job)) >= event.awaited_entries
 
     def apply(self, event: Event) -> None:
@@ -218,11 +301,13 @@ class World(ABC):
                 self._send(event)
             case "unschedule":
                 self._unschedule(event)
-            case "approve" | "cancel" | "terminate" if job.name not in self._task_ids:
-                pass  # its send is in doubt, so the client has no id
+            case "approve" | "cancel" | "terminate" | "resend" if job.name not in self._task_ids:
+                pass  # its send is in doubt or its task is not defined, so the client has no id
+            case "resend":
+                self._resend(event)
             case "approve":
                 result = self.app.AsyncResult(self._task_ids[job.name])
-                self.perform(event, [job.name], partial(result.notify, "approved", "ann", key=job.name))
+                self.perform(event, [job.name], partial(result.notify, APPROVAL_EVENT, "ann", key=job.name))
             case "cancel" | "terminate":
                 self._revoke(event)
             case "retry" | "delete" | "discard":
@@ -244,9 +329,23 @@ class World(ABC):
 
     def _send(self, event: Event) -> None:
         job = event.job
+        if error := self._definition_errors.get(part_task_of(job)):
+            self.recorder.note("define", job=job.name, request=job, error=_text_of(error))
+            return
+
         task_ids = []
         if self.perform(event, [job.name], lambda: task_ids.append(signature_of(self.app, job).delay().id)):
             (self._task_ids[job.name],) = task_ids
+            self._sent_jobs[job.name] = job
+
+    def _resend(self, event: Event) -> None:
+        def send() -> None:
+            with suppress(TaskRevokedError):  # the id of a cancelled durable task cannot be used
+                signature_of(self.app, event.job).delay()
+
+        self.read_states()
+        if is_durable(event.job) or self._states[event.job.name] == "FAILURE":
+            self.perform(event, [event.job.name], send)
 
     def _schedule(self, event: Event) -> None:
         job = event.job
@@ -269,10 +368,14 @@ class World(ABC):
 
     def _revoke(self, event: Event) -> None:
         task_id = self._task_ids[event.job.name]
-        # Equal calls of a unique task can have the same id.
-        names = [name for name, other_id in self._task_ids.items() if other_id == task_id]
-        self.perform(event, names, partial(self.app.AsyncResult(task_id).revoke, terminate=event.action == "terminate"))
+        revoke = partial(self.app.AsyncResult(task_id).revoke, terminate=event.action == "terminate")
         self.read_states()
+        self.perform(event, self._names_with_id(task_id), revoke)
+        self.read_states()
+
+    def _names_with_id(self, task_id: str) -> list[str]:
+        """Equal calls of a unique task can have the same id."""
+        return [name for name, other_id in self._task_ids.items() if other_id == task_id]
 
     def _apply_filter(self, action: str, tenant: str, task: str) -> int:
         """Retry or delete what a filter selects, and return the number of tasks."""
@@ -284,21 +387,39 @@ class World(ABC):
             bulk_action = operations.failures.deleting(FailureFilter(**selection))
         else:
             bulk_action = operations.queues.deleting(QUEUE, WaitingFilter(**selection))
+        return self._run_bulk_action(bulk_action, action, [""], tenant=tenant, subject=task)
+
+    def _run_bulk_action(self, bulk_action: BulkAction, action: str, names: Sequence[str], **fields: str) -> int:
+        """Run an action of the operator, and record it for these jobs. The empty name stands for all."""
 
         def run() -> int:
             # A try that raises may have changed some tasks, so each one is an operation of its own.
-            begun = self.recorder.begin(action, tenant=tenant, subject=task)
+            entries = [self.recorder.begin(action, job=name, **fields) for name in names]
             outcome = "in doubt"
             try:
                 count = bulk_action.run().count
                 outcome = "done" if count else "missed"
             finally:
                 self.read_states()
-                self.recorder.end(begun, outcome)
+                for begun in entries:
+                    self.recorder.end(begun, outcome)
             return count
 
         self.read_states()
         return self.ask(run)
+
+
+def _text_of(error: object) -> str:
+    return f"{type(error).__name__}: {error}"
+
+
+class _BlockingExecutor(ThreadPoolExecutor):
+    """Stops its event loop during each call, so that the speed of threads does not decide the order of concurrent steps."""
+
+    def submit(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+        future = super().submit(function, *args, **kwargs)
+        wait([future], WAIT_S)
+        return future
 
 
 class SandboxWorld(World):
@@ -316,6 +437,14 @@ class SandboxWorld(World):
         self.running_count = 0
         """The pieces of work in progress. A piece's place among them serves as the id of its process."""
         self._kills: list[Event] = []
+        self._ends_by_loop: dict[asyncio.AbstractEventLoop, list[float]] = {}
+        """The times at which the pieces of work end that are in progress on each event loop."""
+
+    def expire(self) -> None:
+        if self.plan.expiry:
+            self.recorder.note("expire", subject=self.plan.expiry)
+            self.sandbox.advance(_EXPIRY_S[self.plan.expiry])
+            self.resend_after_expiry()
 
     def pass_time(self, idle_s: float) -> None:
         self._advance(max(idle_s, 1.0))
@@ -338,15 +467,31 @@ class SandboxWorld(World):
         if self._kills:
             self._kill_caller(self._kills.pop(0))
 
-    def _kill_caller(self, event: Event) -> None:
-        is_step = current_task.durable
-        kills_worker = event.action == "kill worker" and event.moment != "during" and not is_step
-        processes = range(self.running_count + 2) if kills_worker else [self.running_count]
-        self.recorder.note("kill", subject=event.moment, processes=tuple(processes))
+    async def aspend(self, duration_s: float) -> None:
+        """Let a coroutine take time. Of those that do so concurrently, the one that ends first advances the clock."""
+        ends_at_s = self.recorder.now_s() + duration_s
+        ends_s = self._ends_by_loop.setdefault(asyncio.get_running_loop(), [])
+        ends_s.append(ends_at_s)
+        try:
+            turns_as_first = 0
+            while turns_as_first < _SETTLE_TURNS:
+                await asyncio.sleep(0)
+                turns_as_first = turns_as_first + 1 if ends_at_s == min(ends_s) else 0
+            self.spend(ends_at_s - self.recorder.now_s())
+        finally:
+            ends_s.remove(ends_at_s)
 
+    def _kill_caller(self, event: Event) -> None:
+        is_step = bool(current_task) and current_task.durable  # the function of a batch has no current task
+        kills_worker = event.action == "kill worker" and event.moment != "during" and not is_step
         if kills_worker:
+            others = [process for process in range(self.running_count + 2) if process != self.running_count]
+            self.recorder.note("kill", subject=f"{event.moment} commit", processes=(self.running_count, *others))
             self.sandbox.crash_at(f"{event.moment}_commit")
-        elif event.moment == "during" or (is_step and self._may_be_refused()):
+            return
+
+        self.recorder.note("kill", subject=event.moment, processes=(self.running_count,))
+        if event.moment == "during" or (is_step and self._may_be_refused()):
             self.sandbox.kill()
         else:
             self.sandbox.crash_at(f"{event.moment}_record" if is_step else "after_body")
@@ -371,26 +516,33 @@ class SandboxWorld(World):
 
 
 class SandboxPlayer(Recorder):
-    """Plays any number of plans with one app, each in a sandbox of its own."""
+    """Plays any number of plans, each with an app and a sandbox of its own.
+
+    Args:
+        broker: No message goes there. But atomic tasks have their transactions in it, and are left out without one.
+    """
 
     _world: SandboxWorld
 
-    def __init__(self) -> None:
+    def __init__(self, broker: str = "memory://shop") -> None:
         super().__init__()
-        self.app = make_app(self, "memory://shop")
+        self._broker = broker
 
     def play(self, plan: Plan) -> History:
         jobs = [event.job for event in plan.events]
         options = {"concurrency": plan.slot_count, "schedules": any(job.period_s for job in jobs)}
 
         # Durable tasks pause at half of a default limit. A task inside which others run could reach all of it.
-        if plan.slot_count == 1 and not any(job.shape == "coroutines" for job in jobs):
+        # So could one whose work is slow.
+        if plan.slot_count == 1 and not any(map(_may_take_long, jobs)):
             options["soft_time_limit"] = 3.1
 
         self._entries = []
-        with Sandbox(self.app, **options) as sandbox:
+        with make_app(self, self._broker) as app:
+            sandbox = Sandbox(app, **options)
             self._world = SandboxWorld(sandbox, self, plan)
-            return self._world.play()
+            with sandbox:
+                return self._world.play()
 
     def now_s(self) -> float:
         return self._world.sandbox.clock.monotonic()
@@ -402,13 +554,24 @@ class SandboxPlayer(Recorder):
         self._world.spend(duration_s)
 
     async def aspend(self, duration_s: float) -> None:
-        self._world.spend(duration_s)
+        await self._world.aspend(duration_s)
+
+    def prepare_loop(self) -> None:
+        asyncio.get_running_loop().set_default_executor(_BlockingExecutor(1))
 
     def add(self, entry: Entry) -> None:
         self._entries.append(entry)
 
     def entries(self) -> list[Entry]:
         return self._entries
+
+
+def _may_take_long(job: Job) -> bool:
+    """Return whether a job has a task that hangs, or one with a pool of its own, beside which other tasks run."""
+    has_own_pool = (
+        job.shape == "coroutines" or job.kind == "booking" or not {"coroutine", "batch"}.isdisjoint(job.features)
+    )
+    return has_own_pool or bool(job.hangs)
 
 
 class RealWorld(World):
@@ -418,7 +581,7 @@ class RealWorld(World):
 
     def __init__(self, site: Site, plan: Plan, *, lag_s: float, lease_s: float) -> None:
         if site.url.startswith("amqp"):  # RabbitMQ cannot delete single messages
-            plan = plan._replace(events=tuple(event for event in plan.events if event.action != "delete"))
+            plan = plan.without(lambda event: event.action == "delete")
 
         super().__init__(site.app, Recorder(site.folder), plan)
         self.lag_s = lag_s
@@ -426,6 +589,7 @@ class RealWorld(World):
         self._site = site
         self._workers: list[Worker] = []
 
+        (site.folder / SETUP_FILE).write_bytes(msgspec.json.encode(self.setup))
         if any(event.job.period_s for event in plan.events):
             site.start_command("beat")
         self.start_workers()
