@@ -114,6 +114,8 @@ class _Child(Struct, eq=False):
     """Whether the engine has received the start event of the running job."""
     pending_interrupt: BaseException | None = None
     """The exception that the engine wants raised in the running job."""
+    must_end: bool = False
+    """Whether the engine has killed or retired the child during a job. It then ends, even if that job finishes first."""
     batch: Batching | None = None
     """The size and the wait of a batch, if this child belongs to the pool of a batch task."""
     members: list[tuple[float, fx.Job]] = field(default_factory=list[tuple[float, fx.Job]])
@@ -420,6 +422,8 @@ class SandboxNode:
         else:
             self._events += [_finished(child, job, result) for job, result in zip(jobs, results, strict=True)]
             self._record_runs(frames, [_run_state(result) for result in results])
+            if child.must_end:
+                self._died(child, (), "ended")
 
     def _perform_or_crash(
         self, child: _Child, frames: Sequence[JobFrame], perform: _Perform
@@ -525,6 +529,7 @@ class SandboxNode:
                 child = self._children[effect.child]
                 if child.running:
                     child.pending_interrupt = SandboxKill()
+                    child.must_end = True
                 else:
                     self._died(child, (), "ended")
             # Other effects are ignored: log notes are not needed, and a sandbox node is never asked to exit.

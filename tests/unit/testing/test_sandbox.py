@@ -320,6 +320,20 @@ def test_a_task_over_its_hard_limit_fails(app, sandbox):
     assert (result.state, type(result.result).__name__) == ("FAILURE", "TimeLimitExceeded")
 
 
+def test_other_tasks_run_after_a_coroutine_has_passed_its_hard_limit_without_awaiting(app, sandbox):
+    @app.task(time_limit=60)
+    async def slow():
+        sandbox.advance("2 minutes")
+
+    @app.task
+    def other():
+        return "ran"
+
+    slow.delay()
+    sandbox.drain()
+    assert other.delay().get(timeout=10) == "ran"
+
+
 @pytest.mark.parametrize("said", ["", "3 fortnights", "soon", "3", -1, "1 day ago"])
 def test_an_invalid_duration_is_refused(sandbox, said):
     with pytest.raises(ValueError, match="duration"):
