@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import pytest
 
+from support.pairs import PAIRS, REFUSALS, Moment
 from support.proof_size import sized
 from support.shop.checker import report
+from support.shop.features import features_of, refusal_of
 from support.shop.plans import INCIDENTS, KINDS, SMALL, chosen_seeds, draw_plan
 from support.shop.worlds import SandboxPlayer
 
 pytestmark = pytest.mark.slow
 
-SEEDS = (*range(60), 67, 111, 194, 277, 279, 2262)
-"""The single ones have shown faults that few plans meet."""
+SEEDS = range(60)
+"""They draw each pair of features once. Atomic tasks need a database, so an integration test plays those."""
 
 
 @pytest.fixture(scope="module")
@@ -43,3 +45,24 @@ def test_the_fixed_seeds_draw_every_kind_of_job_and_every_incident():
     assert {event.job.kind for event in events} >= set(KINDS)
     assert {event.action for event in events} >= set(INCIDENTS)
     assert any(event.job.rate_limited_parts for event in events)
+
+
+def test_the_fixed_seeds_draw_every_pair_of_features_and_every_kind_of_refusal():
+    jobs = {event.job for seed in SEEDS for event in draw_plan(seed, SMALL).events}
+    accepted_pairs = {features_of(job) for job in jobs if job.features and not refusal_of(job)}
+    refused_pairs = {features_of(job) for job in jobs if job.features and refusal_of(job)}
+
+    assert accepted_pairs == set(PAIRS) - set(REFUSALS)
+    assert refused_pairs >= set(REFUSALS)
+    assert {refusal_of(job).moment for job in jobs if refusal_of(job) and not job.features} == {Moment.CALL, Moment.RUN}
+
+
+def test_the_fixed_seeds_draw_what_clients_do_after_a_failure():
+    plans = [draw_plan(seed, SMALL) for seed in SEEDS]
+    events = [event for plan in plans for event in plan.events]
+
+    assert {event.action for event in events if event.awaits_failure} == {"resend", "cancel"}
+    assert {plan.expiry for plan in plans} == {None, "results", "failures"}
+    assert any(event.job.has_releases and event.action == "cancel" for event in events)
+    assert any(event.job.has_callbacks and event.action == "resend" for event in events)
+    assert any(event.job.timeout_s and event.job.on_error == "fail" for event in events)

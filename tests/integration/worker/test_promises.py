@@ -14,7 +14,8 @@ from support.databases import clean_url, new_url
 from support.paths import APPS
 from support.processes import start_python
 from support.proof_size import sized
-from support.shop.checker import fail_on_breach
+from support.shop.checker import fail_on_breach, report
+from support.shop.features import needs_sql_broker
 from support.shop.history import History
 from support.shop.plans import (
     CLIENT_ACTIONS,
@@ -26,7 +27,7 @@ from support.shop.plans import (
     draw_plan_with_transactions,
 )
 from support.shop.program import Play
-from support.shop.worlds import RealWorld
+from support.shop.worlds import RealWorld, SandboxPlayer
 from support.waiting import SCALE, WAIT_S
 from support.workers import Site
 
@@ -96,6 +97,18 @@ def test_a_few_jobs_keep_the_promises(site, seed):
 @pytest.mark.parametrize("broker", ["redis", "postgres", "rabbit"])
 def test_many_jobs_on_one_fleet_keep_the_promises(site, seed):
     check(site, draw_plan(seed, LARGE), lag_s=0.75 * SCALE, lease_s=4 * SCALE)
+
+
+def test_atomic_tasks_keep_the_promises_in_the_sandbox(request, tmp_path):
+    """The other plays in the sandbox leave them out, because their transactions need a database."""
+    player = SandboxPlayer(new_url(request, "postgres", tmp_path))
+    plans = [draw_plan(seed, SMALL) for seed in chosen_seeds(range(60))]
+
+    for plan in plans:
+        if any(needs_sql_broker(event.job) for event in plan.events):
+            history = player.play(plan)
+            assert any(map(needs_sql_broker, history.jobs.values()))
+            assert not report(plan.seed, history)
 
 
 def test_a_few_jobs_keep_the_promises_through_commits_and_rollbacks(request, tmp_path):

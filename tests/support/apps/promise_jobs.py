@@ -42,7 +42,7 @@ class Job(msgspec.Struct, frozen=True, omit_defaults=True, repr_omit_defaults=Tr
 
     name: str
     kind: str
-    tenant: str = "acme"
+    tenant: str = ""
     """Also the key of its lock, its uniqueness or its debouncing."""
     parts: tuple[str, ...] = ()
     """The names of the pieces of work that it consists of."""

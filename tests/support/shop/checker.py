@@ -94,8 +94,11 @@ class _JobChecker:
         return self._history.of(self._name, *actions)
 
     def _is_retried_between(self, first: int, last: int) -> bool:
-        """Sending an ordinary task again with its id counts as a retry. Sending a durable one again does not."""
-        actions = ["retry"] if self._is_durable else ["retry", "resend"]
+        """Sending an ordinary task again with its id counts as a retry. So does sending a durable one that has never begun."""
+        signs_of_start = [*self._of("work", "wait"), *(seen for seen in self._of("see") if seen.subject == "FAILURE")]
+        has_begun = any(sign.began <= first for sign in signs_of_start)
+        is_dropped = any(seen.subject == "REVOKED" for seen in self._of("see")) and not has_begun
+        actions = ["retry", "resend"] if is_dropped or not self._is_durable else ["retry"]
         return any(self._history.between(self._name, action, first, last) for action in actions)
 
     def _is_failure_cancelled_between(self, first: int, last: int) -> bool:
@@ -133,6 +136,10 @@ class _JobChecker:
     def _may_be_lost(self) -> bool:
         """Return whether a task that runs at most once may have been lost with its process."""
         return "early_ack" in self._job.features and bool(self._of("kill", "failover"))
+
+    def _may_be_revoked_unasked(self) -> bool:
+        """Return whether a revocation may not know that the job's task is running, because no worker has answered."""
+        return "early_ack" in self._job.features and bool(self._of("cancel", "terminate"))
 
     def _may_have_expired(self) -> bool:
         return "expires" in self._job.features
@@ -258,6 +265,8 @@ class _JobChecker:
     def _check_final_state_is_last(self) -> Iterator[Breach]:
         if self._has_plain_timeout() or self._is_terminated() or self._is_asked_for_twice():
             return
+        if self._may_be_revoked_unasked() and not self._is_durable:
+            return
 
         for seen in self._of("see"):
             if self._is_deleted_workflow(seen):
@@ -299,7 +308,7 @@ class _JobChecker:
     # 3. A final state changes only if somebody retries the call, or cancels a durable task that has failed.
 
     def _check_final_state_stays(self) -> Iterator[Breach]:
-        if self._is_asked_for_twice():
+        if self._is_asked_for_twice() or (self._may_be_revoked_unasked() and not self._is_durable):
             return
 
         for earlier, later in pairwise(self._of("see")):

@@ -406,7 +406,7 @@ class _Drawing:
             case "order":
                 return random.choice(["task", "task", "coroutines"]), ("charge",)
             case "import":
-                shape = random.choice(_REFUSED_SHAPES if random.random() < 0.2 else _CALLED_SHAPES)
+                shape = random.choice(_REFUSED_SHAPES if random.random() < 0.3 else _CALLED_SHAPES)
                 return shape, ("chunk 1", "chunk 2", "chunk 3")
             case "booking":
                 return random.choice(_GATHERED_SHAPES), ("pay", "reserve", "confirm")

@@ -478,6 +478,7 @@ class SandboxWorld(World):
                 await asyncio.sleep(0)
                 turns_as_first = turns_as_first + 1 if ends_at_s == min(ends_s) else 0
             self.spend(ends_at_s - self.recorder.now_s())
+            await asyncio.sleep(0)  # a coroutine gets an interrupt, such as that of a time limit, only where it waits
         finally:
             ends_s.remove(ends_at_s)
 
