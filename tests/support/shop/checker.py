@@ -361,6 +361,8 @@ class _JobChecker:
     def _may_repeat(self, earlier: Operation, work: Operation) -> bool:
         if work.is_marked and self._is_killed(earlier) and not self._has_stored_outcome(earlier):
             return True
+        if self._may_be_lost() and self._is_killed(earlier) and self._is_retried_between(earlier.began, work.began):
+            return True
         if any(earlier.began < restart.ended and restart.began < work.began for restart in self._restarts()):
             return True
         return self._is_asked_for_twice(before=work.began)

@@ -178,14 +178,13 @@ class World(ABC):
         self._quiet_s = _QUIET_AFTER_EXPIRY_S
 
         jobs = [job for job in self._failed_durable_jobs() if job.has_chosen_id]
-        for job in jobs:
-            self._resend(Event(0.0, "resend", job))
-        if not jobs:
+        resent_names = {job.name for job in jobs if self._resend(Event(0.0, "resend", job))}
+        if not resent_names:
             return
 
         # Once a worker has had the second send, the client has to see the failure again.
         self._wait_until(self._is_at_rest)
-        self._expired_names -= {job.name for job in jobs}
+        self._expired_names -= resent_names
         self._come_to_rest()
 
     # Waiting.
@@ -338,14 +337,17 @@ class World(ABC):
             (self._task_ids[job.name],) = task_ids
             self._sent_jobs[job.name] = job
 
-    def _resend(self, event: Event) -> None:
-        def send() -> None:
-            with suppress(TaskRevokedError):  # the id of a cancelled durable task cannot be used
-                signature_of(self.app, event.job).delay()
-
+    def _resend(self, event: Event) -> bool:
+        """Send a job a second time, an ordinary task only if it has failed. Return whether it was sent."""
+        job = event.job
         self.read_states()
-        if is_durable(event.job) or self._states[event.job.name] == "FAILURE":
-            self.perform(event, [event.job.name], send)
+        if not is_durable(job) and self._states[job.name] != "FAILURE":
+            return False
+
+        try:
+            return self.perform(event, [job.name], signature_of(self.app, job).delay)
+        except TaskRevokedError:  # the id of a cancelled durable task cannot be used
+            return False
 
     def _schedule(self, event: Event) -> None:
         job = event.job
