@@ -233,6 +233,7 @@ _RETRIES = {"autoretry_for": (ProviderError,), "max_retries": 2, "default_retry_
 _PROVIDER_RATE = Limit("provider", rate="30/m")
 _PART_TASKS_BY_SHAPE = {
     "steps": "steps",
+    "calls": "steps",
     "group of steps": "steps",
     "unordered steps": "unordered_steps",
     "coroutines": "async_part",
@@ -270,7 +271,7 @@ def workflow_of(app: Celeriac, job: Job) -> Any:
     task = app.tasks[part_task_of(job)]
     if "batch" in job.features:
         return task.si(job)
-    if job.features or job.shape in {"steps", "unordered steps"}:
+    if job.features or job.shape in {"steps", "calls", "unordered steps"}:
         return task.si(job.tenant, job)
     if job.shape == "group of steps":
         members = [replace(job, shape="steps", parts=parts) for parts in parts_by_member(job)]
@@ -358,13 +359,16 @@ class _Bodies:
         name, subject = link
         self._recorder.note("callback", job=name, subject=subject)
 
-    # Durable tasks that do the parts as steps.
+    # Durable tasks that do the parts as steps, or call a task for each.
 
     def steps(self, tenant: str, job: Job):
         (parts,) = parts_by_member(job)
         try:
             for name in parts:
-                durable.step(_step_of(job, name), self._provider.work, job, name)
+                if job.shape == "calls":
+                    durable.call(name, self._app.tasks[_plain_task_of(job)].si(tenant, job, name))
+                else:
+                    durable.step(_step_of(job, name), self._provider.work, job, name)
                 if name == "announce":
                     durable.sleep("notice", PAUSE_S)
         except durable.Cancelled:

@@ -228,6 +228,9 @@ class _JobChecker:
         if job.kind == "approval":
             return min((approval.ended_at_s for approval in self._of("approve")), default=None)
 
+        if job.shape == "calls":  # its member has to run once more after the last part
+            return None
+
         is_refusal_final = job.retried_by == "operator" and not self._of("retry")
         outcomes = {"done", "refused"} if is_refusal_final else {"done"}
         last_tries = {work.subject: work for work in self._work}.values()
@@ -455,7 +458,7 @@ class _JobChecker:
     def _check_retry_resumes(self) -> Iterator[Breach]:
         is_failure_gone = self._of("discard") or any(expiry.subject == "failures" for expiry in self._of("expire"))
         is_given_up = self._of("cancel", "terminate", "delete") or (is_failure_gone and not self._is_durable)
-        has_begun = self._work or self._of("timeout")
+        has_begun = self._work or (self._of("timeout") and not self._refusal)
         if is_given_up or self._job.on_error == "undo" or not has_begun:
             return
         if self._has_moved_step() or self._may_have_expired() or self._is_superseded():

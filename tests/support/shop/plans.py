@@ -38,7 +38,7 @@ CLIENT_ACTIONS = ("send", "approve", "cancel", "terminate", "unschedule")
 _KIND_WEIGHTS = (7, 7, 2, 4, 1, 1, 1, 1, 1, 3, 1, 3, 1, 1)
 _INCIDENT_WEIGHTS = (5, 1, 5, 3, 1, 3, 1, 2, 2)
 _FAN_OUTS = ("group", "chord", "chain", "chain to group", "steps", "replaced by chord", "replaced by group")
-_CALLED_SHAPES = ("group", "steps", "group of steps", "coroutines")
+_CALLED_SHAPES = ("group", "steps", "calls", "group of steps", "coroutines")
 _REFUSED_SHAPES = ("chain", "chord", "chain to group", "replaced by task", "replaced by chord", "replaced by group")
 _GATHERED_SHAPES = ("gathered steps", "gathered branches", "gathered outcomes")
 """Each part is a branch; or the last two are one; or they are one, and `gather` has ``return_exceptions=True``."""
@@ -284,6 +284,10 @@ class _Drawing:
         elif (job.kind == "booking" or job.has_releases) and random.random() < 0.3:
             self._add(at_s, "cancel", job, awaited_entries=random.choice([1, 2, 3, 4]))
 
+        # The worker of a called task dies between storing the outcome for the caller and its commit.
+        if job.kind in CALLER_KINDS and random.random() < 0.1 and self._may_kill():
+            self._add(at_s, "kill worker", job, awaited_entries=1, moment="before")
+
     def add_backlog(self, near: Event) -> None:
         at_s = near.at_s + self._random.uniform(0, 3)
         for _ in range(self._random.choice([0, 4, 6])):
@@ -296,8 +300,7 @@ class _Drawing:
         # No client has the id of a periodic run, and cancelling the last save of a burst cancels the burst.
         if action in {"cancel", "terminate"} and (job.period_s or is_debounced(job)):
             return
-        kill_count = sum(event.action.startswith("kill") for event in self.events)
-        if action.startswith("kill") and kill_count == _KILLS_MAX:
+        if action.startswith("kill") and not self._may_kill():
             return
 
         needs_failure = action in {"retry", "discard"}
@@ -309,6 +312,9 @@ class _Drawing:
             task=random.choice(["", part_task_of(job), part_task_of(job)]),
             moment=random.choice(["during", "during", "before", "after"]),
         )
+
+    def _may_kill(self) -> bool:
+        return sum(event.action.startswith("kill") for event in self.events) < _KILLS_MAX
 
     def _add(self, at_s: float, action: str, job: Job, **fields: object) -> None:
         self.events.append(Event(round(at_s, 2), action, job, **fields))
@@ -376,7 +382,7 @@ class _Drawing:
 
         # Equal calls share an outcome, so a client cannot tell whether a second send would run.
         shares_outcome = is_unique(job) or is_debounced(job)
-        has_steps = job.shape in {"steps", "group of steps"}
+        has_steps = job.shape in {"steps", "calls", "group of steps"}
         return replace(
             job,
             has_chosen_id=job.kind == "invoice" or (not shares_outcome and random.random() < 0.3),
@@ -402,7 +408,7 @@ class _Drawing:
         pages = ("page 1", "page 2", "page 3")
         match kind:
             case "order" if random.random() < 0.4:
-                return "steps", ("charge", "ship")
+                return random.choice(["steps", "calls"]), ("charge", "ship")
             case "order":
                 return random.choice(["task", "task", "coroutines"]), ("charge",)
             case "import":
