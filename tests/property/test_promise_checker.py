@@ -44,7 +44,7 @@ AT_MOST_ONCE = replace(FEATURED, features=("fair", "early_ack"))
 TIME_LIMITED = replace(FEATURED, features=("fair", "time_limit"))
 
 ERRORS = {
-    "TypeError": "TypeError: it is unique, and no group",
+    "TypeError": "TypeError: it is unique or debounced, and not one task or a group of tasks",
     "ValueError": "ValueError: durable=True cannot go with ordered_by",
 }
 

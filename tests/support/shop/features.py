@@ -60,7 +60,7 @@ def refusal_of(job: Job) -> Refusal | None:
     if "early_ack" in job.features and job.timeout_s is None:
         return CONDITIONS[Feature.CALLED, Feature.EARLY_ACK]
     if job.shape in _CALLED_WORKFLOWS:
-        return Refusal(Moment.CALL, TypeError, "group")
+        return Refusal(Moment.CALL, TypeError, "one task or a group of tasks", advice="durable.call(")
     if job.shape.startswith("replaced by "):
         return refusals_of([Feature.CALLED, Feature.REPLACE])[0]
     return None
