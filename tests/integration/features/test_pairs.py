@@ -202,14 +202,14 @@ def test_a_call_of_an_at_most_once_task_is_refused_without_a_timeout(trial_with:
         trial.sandbox.assert_not_sent(trial.subject)
 
 
-def test_a_caller_that_is_not_encrypted_records_the_value_of_an_encrypted_task_in_the_clear(trial_with: OpenTrial):
+def test_a_caller_that_is_not_encrypted_keeps_the_value_of_an_encrypted_task_secret(trial_with: OpenTrial):
     with trial_with({Feature.CALLED, Feature.ENCRYPTED}) as trial:
         trial.caller.serializer = "json"
         result = trial.send(1, key=SECRET, subject="only an argument")
         trial.settle()
 
         assert outcome(result) == 1
-        assert SECRET in trial.stored()
+        assert SECRET not in trial.stored()
         assert "only an argument" not in trial.stored()
 
 
