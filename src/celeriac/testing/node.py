@@ -107,6 +107,8 @@ class _Child(Struct, eq=False):
     """The context variables that its jobs share, as those of a prefork child do."""
     running: int = 0
     """Sequence number of the running job, or 0 if idle."""
+    depth: int = 0
+    """The number of jobs inside which the running job has started."""
     waits: int = 0
     """The number of results that the running job waits for."""
     began_at: float = 0.0
@@ -300,8 +302,7 @@ class SandboxNode:
 
     def raise_pending_interrupt(self) -> None:
         """Interrupt the innermost running task if it has exceeded a time limit. Called after the clock advances."""
-        # `running` is the job's sequence number, so the highest one belongs to the most recent job.
-        child = max((one for one in self._children.values() if one.running), key=lambda one: one.running, default=None)
+        child = max((one for one in self._children.values() if one.running), key=lambda one: one.depth, default=None)
         if child is None:
             return
 
@@ -402,6 +403,7 @@ class SandboxNode:
     def _run_jobs(self, child: _Child, jobs: Sequence[fx.Job], perform: _Perform) -> None:
         """Run one job, or the jobs of one batch."""
         frames = [_frame_of(job) for job in jobs]
+        child.depth = sum(bool(other.running) for other in self._children.values())
         child.running = jobs[0].seq
         child.pending_interrupt = None  # the previous job may have ended before it was raised
         # `_receive` has already reported the start of each member of a batch.

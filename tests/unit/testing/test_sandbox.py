@@ -334,6 +334,25 @@ def test_other_tasks_run_after_a_coroutine_has_passed_its_hard_limit_without_awa
     assert other.delay().get(timeout=10) == "ran"
 
 
+def test_the_time_limit_of_a_task_does_not_interrupt_an_older_batch_that_runs_meanwhile(app, sandbox):
+    starts = []
+
+    @app.batch_task(size=2, wait=1)
+    def store(items):
+        starts.append(items)
+        sandbox.advance(120)
+
+    @app.task(time_limit=60)
+    def slow():
+        sandbox.advance(2)
+
+    stored = store.delay("row")
+    sandbox.drain()
+    slow.delay()
+    stored.get(timeout=600)
+    assert len(starts) == 1
+
+
 @pytest.mark.parametrize("said", ["", "3 fortnights", "soon", "3", -1, "1 day ago"])
 def test_an_invalid_duration_is_refused(sandbox, said):
     with pytest.raises(ValueError, match="duration"):
