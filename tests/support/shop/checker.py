@@ -150,8 +150,9 @@ class _JobChecker:
         return self._job.shape == "unordered steps" and has_stopped
 
     def _is_terminated(self) -> bool:
-        """Deleting the message of a durable task terminates it. A filter that names a called task does not select it."""
-        own_tasks = {""} if self._job.kind in CALLER_KINDS else {"", part_task_of(self._job)}
+        """Deleting the message of a durable task terminates it. That concerns a called one only if it has called others."""
+        has_plain_members = self._job.kind in CALLER_KINDS and self._job.shape != "calls"
+        own_tasks = {""} if has_plain_members else {"", part_task_of(self._job)}
         is_deleted = any(deletion.subject in own_tasks for deletion in self._of("delete"))
         return bool(self._of("terminate")) or (self._is_durable and is_deleted)
 
@@ -168,7 +169,10 @@ class _JobChecker:
         for kill in self._of("kill", "failover"):
             is_hit = kill.action == "failover" or work.processes[0] in kill.processes
             is_stored = work.outcome is not None and work.ended_at_s + self._history.lag_s < kill.began_at_s
-            if is_hit and work.began < kill.ended and not is_stored:
+            # The sandbox kills a worker at its next commit, and may start other work before that.
+            is_before_commit = kill.subject.endswith("commit") and work.began_at_s == kill.ended_at_s
+            has_begun = work.began < kill.ended or (is_before_commit and work.outcome is None)
+            if is_hit and has_begun and not is_stored:
                 return True
         return False
 
@@ -240,7 +244,8 @@ class _JobChecker:
     # 2. A call has ended when the work in its name has.
 
     def _check_handler_is_last(self) -> Iterator[Breach]:
-        if not self._handlers:
+        is_member_terminated = self._job.shape == "calls" and self._is_terminated()
+        if not self._handlers or is_member_terminated:
             return
 
         handler = self._handlers[0]
@@ -315,7 +320,7 @@ class _JobChecker:
             return
 
         for earlier, later in pairwise(self._of("see")):
-            if earlier.subject not in FINAL_STATES:
+            if earlier.subject not in FINAL_STATES or later.subject == earlier.subject:
                 continue
 
             is_repeated = any(self._is_revived_by_kill(work) and work.ended > earlier.began for work in self._work)
@@ -362,7 +367,9 @@ class _JobChecker:
                 yield self._breach(5, f"repeats {work.subject} after a retry")
 
     def _may_repeat(self, earlier: Operation, work: Operation) -> bool:
-        if work.is_marked and self._is_killed(earlier) and not self._has_stored_outcome(earlier):
+        # The mark goes to the first step of a run, which is another part if the order has changed.
+        is_marked = work.is_marked or self._job.shape == "unordered steps"
+        if is_marked and self._is_killed(earlier) and not self._has_stored_outcome(earlier):
             return True
         if self._may_be_lost() and self._is_killed(earlier) and self._is_retried_between(earlier.began, work.began):
             return True

@@ -79,6 +79,7 @@ class World(ABC):
         self._task_ids: dict[str, str] = {}
         self._sent_jobs: dict[str, Job] = {}
         self._states: dict[str, str] = {}
+        self._errors: dict[str, str] = {}
         self._expired_names: set[str] = set()
         """The jobs whose results have expired. Their state PENDING says nothing, so it is not recorded."""
         self._quiet_s = _QUIET_S
@@ -250,8 +251,9 @@ class World(ABC):
         for name, task_id in self._task_ids.items():
             state, error = self.ask(partial(self._state_of, task_id))
             is_expired = state == "PENDING" and name in self._expired_names
-            if state != self._states.get(name) and not is_expired:
+            if (state, error) != (self._states.get(name), self._errors.get(name)) and not is_expired:
                 self._states[name] = state
+                self._errors[name] = error
                 self.recorder.note("see", job=name, subject=state, error=error)
 
     def _state_of(self, task_id: str) -> tuple[str, str]:
