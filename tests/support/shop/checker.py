@@ -120,7 +120,11 @@ class _JobChecker:
 
     def _sharers(self) -> list[str]:
         """Return this job, and those whose run and outcome it may share."""
-        may_share = is_unique(self._job) or "debounced" in self._job.features
+        if "index" in self._job.parts:  # a save and the step of an export can be equal calls
+            jobs = self._history.jobs
+            return [name for name, job in jobs.items() if job.tenant == self._job.tenant and "index" in job.parts]
+
+        may_share = is_unique(self._job) or is_debounced(self._job)
         return [self._name, *(self._history.with_same_key(self._name) if may_share else ())]
 
     # The limits of the promises. The shop has no states of its own, no compatibility package, and no callback that undoes
@@ -414,7 +418,8 @@ class _JobChecker:
             if state is not None and state not in FINAL_STATES and not is_lost:
                 yield self._breach(6, f"stays {state}")
 
-        is_done = any(map(self._has_done_all, self._sharers())) or "fallback" in history.parts_done(self._name)
+        doers = [self._name] if self._job.kind == "export" else self._sharers()
+        is_done = any(map(self._has_done_all, doers)) or "fallback" in history.parts_done(self._name)
         if self._state == "SUCCESS" and not is_done:
             yield self._breach(6, "has succeeded without doing its work")
 
@@ -484,8 +489,9 @@ class _JobChecker:
             yield self._breach(8, "stays FAILURE, although everything was retried after the repair")
 
     def _is_superseded(self) -> bool:
-        """Return whether the job is debounced, and an equal call has done its work."""
-        return is_debounced(self._job) and any(map(self._has_done_all, self._sharers()))
+        """Return whether the job has a debounced task, of which there is an equal call."""
+        has_debounced_task = is_debounced(self._job) or "index" in self._job.parts
+        return has_debounced_task and len(self._sharers()) > 1
 
     # 9. A revocation ends the work in the call's name, and nothing else.
 
@@ -572,16 +578,15 @@ class _JobChecker:
 
         own_tasks = {"", part_task_of(self._job)} if self._job.features else {""}
         is_deleted = any(deletion.subject in own_tasks for deletion in self._of("delete"))
-        if is_deleted or self._may_have_expired() or self._may_be_lost():
+        # Only a later call on which nothing depends takes the earlier ones with it when it is revoked.
+        equal_calls = [name for name in self._sharers() if name == self._name or history.jobs[name].kind != "export"]
+        is_revoked = any(history.of(name, "cancel", "terminate") for name in equal_calls)
+        if is_deleted or is_revoked or self._may_have_expired() or self._may_be_lost():
             return
 
         (send,) = sends
         part = self._job.parts[0]
-        names = [
-            name
-            for name, job in history.jobs.items()
-            if (job.tenant, job.features) == (self._job.tenant, self._job.features) and part in job.parts
-        ]
+        names = self._sharers()
         runs = [work for name in names for work in history.work(name) if work.subject == part]
         if not any(run.began > send.began for run in runs):
             yield self._breach(11, "is followed by no run", *(name for name in names if name != self._name))

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from support.apps.promise_jobs import Job, part_task_of
 from support.pairs import PAIRS, Feature
-from support.shop.features import CALLER_KINDS, is_debounced, is_durable, is_unique, names_of
+from support.shop.features import CALLER_KINDS, is_durable, names_of
 
 KINDS = (
     "order",
@@ -297,8 +297,8 @@ class _Drawing:
         random = self._random
         job = send.job
 
-        # No client has the id of a periodic run, and cancelling the last save of a burst cancels the burst.
-        if action in {"cancel", "terminate"} and (job.period_s or is_debounced(job)):
+        # No client has the id of a periodic run.
+        if action in {"cancel", "terminate"} and job.period_s:
             return
         if action.startswith("kill") and not self._may_kill():
             return
@@ -333,8 +333,7 @@ class _Drawing:
         )
 
         refused_part = random.choice(parts)
-        if refused_part != "index":  # its outcome is shared with other jobs
-            job = replace(job, refusals=(refused_part,) * random.choice([0, 0, 0, 1, 2, 3]))
+        job = replace(job, refusals=(refused_part,) * random.choice([0, 0, 0, 1, 2, 3]))
 
         job = self._with_client_options(job)
         if kind == "deposit":
@@ -377,15 +376,13 @@ class _Drawing:
     def _with_client_options(self, job: Job) -> Job:
         """Draw the id, the callbacks and the releases of a job that a client sends as a single task."""
         random = self._random
-        if job.kind in {"export", "save"} or job.kind.endswith("sync"):
+        if job.kind == "export" or job.kind.endswith("sync"):
             return job
 
-        # Equal calls share an outcome, so a client cannot tell whether a second send would run.
-        shares_outcome = is_unique(job) or is_debounced(job)
         has_steps = job.shape in {"steps", "calls", "group of steps"}
         return replace(
             job,
-            has_chosen_id=job.kind == "invoice" or (not shares_outcome and random.random() < 0.3),
+            has_chosen_id=job.kind == "invoice" or random.random() < 0.3,
             has_callbacks=random.random() < 0.3,
             has_releases=has_steps and random.random() < 0.5,
         )
