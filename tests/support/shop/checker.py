@@ -382,9 +382,16 @@ class _JobChecker:
         return self._is_asked_for_twice(before=work.began)
 
     def _is_asked_for_twice(self, before: float = float("inf")) -> bool:
-        """Return whether an ordinary task was sent again and also retried, while no stored success could prevent that."""
-        if self._is_durable or not self._of("resend"):
+        """Return whether a second send has made two calls of the job.
+
+        That is so if an ordinary task was also retried, while no stored success could prevent that. It is also so for a
+        unique durable task that has not begun, because its first call may only share the outcome of an equal one.
+        """
+        resends = self._of("resend")
+        if not resends:
             return False
+        if self._is_durable:
+            return len(self._sharers()) > 1 and not self._history.has_begun(self._name, "work", before=resends[0].began)
 
         return any(
             retry.began < before

@@ -446,6 +446,9 @@ class SandboxWorld(World):
 
     def expire(self) -> None:
         if self.plan.expiry:
+            self._wait_until(
+                lambda: False
+            )  # a second call may still wait for an equal one, although its id has a state
             self.recorder.note("expire", subject=self.plan.expiry)
             self.sandbox.advance(_EXPIRY_S[self.plan.expiry])
             self.resend_after_expiry()
@@ -488,7 +491,11 @@ class SandboxWorld(World):
 
     def _kill_caller(self, event: Event) -> None:
         is_step = bool(current_task) and current_task.durable  # the function of a batch has no current task
-        kills_worker = event.action == "kill worker" and event.moment != "during" and not is_step
+        job = self._job_of_caller()
+
+        # A step ends without a commit, and a task with ``acks_late=False`` has had its commit before it started.
+        has_commit = not is_step and "early_ack" not in job.features
+        kills_worker = event.action == "kill worker" and event.moment != "during" and has_commit
         if kills_worker:
             others = [process for process in range(self.running_count + 2) if process != self.running_count]
             self.recorder.note("kill", subject=f"{event.moment} commit", processes=(self.running_count, *others))
@@ -496,15 +503,17 @@ class SandboxWorld(World):
             return
 
         self.recorder.note("kill", subject=event.moment, processes=(self.running_count,))
-        if event.moment == "during" or (is_step and self._may_be_refused()):
+        # A step that is refused is not recorded, so a crash at its record would hit another task.
+        if event.moment == "during" or (is_step and job.refusals):
             self.sandbox.kill()
         else:
             self.sandbox.crash_at(f"{event.moment}_record" if is_step else "after_body")
 
-    def _may_be_refused(self) -> bool:
-        """A step that is refused is not recorded, so a crash at its record would hit another task."""
-        _tenant, job = current_task.request.args
-        return bool(msgspec.to_builtins(job).get("refusals"))
+    def _job_of_caller(self) -> Job:
+        """Return the job whose work has just spent its time."""
+        entries = reversed(self.recorder.entries())
+        work = next(entry for entry in entries if entry.action == "work" and entry.processes == (self.running_count,))
+        return next(event.job for event in self.plan.events if event.job.name == work.job.partition("/")[0])
 
     def start_workers(self) -> None:
         self.app.operations.queues.resume(QUEUE)
