@@ -385,13 +385,14 @@ class _JobChecker:
         """Return whether a second send has made two calls of the job.
 
         That is so if an ordinary task was also retried, while no stored success could prevent that. It is also so for a
-        unique durable task that has not begun, because its first call may only share the outcome of an equal one.
+        durable task that has not begun, if one of the calls may be deleted, or only share the outcome of an equal one.
         """
         resends = self._of("resend")
         if not resends:
             return False
         if self._is_durable:
-            return len(self._sharers()) > 1 and not self._history.has_begun(self._name, "work", before=resends[0].began)
+            may_end_unrun = len(self._sharers()) > 1 or bool(self._of("delete"))
+            return may_end_unrun and not self._history.has_begun(self._name, "work", "wait", before=resends[0].began)
 
         return any(
             retry.began < before
