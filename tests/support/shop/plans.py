@@ -96,7 +96,7 @@ class Event(NamedTuple):
     awaited_entries: int = 0
     """It is put off for a while, until the job's work has begun or ended so often. Few incidents would hit otherwise."""
     awaits_failure: bool = False
-    """It is put off in the same way until the client has seen the job fail."""
+    """It is put off in the same way until the client has seen the job fail, or end in another way."""
     task: str = ""
     """The task that a filter selects, or nothing for all."""
     moment: str = "during"
@@ -268,6 +268,10 @@ class _Drawing:
         for _ in range(2 if features_between_calls.intersection(pair) else 1):
             self._add_send(at_s, self._featured_job(names_of(pair), tenant))
             at_s += random.choice([0.1, random.uniform(0, 2)])
+
+        # This pair is refused without a timeout, which the job above may lack.
+        if pair == (Feature.CALLED, Feature.EARLY_ACK):
+            self._add_send(at_s, replace(self._featured_job(names_of(pair), tenant), timeout_s=9.0))
 
     def _add_send(self, at_s: float, job: Job) -> None:
         """Add the send of a job, and what its client does about that job later."""

@@ -290,7 +290,8 @@ class World(ABC):
     def would_hit(self, event: Event) -> bool:
         """Return whether the work for which an event is put off has come far enough."""
         if event.awaits_failure:
-            return self._states.get(event.job.name) == "FAILURE"
+            is_undefined = part_task_of(event.job) in self._definition_errors
+            return is_undefined or self._states.get(event.job.name) in FINAL_STATES
         return len(self.work_entries(event.job)) >= event.awaited_entries
 
     def apply(self, event: Event) -> None:
