@@ -41,6 +41,7 @@ CALLED_UNIQUE = replace(PLAIN_ORDER, features=("called", "unique"))
 FEATURED = Job("a", "featured", parts=("write",))
 UNDEFINED = replace(FEATURED, features=("durable", "ordered"))
 AT_MOST_ONCE = replace(FEATURED, features=("fair", "early_ack"))
+EXPIRING = replace(FEATURED, features=("fair", "expires"))
 TIME_LIMITED = replace(FEATURED, features=("fair", "time_limit"))
 
 ERRORS = {
@@ -150,6 +151,7 @@ CASES = [
     (9, EXPORT, "b cancel, a REVOKED", "a cancel, a REVOKED"),
     (9, EXPORT, "a cancel, failover, a one", "a cancel, failover, a one marked"),
     (9, PERIODIC, "a unschedule, failover, a present", "failover, a present"),
+    (9, EXPIRING, "a REVOKED", f"{'deploy, ' * 8}a REVOKED"),
     (9, RELEASING, "a charge, b cancel, a release", "a charge, a cancel, a release"),
     (10, CANCELLABLE, "a charge refused, a cancel, a REVOKED", "a charge refused, a FAILURE"),
     (

@@ -11,7 +11,7 @@ import pytest
 
 from support.apps.promise_jobs import part_task_of, parts_by_member, release_of
 from support.pairs import Moment
-from support.shop.features import CALLER_KINDS, is_debounced, is_durable, is_unique, refusal_of
+from support.shop.features import CALLER_KINDS, VALUES, is_debounced, is_durable, is_unique, refusal_of
 from support.shop.history import FINAL_STATES, History, Operation
 
 _REPORTED_MAX = 3
@@ -94,21 +94,16 @@ class _JobChecker:
         return self._history.of(self._name, *actions)
 
     def _is_retried_between(self, first: int, last: int) -> bool:
-        """Sending an ordinary task again with its id counts as a retry. So does sending a durable one that has never begun."""
-        signs_of_start = [*self._of("work", "wait"), *(seen for seen in self._of("see") if seen.subject == "FAILURE")]
-        has_begun = any(sign.began <= first for sign in signs_of_start)
-        is_dropped = any(seen.subject == "REVOKED" for seen in self._of("see")) and not has_begun
-        actions = ["retry", "resend"] if is_dropped or not self._is_durable else ["retry"]
+        """Sending an ordinary task again with its id counts as a retry. Sending a durable one again does not."""
+        actions = ["retry"] if self._is_durable else ["retry", "resend"]
         return any(self._history.between(self._name, action, first, last) for action in actions)
 
     def _is_failure_cancelled_between(self, first: int, last: int) -> bool:
         """Return whether a durable job that had failed at `first` may have been cancelled before `last`."""
-        cancels = [
-            cancel
-            for action in ("cancel", "terminate")
-            for cancel in self._history.between(self._name, action, first, last)
-        ]
-        return self._is_durable and self._history.state(self._name, before=first + 1) == "FAILURE" and bool(cancels)
+        history = self._history
+        has_failed = history.state(self._name, before=first + 1) == "FAILURE"
+        is_cancelled = any(history.between(self._name, action, first, last) for action in ("cancel", "terminate"))
+        return self._is_durable and has_failed and is_cancelled
 
     def _restarts(self) -> list[Operation]:
         """Return the retries that let the job wait again. They ask for its called tasks to run again."""
@@ -145,8 +140,13 @@ class _JobChecker:
         """Return whether a revocation may not know that the job's task is running, because no worker has answered."""
         return "early_ack" in self._job.features and bool(self._of("cancel", "terminate"))
 
-    def _may_have_expired(self) -> bool:
-        return "expires" in self._job.features
+    def _may_have_expired(self, *actions: str) -> bool:
+        """Return whether the job's `expires` may have passed before one of these actions, and still applied."""
+        if "expires" not in self._job.features or ("durable" in self._job.features and self._work):
+            return False
+
+        sent_at_s = min((send.began_at_s for send in self._of("send")), default=float("inf"))
+        return any(operation.ended_at_s >= sent_at_s + VALUES.expires_s for operation in self._of(*actions))
 
     def _has_moved_step(self) -> bool:
         """Return whether the job has stopped because its body has taken the parts in another order."""
@@ -186,11 +186,9 @@ class _JobChecker:
         Only the sandbox can place a kill there. It comes while the work ends, and names that process first.
         """
         kills = self._history.between(self._name, "kill", work.began, work.ended)
-        is_killed_at_commit = [(kill.subject, kill.processes[0]) for kill in kills] == [
-            ("before commit", *work.processes)
-        ]
+        own_moments = [kill.subject for kill in kills if kill.processes[:1] == work.processes]
         is_called = self._job.kind in CALLER_KINDS and self._refusal is None
-        return is_called and is_killed_at_commit
+        return is_called and len(kills) == 1 and own_moments == ["before commit"]
 
     def _is_marked_repeat(self, work: Operation) -> bool:
         return work.is_marked and self._history.has_begun(self._name, "kill", "failover", before=work.began)
@@ -260,13 +258,14 @@ class _JobChecker:
                 yield self._breach(2, f"works on {work.subject} after its {handler.subject} has begun")
 
     def _check_releases_are_in_order(self) -> Iterator[Breach]:
-        for parts in parts_by_member(self._job):
-            for release in [release for release in self._releases if release.subject == release_of(parts)][:1]:
-                is_restarted = bool(self._restarts())
-                if not is_restarted and any(
-                    work.subject in parts and work.ended > release.began for work in self._work
-                ):
-                    yield self._breach(2, f"works on after its {release.subject} has begun")
+        if not self._releases:
+            return
+
+        parts_by_release = {release_of(parts): parts for parts in parts_by_member(self._job)}
+        for release in self._releases:
+            later_parts = {work.subject for work in self._work if work.ended > release.began}
+            if later_parts.intersection(parts_by_release[release.subject]) and not self._restarts():
+                yield self._breach(2, f"works on after its {release.subject} has begun")
 
         if self._has_plain_timeout() or not self._handlers:
             return
@@ -481,7 +480,7 @@ class _JobChecker:
         has_begun = self._work or (self._of("timeout") and not self._refusal)
         if is_given_up or self._job.on_error == "undo" or not has_begun:
             return
-        if self._has_moved_step() or self._may_have_expired() or self._is_superseded():
+        if self._has_moved_step() or self._may_have_expired("repair") or self._is_superseded():
             return
 
         for rest in self._of("rest"):
@@ -515,7 +514,7 @@ class _JobChecker:
 
     def _check_cause_of_end(self) -> Iterator[Breach]:
         history = self._history
-        if self._of("cancel", "terminate", "delete") or self._may_have_expired():
+        if self._of("cancel", "terminate", "delete") or self._may_have_expired("see", "work"):
             return
 
         states = {seen.subject for seen in self._of("see")}
@@ -589,7 +588,7 @@ class _JobChecker:
         # Only a later call on which nothing depends takes the earlier ones with it when it is revoked.
         equal_calls = [name for name in self._sharers() if name == self._name or history.jobs[name].kind != "export"]
         is_revoked = any(history.of(name, "cancel", "terminate") for name in equal_calls)
-        if is_deleted or is_revoked or self._may_have_expired() or self._may_be_lost():
+        if is_deleted or is_revoked or self._may_have_expired("rest") or self._may_be_lost():
             return
 
         (send,) = sends
@@ -616,7 +615,7 @@ class _JobChecker:
         is_revoked_in_transaction = any(each.subject in {"cancel", "terminate"} for each in self._of("transaction"))
         if not is_revoked_in_transaction or is_debounced(self._job):  # a later call supersedes it
             return
-        if self._refusal or self._may_have_expired() or self._may_have_hit_time_limit() or self._may_be_lost():
+        if self._refusal or self._may_have_expired("rest") or self._may_have_hit_time_limit() or self._may_be_lost():
             return
 
         effects = [seen for seen in self._of("see") if seen.subject == "REVOKED"]
