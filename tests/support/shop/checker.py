@@ -103,7 +103,9 @@ class _JobChecker:
         history = self._history
         has_failed = history.state(self._name, before=first + 1) == "FAILURE"
         is_cancelled = any(history.between(self._name, action, first, last) for action in ("cancel", "terminate"))
-        return self._is_durable and has_failed and is_cancelled
+        # A durable task that has replaced a call has the id of that call.
+        has_durable_id = self._is_durable or any(history.jobs[name].shape == "steps" for name in self._sharers())
+        return has_durable_id and has_failed and is_cancelled
 
     def _restarts(self) -> list[Operation]:
         """Return the retries that let the job wait again. They ask for its called tasks to run again."""
@@ -492,8 +494,16 @@ class _JobChecker:
         has_timed_out_again = any(
             restart.began < timeout.began for restart in self._restarts() for timeout in self._of("timeout")
         )
-        if self._state == "FAILURE" and self._of("repair") and not has_timed_out_again:
+        if (
+            self._state == "FAILURE"
+            and self._of("repair")
+            and not (has_timed_out_again or self._is_lost_after_repair())
+        ):
             yield self._breach(8, "stays FAILURE, although everything was retried after the repair")
+
+    def _is_lost_after_repair(self) -> bool:
+        repaired = self._of("repair")[0].began
+        return self._may_be_lost() and any(work.began > repaired and self._is_killed(work) for work in self._work)
 
     def _is_superseded(self) -> bool:
         """Return whether the job has a debounced task, of which there is an equal call."""
@@ -503,6 +513,10 @@ class _JobChecker:
     # 9. A revocation ends the work in the call's name, and nothing else.
 
     def _check_cancellation(self) -> Iterator[Breach]:
+        # The id of a revoked call that has never begun can be used again after a day.
+        if self._is_asked_for_twice() and self._of("expire"):
+            return
+
         for cancel in self._of("cancel", "terminate"):
             for work in self._work:
                 is_late = work.began_at_s > cancel.ended_at_s + self._history.lag_s
@@ -570,8 +584,10 @@ class _JobChecker:
         if not self._is_durable or is_outside_call or has_handed_over or not self._of("rest"):
             return
 
-        state = self._history.state(self._name, before=self._of("rest")[0].began)
-        has_run = self._work or self._of("timeout")  # otherwise it may only share the failure of an equal call
+        rest = self._of("rest")[0]
+        state = self._history.state(self._name, before=rest.began)
+        # A call that has not run may only share the failure of an equal one.
+        has_run = self._history.has_begun(self._name, "work", "timeout", before=rest.began)
         if self._of("cancel") and state == "FAILURE" and has_run and not self._is_terminated():
             yield self._breach(10, "stays FAILURE after its cancellation")
 

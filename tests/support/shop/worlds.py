@@ -179,13 +179,14 @@ class World(ABC):
         self._quiet_s = _QUIET_AFTER_EXPIRY_S
 
         jobs = [job for job in self._failed_durable_jobs() if job.has_chosen_id]
-        resent_names = {job.name for job in jobs if self._resend(Event(0.0, "resend", job))}
-        if not resent_names:
+        resent_jobs = [job for job in jobs if self._resend(Event(0.0, "resend", job))]
+        if not resent_jobs:
             return
 
-        # Once a worker has had the second send, the client has to see the failure again.
+        # Once a worker has had the second send, the client has to see the failure again. But the journal of a task that
+        # has replaced itself does not have the failure of the replacement.
         self._wait_until(self._is_at_rest)
-        self._expired_names -= resent_names
+        self._expired_names -= {job.name for job in resent_jobs if "replace" not in job.features}
         self._come_to_rest()
 
     # Waiting.
