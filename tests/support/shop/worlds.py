@@ -231,7 +231,14 @@ class World(ABC):
         self.recorder.note("rest")
 
     def _have_all_ended(self) -> bool:
-        return all(state in FINAL_STATES for state in self._states.values())
+        jobs = [self._sent_jobs[name] for name, state in self._states.items() if state not in FINAL_STATES]
+        return all(map(self._may_be_lost, jobs))
+
+    def _may_be_lost(self, job: Job) -> bool:
+        """Return whether a job runs at most once and may have been killed, so that it never gets a final state."""
+        if "early_ack" not in job.features or is_durable(job):
+            return False
+        return any(entry.action in {"kill", "failover"} for entry in self.recorder.entries())
 
     def _is_at_rest(self) -> bool:
         if self._idle_s() < self._quiet_s or not self._have_all_ended():
