@@ -68,9 +68,17 @@ def refusal_of(job: Job) -> Refusal | None:
 
 def needs_sql_broker(job: Job) -> bool:
     """Return whether a job's task is atomic. A worker that has such a task refuses to start on another broker."""
+    return "atomic" in job.features and _can_be_defined(job)
+
+
+def needs_lanes(job: Job) -> bool:
+    """Return whether a job's task is ordered or fair. RabbitMQ refuses the first option, and warns of the second."""
+    return not {"ordered", "fair"}.isdisjoint(job.features) and _can_be_defined(job)
+
+
+def _can_be_defined(job: Job) -> bool:
     refusal = refusal_of(job)
-    is_defined = refusal is None or refusal.moment is not Moment.DEFINITION
-    return "atomic" in job.features and is_defined
+    return refusal is None or refusal.moment is not Moment.DEFINITION
 
 
 def setup_of(jobs: Iterable[Job]) -> Setup:

@@ -6,6 +6,7 @@ import asyncio
 import os
 import signal
 import time
+import warnings
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
@@ -34,7 +35,7 @@ from support.apps.promise_jobs import (
     set_up,
     signature_of,
 )
-from support.shop.features import is_durable, needs_sql_broker, setup_of
+from support.shop.features import is_durable, needs_lanes, needs_sql_broker, setup_of
 from support.shop.history import FINAL_STATES, History
 from support.shop.plans import Event, Plan
 from support.waiting import SCALE, WAIT_S
@@ -561,7 +562,9 @@ class SandboxPlayer(Recorder):
             options["soft_time_limit"] = 3.1
 
         self._entries = []
-        with make_app(self, self._broker) as app:
+        with make_app(self, self._broker) as app, warnings.catch_warnings():
+            # A worker only prints this warning of a late retry. The tests' filter would raise it inside the task.
+            warnings.filterwarnings("ignore", "expires=.* is in the past")
             sandbox = Sandbox(app, **options)
             self._world = SandboxWorld(sandbox, self, plan)
             with sandbox:
@@ -603,8 +606,8 @@ class RealWorld(World):
     stall_s = 45.0 * SCALE
 
     def __init__(self, site: Site, plan: Plan, *, lag_s: float, lease_s: float) -> None:
-        if site.url.startswith("amqp"):  # RabbitMQ cannot delete single messages
-            plan = plan.without(lambda event: event.action == "delete")
+        if site.url.startswith("amqp"):  # RabbitMQ cannot delete single messages, or keep calls apart by their key
+            plan = plan.without(lambda event: event.action == "delete" or needs_lanes(event.job))
 
         super().__init__(site.app, Recorder(site.folder), plan)
         self.lag_s = lag_s
