@@ -107,6 +107,8 @@ class _Child(Struct, eq=False):
     """The context variables that its jobs share, as those of a prefork child do."""
     running: int = 0
     """Sequence number of the running job, or 0 if idle."""
+    depth: int = 0
+    """The number of jobs inside which the running job has started."""
     waits: int = 0
     """The number of results that the running job waits for."""
     began_at: float = 0.0
@@ -114,6 +116,8 @@ class _Child(Struct, eq=False):
     """Whether the engine has received the start event of the running job."""
     pending_interrupt: BaseException | None = None
     """The exception that the engine wants raised in the running job."""
+    must_end: bool = False
+    """Whether the engine has killed or retired the child during a job. It then ends, even if that job finishes first."""
     batch: Batching | None = None
     """The size and the wait of a batch, if this child belongs to the pool of a batch task."""
     members: list[tuple[float, fx.Job]] = field(default_factory=list[tuple[float, fx.Job]])
@@ -297,8 +301,7 @@ class SandboxNode:
 
     def raise_pending_interrupt(self) -> None:
         """Interrupt the innermost running task if it has exceeded a time limit. Called after the clock advances."""
-        # `running` is the job's sequence number, so the highest one belongs to the most recent job.
-        child = max((one for one in self._children.values() if one.running), key=lambda one: one.running, default=None)
+        child = max((one for one in self._children.values() if one.running), key=lambda one: one.depth, default=None)
         if child is None:
             return
 
@@ -399,6 +402,7 @@ class SandboxNode:
     def _run_jobs(self, child: _Child, jobs: Sequence[fx.Job], perform: _Perform) -> None:
         """Run one job, or the jobs of one batch."""
         frames = [_frame_of(job) for job in jobs]
+        child.depth = sum(bool(other.running) for other in self._children.values())
         child.running = jobs[0].seq
         child.pending_interrupt = None  # the previous job may have ended before it was raised
         # `_receive` has already reported the start of each member of a batch.
@@ -419,6 +423,8 @@ class SandboxNode:
         else:
             self._events += [_finished(child, job, result) for job, result in zip(jobs, results, strict=True)]
             self._record_runs(frames, [_run_state(result) for result in results])
+            if child.must_end:
+                self._died(child, (), "ended")
 
     def _perform_or_crash(
         self, child: _Child, frames: Sequence[JobFrame], perform: _Perform
@@ -524,6 +530,7 @@ class SandboxNode:
                 child = self._children[effect.child]
                 if child.running:
                     child.pending_interrupt = SandboxKill()
+                    child.must_end = True
                 else:
                     self._died(child, (), "ended")
             # Other effects are ignored: log notes are not needed, and a sandbox node is never asked to exit.
