@@ -392,8 +392,7 @@ def test_retrying_all_failures_repeats_no_spent_attempt_with_or_without_keys(ope
             report = bank.app.operations.failures.retry(FailureFilter())
         bank.sandbox.advance(WAIT_S)
 
-        assert report.count == (2 if has_keys else 1)
-        assert any("with the app's keys" in text for text in report.warnings) != has_keys
+        assert report.count == 1
         assert (len(attempts), bank.app.AsyncResult("order").state) == (3, "SUCCESS")
 
 

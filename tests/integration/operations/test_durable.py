@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import pytest
 from cryptography.fernet import Fernet
 
-from celeriac import Celeriac, chord, durable, group
+from celeriac import Celeriac, durable, group
 from celeriac._core.monitoring.counts import DELAYED_SAMPLE_SIZE
 from celeriac._features.durable.journals.index import add_to_index, scan_index
 from celeriac._features.durable.journals.store import find_stored, new_copy
@@ -353,16 +353,14 @@ def test_a_task_whose_timer_is_deleted_is_revoked_with_its_call(app, drain, way)
 
 
 @pytest.mark.parametrize("way", ["delete", "purge"])
-@pytest.mark.parametrize("called", ["task", "ignored", "chain", "chord", "group", "durable", "report"])
+@pytest.mark.parametrize("called", ["task", "ignored", "group", "durable", "report"])
 @on_sqlite
 def test_a_call_fails_when_its_task_is_deleted(app, drain, way, called):
     there = app.signature("plain", queue="other")
     here = app.signature("plain")
-    workflows = {
+    signatures = {
         "task": there,
         "ignored": there.clone(ignore_result=True),
-        "chain": there | here,
-        "chord": chord([there, here], here),
         "group": group(there, here),
         "durable": app.signature("fulfil", queue="other"),
         "report": there.clone(ignore_result=True),
@@ -370,7 +368,7 @@ def test_a_call_fails_when_its_task_is_deleted(app, drain, way, called):
 
     @app.task(name="caller", durable=True, shared=False)
     def caller():
-        outcome = durable.call("work", workflows[called], propagate=False)
+        outcome = durable.call("work", signatures[called], propagate=False)
         return repr(outcome[0] if called == "group" else outcome)
 
     result = start(app, drain, caller)
@@ -522,30 +520,6 @@ def add_order(app, ran):
     return order
 
 
-def test_the_command_reports_a_called_task_whose_caller_goes_on_before_the_confirmation(
-    app, drain, monkeypatch, capsys
-):
-    declined = app.task(name="declined", shared=False)(lambda: 1 / 0)
-    review = app.task(name="review", durable=True, shared=False)(lambda: durable.wait_for("verdict"))
-
-    @app.task(name="checkout", durable=True, shared=False)
-    def checkout():
-        durable.call("both", group(declined.s(), review.s().set(task_id="review")), propagate=False)
-
-    def hesitate(*_):
-        app.AsyncResult("review").notify("verdict")
-        drain(app)
-
-    checkout.delay()
-    drain(app)
-    monkeypatch.setattr("celeriac.cli.bulk.confirm", hesitate)
-
-    assert main(["retry", "--task", "declined"], app=app) == 0
-    output = capsys.readouterr()
-    assert "Retried 0 tasks." in output.out
-    assert "no longer waits for it" in output.err
-
-
 @pytest.mark.never_rerun
 @pytest.mark.parametrize("way", ["python", "command", "console"])
 def test_a_retry_from_a_step_repeats_it_and_the_later_ones_with_the_same_keys(app, drain, capsys, way):
@@ -583,7 +557,7 @@ def test_a_retry_from_a_step_repeats_it_and_the_later_ones_with_the_same_keys(ap
 
 
 @on_sqlite
-def test_a_retry_from_a_call_sends_its_task_anew_and_leaves_the_failed_one(app, drain):
+def test_a_retry_from_a_call_sends_its_task_anew(app, drain):
     ids = []
 
     @app.task(name="child", bind=True, shared=False)

@@ -55,12 +55,12 @@ def listed(app):
 )
 def test_the_commands_show_how_many_members_have_ended(shop, capsys):
     parts = [add(shop), add(shop, queue="other")]
-    shapes = group(parts), chord(parts, add(shop))
-    results = [shop.tasks[name].delay(shape) for name in ("replaces", "calls") for shape in shapes]
+    results = [shop.tasks["replaces"].delay(shape) for shape in (group(parts), chord(parts, add(shop)))]
+    results.append(shop.tasks["calls"].delay(group(parts)))
     with working(shop):
         eventually(lambda: {result.progress() for result in results} == {Progress(1, 2)}, WAIT_S)
     task_id = results[0].id
-    assert sorted(each.name for each in shop.operations.workflows.list().workflows) == ["add", "add"]
+    assert sorted(each.name for each in shop.operations.workflows.list().workflows) == ["add"]
     for command in ("task", "result"):
         main([command, task_id], app=shop)
         assert "50%  1/2" in "".join(capsys.readouterr())
@@ -70,7 +70,9 @@ def test_the_commands_show_how_many_members_have_ended(shop, capsys):
 
 def test_internal_tasks_are_in_no_list_or_graph(shop):
     results = {name: shop.tasks[name].delay(group(add(shop) for _ in range(10))) for name in ("calls", "replaces")}
-    failed = shop.tasks["calls"].delay(group(shop.signature("fail", ("no",)), add(shop) | shop.signature("fail")))
+    failed = shop.tasks["calls"].delay(
+        group(shop.signature("fail", ("no",)), add(shop), shop.signature("fail", ("never",)))
+    )
     with working(shop):
         for result in (*results.values(), failed):
             result.get(WAIT_S, propagate=False)
@@ -83,14 +85,6 @@ def test_internal_tasks_are_in_no_list_or_graph(shop):
         assert (graph.name, graph.states) == (name, {"SUCCESS": 11})
         assert sorted(node.name for node in graph.nodes) == [*["add"] * 6, name]
         assert shop.operations.tasks.describe(result.id).name == name
-
-
-def test_a_called_task_that_is_replaced_by_a_group_succeeds_in_the_graph(shop):
-    result = shop.tasks["calls"].delay(shop.tasks["replaces"].s(group(add(shop), add(shop))))
-    with working(shop):
-        assert result.get(WAIT_S) == [2, 2]
-
-    assert shop.operations.workflows.graph(result.id).states == {"SUCCESS": 4}
 
 
 def test_a_cancellation_is_no_failure_but_an_expiry_is(shop):

@@ -190,7 +190,7 @@ def test_finished_calls_get_their_own_members_from_the_history(site):
 
     expected = {
         "first": ["upload='a.csv', chunk=1", "upload='a.csv', chunk=2"],
-        "second": ["upload='b.csv', chunk=3", "upload='b.csv', chunk=4"],
+        "second": ["upload='b.csv', chunk=3"],
     }
     timeline = site.timeline(job_id, last_run_is("SUCCESS"))
     assert calls_of(timeline) == expected
@@ -296,12 +296,3 @@ def test_a_wait_that_has_timed_out_is_retried_from_that_wait(site, capsys):
 
     assert (timeline.action, timeline.failure.steps) == ("retry_from_step", ["approved"])
     assert printed(site, capsys, "why", job_id)[1].endswith(f"retry {job_id} --from approved\n")
-
-
-@HISTORIES
-def test_the_body_of_a_failed_chord_is_not_counted_as_failed(tmp_path, has_history):
-    with job_site(tmp_path, worker_task_history=has_history) as site:
-        job_id = site.start("import_and_total")
-        states = {"FAILURE": 1, "SUCCESS": 1, "UNFINISHED": 1}
-        timeline = site.timeline(job_id, lambda it: has_failed(it) and it.rows[-1].member_states == states)
-        assert (timeline.failure.arguments, timeline.failure.other_count) == ("upload='a.csv', chunk=17", 0)

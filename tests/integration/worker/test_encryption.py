@@ -127,6 +127,7 @@ def send_everything(app):
         (chain(echo.s(SECRET), fail.s(), echo.s(SECRET), echo.s(SECRET)).delay(), "ValueError"),
         (chord([echo.s(SECRET), fail.s(SECRET)], echo.s(SECRET)).delay(), "ChordError"),
         (resumed, [SECRET] * 3),
+        (task["passes_on"].delay(SECRET), "ValueError"),
         (task["batched"].delay(SECRET), SECRET),
         (task["batched"].delay(f"{SECRET}!"), "ValueError"),
         *((task[name].delay(SECRET), SECRET) for name in ("fair", "ordered", "debounced") if name in task),

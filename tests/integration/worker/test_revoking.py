@@ -9,8 +9,6 @@ from celeriac import chord, group
 from celeriac._client import control
 from celeriac._core.monitoring.worker_registry import WorkerRegistry
 from celeriac.durable import WaitTimeout
-from celeriac.exceptions import TaskRevokedError
-from celeriac.operations import WaitingFilter
 from celeriac.operations.tasks import revoked_states
 from support.databases import new_url
 from support.paths import APPS
@@ -156,7 +154,7 @@ def test_a_revoked_workflow_gets_its_final_state_when_its_running_step_has_ended
 def test_an_interruptible_call_stops_its_members_before_it_times_out(site, is_shielded):
     site.start_worker("-c", "2")
     site.send("async_note", "warm").get(WAIT_S)
-    members = group(sig(site, "replaces", sig(site, "part", "a")), sig(site, "answers"))
+    members = group(sig(site, "part", "a"), sig(site, "answers"))
 
     with pytest.raises(WaitTimeout, match="were stopped"):
         site.send("undoes", members, START_S, True, is_shielded).get(WAIT_S)
@@ -175,25 +173,6 @@ def test_a_plain_timeout_does_not_wait_for_a_member_that_hangs(site):
 
     assert did(site) == ["a started", "undone"]
     site.release("a")
-
-
-@pytest.mark.parametrize(("store", "is_replacement"), [("redis", False), ("sqlite", True)])
-def test_after_the_deletion_of_a_member_the_undo_follows_all_other_work(site, is_replacement):
-    site.start_worker("-c", "2")
-    waiting = [sig(site, "note", queue, queue=queue) for queue in ("deleted", "later")]
-    workflow = chord([*waiting, sig(site, "part", "a")], sig(site, "note", "body"))
-    sent = site.send("undoes", sig(site, "replaces", workflow) if is_replacement else workflow)
-    eventually(lambda: did(site), WAIT_S)
-
-    assert site.app.operations.queues.deleting("deleted", WaitingFilter()).run().count == 1
-    eventually(lambda: site.lines("did").count("replayed") > 2 or sent.ready(), WAIT_S)  # it has looked, and waited
-    site.release("a")
-    with pytest.raises(TaskRevokedError, match="deleted"):
-        sent.get(WAIT_S)
-
-    site.app.control.add_consumer("later")
-    site.send("note", "last", queue="later").get(WAIT_S)
-    assert did(site) == ["a started", "a stopped", "undone", "last"]
 
 
 @pytest.mark.parametrize("store", ["rabbit"])

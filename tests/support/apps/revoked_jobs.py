@@ -67,7 +67,7 @@ def waits():
 def calls(workflow, is_interruptible=False):
     note("replayed")
     try:
-        durable.call(durable.Step("parts", interruptible=is_interruptible), app.signature(workflow))
+        durable.call(durable.Step("parts", interruptible=is_interruptible), app.signature(workflow), timeout=3600)
     except durable.Cancelled:
         durable.step("undo", note.run, "undone")
         raise

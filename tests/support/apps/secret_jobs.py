@@ -101,12 +101,16 @@ def make_app(**settings):
         try:
             durable.step("caught", int, value)
         except ValueError:
-            called = durable.call("called", echo.s(value) | echo.si(value) | echo.si(value) | echo.si(value))
+            called = durable.call("called", echo.s(value))
         return [first, called, durable.wait_for("event")]
 
     @task(durable=True)
+    def passes_on(value):
+        durable.call("fail", fail.s(value))
+
+    @task(durable=True)
     def suspended(value):
-        durable.call("never", echo.s(value).set(queue="idle") | echo.si(value) | echo.si(value))
+        durable.call("never", group(echo.s(value).set(queue="idle"), fail.s(value)))
 
     @app.batch_task(name="batched", size=2, wait=0.05, shared=False)
     def batched(values):

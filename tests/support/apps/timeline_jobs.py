@@ -99,14 +99,6 @@ def make_app(**settings) -> Celeriac:
                 raise RuntimeError("the order is off") from error
             raise
 
-    @app.task(name="contacts.tasks.total")
-    def total(counts):
-        return sum(counts)
-
-    @app.task(name="contacts.tasks.import_and_total", durable=True)
-    def import_and_total():
-        durable.call("all", group(import_chunk.s("a.csv", 1), import_chunk.s("a.csv", 17)) | total.s())
-
     @app.task(name="contacts.tasks.log_in")
     def log_in(user, password):
         if user == "bob":
@@ -142,7 +134,7 @@ def make_app(**settings) -> Celeriac:
     def two_calls():
         durable.step("announce", lambda: import_chunk.delay("announcement", 0).id)
         durable.call("first", group(import_chunk.s("a.csv", 1), import_chunk.s("a.csv", 2)))
-        durable.call("second", import_chunk.si("b.csv", 3) | import_chunk.si("b.csv", 4))
+        durable.call("second", import_chunk.s("b.csv", 3))
 
     return app
 

@@ -47,6 +47,10 @@ TASKS = {
 PARENTS = ("caller", "replaced", "sender")
 """The tasks that pass their one part to `durable.call`, to `replace` and to `delay`."""
 WORKFLOWS = ("chain", "group", "chord", "map")
+_CALLABLE_PARENTS = ("caller", "caller", "sender", "group", "group", "map")
+"""The kinds with parts that `durable.call` accepts. Those that are listed twice are drawn twice as often."""
+_MAPPED_IN_PLACE = ("plain", "coroutine")
+"""The tasks whose map is one task, and does not replace itself."""
 
 ENDING_ACTS = ("revoke", "terminate", "delete", "expire")
 ACTS = (*ENDING_ACTS, "pause", "kill")
@@ -96,6 +100,7 @@ class _Drawing:
     def __init__(self, seed: int, tasks: Collection[str]) -> None:
         self._random = Random(seed)
         self._kinds = self._random.sample([kind for kind in TASKS if kind in tasks], self._random.randint(1, 3))
+        self._member_kinds = [kind for kind in self._kinds if not TASKS[kind].shares_runs] or ["plain"]
 
     def sends(self, label: str) -> list[Send]:
         random = self._random
@@ -109,24 +114,26 @@ class _Drawing:
                 return sends * 2
         return sends
 
-    def _call(self, label: str, depth: int, *, may_have_id: bool) -> Call:
+    def _call(self, label: str, depth: int, *, may_have_id: bool, is_member: bool = False) -> Call:
+        """Draw a call. One that `is_member` is of a kind that `durable.call` accepts."""
         random = self._random
         task_id = f"id-{label}" if may_have_id and random.random() < 0.5 else None
         if depth == _DEPTH_MAX or random.random() < 0.4 + 0.15 * depth:
-            kind = random.choice(self._kinds)
+            kind = random.choice(self._member_kinds if is_member else self._kinds)
             retries_once = TASKS[kind].can_retry and random.random() < 0.4
             return Call(kind, label, self._key(), task_id=task_id, retries_once=retries_once)
-        kind = random.choice([*PARENTS, *WORKFLOWS, "caller", "replaced"])
+        kind = random.choice(_CALLABLE_PARENTS if is_member else [*PARENTS, *WORKFLOWS, "caller", "replaced"])
         labels = [f"{label}.{index}" for index in range(1 if kind in PARENTS else random.randint(2, 3))]
         if kind == "map":
-            item_kind = random.choice(self._kinds)
+            item_kind = random.choice(_MAPPED_IN_PLACE if is_member else self._kinds)
             parts = [Call(item_kind, item, self._key()) for item in labels]
         elif kind == "sender":
             parts = [Call("plain", labels[0], retries_once=True)]
         else:
             # The last step of a replacement takes over the id of the task.
             may_have_id = may_have_id and kind != "replaced"
-            parts = [self._call(part, depth + 1, may_have_id=may_have_id) for part in labels]
+            are_members = is_member or kind == "caller"
+            parts = [self._call(part, depth + 1, may_have_id=may_have_id, is_member=are_members) for part in labels]
         return Call(kind, label, parts=tuple(parts), task_id=task_id if kind in PARENTS else None)
 
     def _key(self) -> str:

@@ -7,6 +7,7 @@ import httpx
 import pytest
 import sqlalchemy as sa
 
+from celeriac import xmap
 from support.doctor import write
 from support.waiting import WAIT_S, eventually
 from support.workers import Site
@@ -34,10 +35,14 @@ CODE = """
     async def spread(self):
         return self.replace(group(invert.s(1), invert.s(2)))
 
+    @app.task
+    async def negate(number):
+        return -number
+
     @app.task(durable=True)
     async def agent():
         error = await durable.acall("error", invert.s(0), propagate=False)
-        calls = [invert.s(1), invert.map([1, 2]), spread.s()]
+        calls = [invert.s(1), negate.map([1, 2]), group(invert.s(1), invert.s(2))]
         return [type(error).__name__] + [await durable.acall("value", call) for call in calls]
 
     @app.task(durable=True)
@@ -56,7 +61,9 @@ def test_internal_tasks_need_no_slot_of_another_pool(tmp_path):
         site.start_worker("-c", "1")
         site.send("occupy")
         eventually((tmp_path / "busy").exists)
-        assert site.send("threaded").get(timeout=WAIT_S) == ["ZeroDivisionError", 1, [1, 0.5], [1, 0.5]]
+        assert site.send("threaded").get(timeout=WAIT_S) == ["ZeroDivisionError", 1, [-1, -2], [1, 0.5]]
+        assert site.send("spread").get(timeout=WAIT_S) == [1, 0.5]
+        assert xmap(site.app.signature("jobs.invert"), [1, 2], app=site.app).delay().get(timeout=WAIT_S) == [1, 0.5]
         (tmp_path / "busy").unlink()
 
 

@@ -40,7 +40,7 @@ CODE = """
 
     @app.task(durable=True)
     def careful():
-        return durable.call("one", once.s().set(queue="members"))
+        return durable.call("one", once.s().set(queue="members"), timeout=3600)
 
     @app.task(durable=True)
     def order():
@@ -88,8 +88,9 @@ def test_a_kill_before_the_acknowledgement_strands_no_caller_and_repeats_no_memb
         eventually(lambda: "receipt" in site.lines("notes"), WAIT_S)
         assert sorted(site.lines("notes")) == ["declined", "last", "once", "only", "paid", "receipt"]
 
-        eventually(lambda: site.app.operations.failures.retry("declined").count, WAIT_S)
-        eventually(lambda: site.lines("notes").count("declined") == 2, WAIT_S)
+        # The repeated settlement leaves the error to the caller too.
+        eventually(lambda: not site.app.operations.queues.get("members").running, WAIT_S)
+        assert site.app.operations.failures.retry("declined").count == 0
 
 
 @pytest.mark.parametrize(
