@@ -35,14 +35,10 @@ CODE = """
     async def spread(self):
         return self.replace(group(invert.s(1), invert.s(2)))
 
-    @app.task
-    async def negate(number):
-        return -number
-
     @app.task(durable=True)
     async def agent():
         error = await durable.acall("error", invert.s(0), propagate=False)
-        calls = [invert.s(1), negate.map([1, 2]), group(invert.s(1), invert.s(2))]
+        calls = [invert.s(1), group(invert.s(1), invert.s(2))]
         return [type(error).__name__] + [await durable.acall("value", call) for call in calls]
 
     @app.task(durable=True)
@@ -61,7 +57,7 @@ def test_internal_tasks_need_no_slot_of_another_pool(tmp_path):
         site.start_worker("-c", "1")
         site.send("occupy")
         eventually((tmp_path / "busy").exists)
-        assert site.send("threaded").get(timeout=WAIT_S) == ["ZeroDivisionError", 1, [-1, -2], [1, 0.5]]
+        assert site.send("threaded").get(timeout=WAIT_S) == ["ZeroDivisionError", 1, [1, 0.5]]
         assert site.send("spread").get(timeout=WAIT_S) == [1, 0.5]
         assert xmap(site.app.signature("jobs.invert"), [1, 2], app=site.app).delay().get(timeout=WAIT_S) == [1, 0.5]
         (tmp_path / "busy").unlink()

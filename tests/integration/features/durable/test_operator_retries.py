@@ -28,7 +28,7 @@ def test_a_filter_resumes_the_failed_order_and_charges_no_card_twice(cluster, tm
     (failure,) = eventually(lambda: failures.list(FailureFilter(error="ConnectionError")).tasks, WAIT_S)
     assert failure.message.id == failed.id
 
-    assert main(["retry", "--all", "--yes"], app=jobs.app) == 0
+    assert main(["retry", "--task", jobs.charge_at.name, "--yes"], app=jobs.app) == 0
     assert "Retried 1 task." in capsys.readouterr().out
 
     failed.get(WAIT_S)
