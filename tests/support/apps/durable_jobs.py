@@ -170,6 +170,22 @@ def saga(file, work):
         raise
 
 
+@app.task(durable=True)
+def booking(file, depth, awaits_approval=False):
+    """Fails in the innermost of `depth` called tasks: once in a step, or by a timeout."""
+    try:
+        durable.step("hold", note, file, f"hold {depth}")
+        if depth:
+            durable.call("inner", booking.s(file, depth - 1, awaits_approval))
+        elif awaits_approval:
+            durable.wait_for("approval", timeout=0.01)
+        else:
+            durable.step("confirm", fail_once, file)
+    except durable.Cancelled:
+        durable.step("release", note, file, f"release {depth}")
+        raise
+
+
 SLOW = durable.Step(
     "gate", soft_time_limit=0.2, autoretry_for=(SoftTimeLimitExceeded,), default_retry_delay=0, max_retries=1
 )

@@ -7,7 +7,6 @@ import httpx
 import pytest
 import sqlalchemy as sa
 
-from celeriac import xmap
 from support.doctor import write
 from support.waiting import WAIT_S, eventually
 from support.workers import Site
@@ -32,8 +31,8 @@ CODE = """
         return 1 / number
 
     @app.task(bind=True)
-    async def spread(self):
-        return self.replace(group(invert.s(1), invert.s(2)))
+    async def spread(self, as_map):
+        return self.replace(invert.map([1, 2]) if as_map else group(invert.s(1), invert.s(2)))
 
     @app.task(durable=True)
     async def agent():
@@ -58,8 +57,8 @@ def test_internal_tasks_need_no_slot_of_another_pool(tmp_path):
         site.send("occupy")
         eventually((tmp_path / "busy").exists)
         assert site.send("threaded").get(timeout=WAIT_S) == ["ZeroDivisionError", 1, [1, 0.5]]
-        assert site.send("spread").get(timeout=WAIT_S) == [1, 0.5]
-        assert xmap(site.app.signature("jobs.invert"), [1, 2], app=site.app).delay().get(timeout=WAIT_S) == [1, 0.5]
+        for as_map in (False, True):
+            assert site.send("spread", as_map).get(timeout=WAIT_S) == [1, 0.5]
         (tmp_path / "busy").unlink()
 
 

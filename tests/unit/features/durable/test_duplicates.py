@@ -55,7 +55,9 @@ def test_neither_a_double_click_nor_a_later_call_is_a_retry_of_a_failure(app, sa
 
 
 @pytest.mark.parametrize("ending", ["replace", "ignore"])
-def test_a_later_call_resumes_a_task_that_has_raised_ignore_but_not_one_that_has_replaced_itself(app, sandbox, did, ending):
+def test_a_later_call_resumes_a_task_that_has_raised_ignore_but_not_one_that_has_replaced_itself(
+    app, sandbox, did, ending
+):
     ship = app.task(name="ship")(lambda: did("ship"))
 
     @app.task(durable=True, bind=True)
