@@ -32,7 +32,7 @@ from typing import Any, Literal, NamedTuple
 import msgspec
 from msgspec import Struct
 
-from celeriac._core.model.errors import CeleriacError
+from celeriac._core.model.errors import CeleriacError, TaskRevokedError
 from celeriac._core.model.message import Record
 from celeriac._core.model.states import READY_STATES
 from celeriac._core.runtime.batches import batched
@@ -458,11 +458,21 @@ class _Producer(threading.Thread):
     def _disturb(self, disturbance: _Disturbance) -> None:
         task_id = self._ids[disturbance.number]
         if disturbance.action == "send":
-            self.sent_twice.add(task_id)
-            self._send(disturbance.number)
+            self._send_again(disturbance.number)
         else:
             self.cancelled.add(task_id)
             self._app.control.revoke(task_id)
+
+    def _send_again(self, number: int) -> None:
+        """Send a task a second time. The client may refuse that for a task that has been cancelled."""
+        task_id = self._ids[number]
+        try:
+            self._send(number)
+        except TaskRevokedError:
+            if task_id not in self.cancelled:
+                raise
+        else:
+            self.sent_twice.add(task_id)
 
     def finished(self) -> bool:
         """Return whether all tasks are sent and disturbed. Raises ChaosError if sending failed."""
