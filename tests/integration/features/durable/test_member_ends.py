@@ -89,7 +89,7 @@ def test_a_kill_before_the_acknowledgement_strands_no_caller_and_repeats_no_memb
         assert sorted(site.lines("notes")) == ["declined", "last", "once", "only", "paid", "receipt"]
 
         # The repeated settlement leaves the error to the caller too.
-        eventually(lambda: not site.app.operations.queues.get("members").running, WAIT_S)
+        assert successor.stop() == 0
         assert site.app.operations.failures.retry("declined").count == 0
 
 
