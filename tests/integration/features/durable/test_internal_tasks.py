@@ -31,13 +31,13 @@ CODE = """
         return 1 / number
 
     @app.task(bind=True)
-    async def spread(self):
-        return self.replace(group(invert.s(1), invert.s(2)))
+    async def spread(self, as_map):
+        return self.replace(invert.map([1, 2]) if as_map else group(invert.s(1), invert.s(2)))
 
     @app.task(durable=True)
     async def agent():
         error = await durable.acall("error", invert.s(0), propagate=False)
-        calls = [invert.s(1), invert.map([1, 2]), spread.s()]
+        calls = [invert.s(1), group(invert.s(1), invert.s(2))]
         return [type(error).__name__] + [await durable.acall("value", call) for call in calls]
 
     @app.task(durable=True)
@@ -56,7 +56,9 @@ def test_internal_tasks_need_no_slot_of_another_pool(tmp_path):
         site.start_worker("-c", "1")
         site.send("occupy")
         eventually((tmp_path / "busy").exists)
-        assert site.send("threaded").get(timeout=WAIT_S) == ["ZeroDivisionError", 1, [1, 0.5], [1, 0.5]]
+        assert site.send("threaded").get(timeout=WAIT_S) == ["ZeroDivisionError", 1, [1, 0.5]]
+        for as_map in (False, True):
+            assert site.send("spread", as_map).get(timeout=WAIT_S) == [1, 0.5]
         (tmp_path / "busy").unlink()
 
 
