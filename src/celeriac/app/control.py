@@ -7,6 +7,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from copy import deepcopy
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from celeriac._client.control import make_control_channel
@@ -37,6 +38,20 @@ A revocation is stored, and monitors repeat the other two whether or not a worke
 _LISTS_DELAYED = frozenset({"scheduled", "dump_schedule"})
 
 Matcher = str | Callable[[str, str], bool]
+
+
+@dataclass(frozen=True)
+class _Broadcaster:
+    """Sends requests with `Control.broadcast`. Unlike a closure, it equals another one with the same options."""
+
+    control: Control
+    destination: str | Sequence[str] | None
+    options: Mapping[str, Any]
+    replies: list[dict[str, Any]] = field(default_factory=list, compare=False)
+
+    def __call__(self, request: Request) -> None:
+        replies = self.control.broadcast(request.command, dict(request.arguments), self.destination, **self.options)
+        self.replies.extend(replies or ())
 
 
 class Control:
@@ -202,11 +217,7 @@ class Control:
             BackendUnavailable: The result backend cannot be reached.
             NotImplementedError: The broker does not support revocation.
         """
-        replies: list[dict[str, Any]] = []
-
-        def send(request: Request) -> None:
-            replies.extend(self.broadcast(request.command, dict(request.arguments), destination, **options) or ())
-
+        send = _Broadcaster(self, destination, options)
         producer = producer_for(self.app, {"connection": options.get("connection") or options.get("channel")})
         # The selection is checked now, because in a transaction `send` runs only after the commit.
         _check_selection(destination, options.get("pattern"), options.get("matcher"))
@@ -215,7 +226,7 @@ class Control:
             self.app._celeriac.operations.tasks.revoke(
                 task_id, terminate=terminate, signal=str(signal), send=send, producer=producer
             )
-        return replies if options.get("reply") else None
+        return send.replies if options.get("reply") else None
 
     def terminate(
         self,

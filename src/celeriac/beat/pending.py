@@ -25,6 +25,7 @@ class _RowUpdate(Generic[_Row]):
     """All that a transaction does to one row. It is written at once, so a scheduler never sees a state in between.
 
     Args:
+        app: The app.
         table: The stored table.
         name: The name of the row.
         changes: The functions that were given to `BucketTable.update`, in order.
@@ -33,17 +34,20 @@ class _RowUpdate(Generic[_Row]):
 
     def __init__(
         self,
+        app: AppLike,
         table: BucketTable[_Row],
         name: str,
         changes: tuple[Callable[[str, _Row | None], _Row | None], ...],
         row: _Row | None,
     ) -> None:
+        self._app = app
         self.table = table
         self.name = name
         self.changes = changes
         self.row = row
 
     def __call__(self) -> None:
+        self._app._celeriac.producer.await_committed_changes()  # on SQLite, the transaction itself could not wait
         self.table.update([self.name], self._change)
 
     def _change(self, name: str, row: _Row | None) -> _Row | None:
@@ -88,7 +92,8 @@ class _TransactionalTable(BucketTable[_Row]):
         earlier_updates = self._updates_in(pending)
         for name in names:
             earlier_changes = earlier_updates[name].changes if name in earlier_updates else ()
-            update = _RowUpdate(self._stored, name, (*earlier_changes, change), change(name, rows.get(name)))
+            row = change(name, rows.get(name))
+            update = _RowUpdate(self._app, self._stored, name, (*earlier_changes, change), row)
             entry_name = name.partition("\n")[0]  # a row in the table of runs has a name like "nightly\nshop.report"
             # `update` includes the earlier changes of this row. The equal `key` keeps those from being made twice.
             pending.add(PendingChange(f"the change of the periodic task {entry_name!r}", update, key=(self, name)))

@@ -13,32 +13,41 @@ The commit frees the user's row locks and shows the transaction's messages befor
 or a task of that transaction, could then overtake the changes. But the counter is visible from the commit until they are
 made, so whoever is about to rely on them first waits for the counters that it can see (`await_committed_changes`).
 
+Making the changes may take any length of time, so the age of a counter does not show whether its process has died.
+Instead, a thread of that process *renews* the counter twice a second, by moving its expiry. Whoever waits for a counter
+that has not been renewed for five seconds *abandons* it, after which nobody waits for it. Whoever is still waiting for
+a living process after `_AWAIT_S_MAX` raises an error.
+
 A read-only transaction has no data with which a change could be committed, so its changes are made at once.
 """
 
 from __future__ import annotations
 
 import logging
+import threading
 import time
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from functools import partial
 from typing import Any
 
 import sqlalchemy as sa
 from django.db import Error as DjangoError
 
-from celeriac._core.model.errors import OperationalError
+from celeriac._core.model.errors import BackendUnavailable, ImproperlyConfigured, OperationalError
 from celeriac._core.model.ids import new_id
 from celeriac._core.model.marks.cancel_scope import REVOKED_ID_S, revocable_ids
 from celeriac._core.model.message import Message
 from celeriac._core.model.ports import PendingChange, Transactions
 from celeriac._core.runtime.backoff import Backoff
+from celeriac._core.runtime.django_tests import is_testing
 from celeriac._core.runtime.pending_changes import apply_changes
 from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.sql import django_test_case, schema
 from celeriac.adapters.sql.database import Database
-from celeriac.adapters.sql.dialects import MYSQL, SQLITE, is_read_only
+from celeriac.adapters.sql.deadlines import Timeout
+from celeriac.adapters.sql.dialects import MYSQL, POSTGRESQL, SQLITE, is_read_only
 from celeriac.adapters.sql.transactions import SqlTransactions
 
 _COUNTER_S = 30 * 86400.0
@@ -46,15 +55,21 @@ _COUNTER_S = 30 * 86400.0
 _COUNTER_PREFIX = b"pending-changes:"
 _COUNTERS_END = b"pending-changes;"
 """Sorts just after all keys with the prefix, because the semicolon follows the colon in ASCII."""
-_AWAIT_S_MAX = 5.0
-"""A process that has not made its changes by then is taken to have died."""
+_RENEW_EACH_S = 0.5
+_RENEW_TIMEOUT = Timeout(2.0)
+"""After a renewal on a connection that no longer answers, there is time for another before `_SILENT_S_MAX` has passed."""
+_SILENT_S_MAX = 5.0
+"""A process that has not renewed its counter for this long is taken to have died."""
+_AWAIT_S_MAX = 30.0
+"""The longest wait for processes that are alive."""
 _ABANDONED_S = 3600.0
 """The new lifetime of a counter whose process is taken to have died. It tells others not to wait for that counter."""
 _POLL_FIRST_S = 0.002
 _POLL_MAX_S = 0.1
 
 log = logging.getLogger("celeriac.client")
-_is_applying: ContextVar[bool] = ContextVar("celeriac_is_applying_changes", default=False)
+_applying: ContextVar[_TransactionRecord | None] = ContextVar("celeriac_applying_changes", default=None)
+"""The transaction whose changes the caller is making."""
 
 
 class _TransactionRecord:
@@ -63,47 +78,36 @@ class _TransactionRecord:
     def __init__(self, connection: Any) -> None:
         self.sent_ids: set[str] = set()
         """The ids by which its messages can be revoked, including those that a savepoint has undone."""
+        self.earlier_counters: set[bytes] = set()
+        """On SQLite, the counters that it has seen and could not wait for. It waits for them after its commit."""
         self._connection = connection
         self._changes: list[PendingChange] = []
+        self._db: Database | None = None
         self._table = ""
         self._key = _COUNTER_PREFIX + new_id().encode()
 
-    def add(self, change: PendingChange, table: str) -> None:
-        """Append a change, and write the new length to the counter in `table`."""
+    def add(self, change: PendingChange, transactions: SqlTransactions) -> None:
+        """Append a change, and write the new length to the counter. In a read-only transaction, make it at once."""
         if self._connection.needs_rollback:  # Django refuses every query then
             text = "The atomic() block is going to be rolled back after an error, so %s is not made"
             log.warning(text, change.description, extra={"action": "change_rolled_back"})
             return
 
-        self._table = table
+        self._db = transactions.database
+        self._table = transactions.name_of(schema.kv)
         count = len(self.surviving())
-
-        # Not an upsert: on MySQL, a statement that finds no row may lock the gap in which workers insert theirs.
-        if count:
-            self._execute("UPDATE {} SET data = %s WHERE name = %s", b"%d" % (count + 1), self._key)
-        elif not self._create_counter():
-            # The transaction is read-only, so the change is made at once.
+        if _write_unless_read_only(self._connection, partial(self._write_counter, count + 1)):
+            self._changes.append(change)
+        else:
             change.apply()
-            return
-        self._changes.append(change)
 
-    def _create_counter(self) -> bool:
-        """Insert the counter with a length of one, and return False if the transaction is read-only."""
-        expires_at = time.time() + _COUNTER_S
-        is_created = True
-
-        # On PostgreSQL, a refused statement would abort the user's transaction.
-        self._execute("SAVEPOINT celeriac_counter")
-        try:
+    def _write_counter(self, count: int) -> None:
+        # Not an upsert: on MySQL, a statement that finds no row may lock the gap in which workers insert theirs.
+        if count > 1:
+            self._execute("UPDATE {} SET data = %s WHERE name = %s", b"%d" % count, self._key)
+        else:
+            expires_at = time.time() + _COUNTER_S
             self._execute("INSERT INTO {} (name, data, expires_at) VALUES (%s, %s, %s)", self._key, b"1", expires_at)
-        except DjangoError as exc:
-            if not is_read_only(exc.__cause__ or exc):
-                raise
-            self._execute("ROLLBACK TO SAVEPOINT celeriac_counter")
-            is_created = False
-        self._execute("RELEASE SAVEPOINT celeriac_counter")
-
-        return is_created
 
     def surviving(self) -> Sequence[PendingChange]:
         """Forget the changes that were rolled back, and return the others."""
@@ -123,23 +127,62 @@ class _TransactionRecord:
         apply_changes([PendingChange("each of its revocations and changes of schedules", self._apply)])
 
     def _apply(self) -> None:
-        changes = self.surviving()
-        if not changes:
+        if not self._changes:
             return
 
-        token = _is_applying.set(True)
+        assert self._db is not None
+        token = _applying.set(self)
         try:
-            apply_changes(changes)
+            with _renewing(self._db, self._key):
+                apply_changes(self.surviving())
         finally:
-            _is_applying.reset(token)
+            _applying.reset(token)
 
-        with suppress(DjangoError):  # the counter expires by itself
-            self._execute("DELETE FROM {} WHERE name = %s", self._key)
+        if self._changes:  # otherwise a rollback has removed the counter
+            with suppress(DjangoError):  # the next process that waits for the counter abandons it
+                self._execute("DELETE FROM {} WHERE name = %s", self._key)
 
     def _execute(self, statement: str, *parameters: object) -> Any:
         with self._connection.cursor() as cursor:
             cursor.execute(statement.format(self._table), parameters)
             return cursor.fetchone() if cursor.description else None
+
+
+def _write_unless_read_only(connection: Any, write: Callable[[], None]) -> bool:
+    """Call `write`, and return False if the transaction on Django's connection is read-only."""
+    # On PostgreSQL, a refused statement would abort the user's transaction, which may become read-only at any point.
+    if connection.vendor == POSTGRESQL:
+        with connection.cursor() as cursor:
+            cursor.execute("SHOW transaction_read_only")
+            if cursor.fetchone()[0] == "on":
+                return False
+
+    try:
+        write()
+    except DjangoError as exc:
+        if not is_read_only(exc.__cause__ or exc):
+            raise
+        return False
+    return True
+
+
+@contextmanager
+def _renewing(db: Database, name: bytes) -> Iterator[None]:
+    """Renew a counter while the block runs. That takes a thread, because a single change may be slow."""
+    has_ended = threading.Event()
+
+    def renew() -> None:
+        while not has_ended.wait(_RENEW_EACH_S):
+            with suppress(*STORE_ERRORS):  # the next renewal may succeed
+                db.execute(_set_lifetime, [name], _COUNTER_S, timeout=_RENEW_TIMEOUT)
+
+    try:
+        if not is_testing():  # nobody waits in a test, and the thread would be outside the test's transaction
+            with suppress(RuntimeError):  # no thread can start while the interpreter exits, and the changes matter more
+                threading.Thread(target=renew, name="celeriac-pending-changes", daemon=True).start()
+        yield
+    finally:
+        has_ended.set()
 
 
 class DjangoPendingChanges:
@@ -156,7 +199,7 @@ class DjangoPendingChanges:
 
     def add(self, change: PendingChange) -> None:
         """Make a change after the commit, unless it is rolled back before."""
-        _record_of(self._connection).add(change, self._name_of(schema.kv))
+        _record_of(self._connection).add(change, _open(self._open_part))
 
     def surviving(self) -> Sequence[PendingChange]:
         """Return the changes that have not been rolled back, in order."""
@@ -173,10 +216,12 @@ class DjangoPendingChanges:
         """
         sent_ids = _record_of(self._connection).sent_ids
         own_ids = [task_id for task_id in ids if task_id in sent_ids]
-        if not own_ids or self._connection.needs_rollback:
-            return
+        if own_ids and not self._connection.needs_rollback:
+            # In a read-only transaction, the revocation itself is made at once, and so before the commit.
+            _write_unless_read_only(self._connection, partial(self._insert_cancellations, own_ids))
 
-        table = self._name_of(schema.cancellation)
+    def _insert_cancellations(self, ids: Sequence[str]) -> None:
+        table = _open(self._open_part).name_of(schema.cancellation)
         insert = f"INSERT INTO {table} (task_id, revoked_at, keep_s, expires_at) VALUES (%s, %s, %s, %s)"  # noqa: S608 - our own name
         if self._connection.vendor == MYSQL:
             insert = insert.replace("INSERT", "INSERT IGNORE", 1)
@@ -185,60 +230,106 @@ class DjangoPendingChanges:
 
         now = time.time()
         with self._connection.cursor() as cursor:
-            for task_id in own_ids:
+            for task_id in ids:
                 # An id that is used again may have a cancellation, which MySQL would lock even for an ignored insert.
                 cursor.execute(f"SELECT 1 FROM {table} WHERE task_id = %s", [task_id])  # noqa: S608 - our own name
                 if cursor.fetchone() is None:
                     cursor.execute(insert, [task_id, now, REVOKED_ID_S, now + REVOKED_ID_S])
 
-    def _name_of(self, table: sa.Table) -> str:
-        transactions = self._open_part()
-        assert isinstance(transactions, SqlTransactions)
-        return transactions.name_of(table)
+
+def _open(open_part: Callable[[], Transactions | None]) -> SqlTransactions:
+    transactions = open_part()
+    assert isinstance(transactions, SqlTransactions)
+    return transactions
 
 
 def await_committed_changes(connection: Any, open_part: Callable[[], Transactions | None]) -> None:
-    """Wait, for a few seconds at most, until the transactions that have committed have made their changes.
+    """Wait until the transactions that have committed have made their changes, or their processes have died.
 
     `connection` is the caller's own connection of Django, and `open_part` is as for `DjangoPendingChanges`.
+
+    Raises:
+        BackendUnavailable: The changes are still being made, or the database cannot tell whether they are.
     """
-    # In two cases the wait could not end. A caller that is making its own changes would wait for its own counter. And
-    # SQLite has only one writer at a time, so other changes may have to wait for the caller's transaction.
-    if _is_applying.get() or (connection.vendor == SQLITE and connection.in_atomic_block):
-        return
-
-    # The caller may need only another store, and reports an outage of this one where it needs it.
-    with suppress(OperationalError, *STORE_ERRORS):
-        transactions = open_part()
-        assert isinstance(transactions, SqlTransactions)
-        _await_counters(transactions.database)
+    try:
+        _await_earlier_commits(connection, _open(open_part).database)
+    except OperationalError as exc:
+        # Not an error of the broker, by which `notify` would say that it has stored its event.
+        raise BackendUnavailable(f"nothing was done, so as not to overtake a committed transaction: {exc}") from exc
+    except ImproperlyConfigured:
+        pass  # as before the first migration: there are no counters, and the caller may need only another store
 
 
-def _await_counters(db: Database) -> None:
-    """Wait for the counters that are visible now. Later ones do not count, or a busy site would keep the caller waiting."""
-    counters = db.read(_visible_counters)
+def _await_earlier_commits(connection: Any, db: Database) -> None:
+    """Wait for the counters that are visible now. Later ones do not count, or a busy site would keep the caller waiting.
+
+    Two kinds of caller cannot simply do that:
+
+    - One that is making its own changes has already waited, inside its transaction. Now it would also see its own
+      counter, and those of processes that wait for it in turn.
+    - SQLite has only one writer at a time, so the other changes may have to wait for the caller's transaction. That
+      transaction therefore only notes the counters, and waits for them before it makes its own changes.
+    """
+    applying = _applying.get()
+    if applying is not None:
+        _await_counters(db, applying.earlier_counters)
+        applying.earlier_counters.clear()
+    elif connection.vendor != SQLITE or not connection.in_atomic_block:
+        _await_counters(db, db.read(_visible_counters))
+    elif will_commit(connection):
+        _record_of(connection).earlier_counters.update(db.read(_visible_counters))
+
+
+def _await_counters(db: Database, names: Collection[bytes]) -> None:
+    """Wait until each of these counters is deleted or abandoned. Raises BackendUnavailable after `_AWAIT_S_MAX`.
+
+    While the database does not answer, a living process cannot renew its counter. So only the pauses between the polls
+    count as its silence, and not the time that the polls take. On SQLite, a renewal also waits for any other writer, so
+    the polls take the write lock too.
+    """
+    poll = db.write if db.family == SQLITE else db.read
     backoff = Backoff(_POLL_FIRST_S, _POLL_MAX_S)
     ends_at = time.monotonic() + _AWAIT_S_MAX
-    while counters and time.monotonic() < ends_at:
-        time.sleep(backoff.next_delay())
-        counters &= db.read(_visible_counters)
+    expiries: dict[bytes, float] = {}
+    silent_s = dict.fromkeys(names, 0.0)
 
-    if counters:
-        text = "%d committed transactions have not made their revocations or changes of schedules; their processes may have died"
-        log.warning(text, len(counters), extra={"action": "change_after_commit_missing"})
-        db.write(_abandon_counters, sorted(counters))
+    while silent_s:
+        if time.monotonic() > ends_at:
+            raise BackendUnavailable(
+                f"another process has been making its revocations or changes of schedules for {_AWAIT_S_MAX:g} s; "
+                "try again, and commit fewer of them at a time"
+            )
+        pause_s = backoff.next_delay()
+        time.sleep(pause_s)
+
+        earlier_expiries = expiries
+        expiries = poll(_visible_counters)
+        for name in list(silent_s):
+            if name not in expiries:
+                del silent_s[name]
+            elif expiries[name] == earlier_expiries.get(name):
+                silent_s[name] += pause_s
+            else:
+                silent_s[name] = 0.0
+
+        # The next poll does not find the counters that are abandoned here.
+        if dead_names := sorted(name for name in silent_s if silent_s[name] >= _SILENT_S_MAX):
+            text = "%d committed transactions have not made their revocations or changes of schedules; their processes may have died"
+            log.warning(text, len(dead_names), extra={"action": "change_after_commit_missing"})
+            db.write(_set_lifetime, dead_names, _ABANDONED_S)
 
 
-def _visible_counters(conn: sa.Connection) -> set[bytes]:
+def _visible_counters(conn: sa.Connection) -> dict[bytes, float]:
+    """Return the expiry of each counter that is committed and not abandoned, by name."""
     kv = schema.kv.c
     # A live counter expires in `_COUNTER_S`, and an abandoned one within `_ABANDONED_S`, which tells them apart.
     is_awaited = kv.expires_at + 0 > time.time() + 2 * _ABANDONED_S  # the sum keeps the server from using that index
-    query = sa.select(kv.name).where(kv.name >= _COUNTER_PREFIX, kv.name < _COUNTERS_END, is_awaited)
-    return set(map(bytes, conn.scalars(query)))
+    query = sa.select(kv.name, kv.expires_at).where(kv.name >= _COUNTER_PREFIX, kv.name < _COUNTERS_END, is_awaited)
+    return {bytes(row.name): row.expires_at for row in conn.execute(query)}
 
 
-def _abandon_counters(conn: sa.Connection, names: Sequence[bytes]) -> None:
-    conn.execute(sa.update(schema.kv).where(schema.kv.c.name.in_(names)).values(expires_at=time.time() + _ABANDONED_S))
+def _set_lifetime(conn: sa.Connection, names: Sequence[bytes], lifetime_s: float) -> None:
+    conn.execute(sa.update(schema.kv).where(schema.kv.c.name.in_(names)).values(expires_at=time.time() + lifetime_s))
 
 
 def will_commit(connection: Any) -> bool:

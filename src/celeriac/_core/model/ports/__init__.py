@@ -34,6 +34,7 @@ from celeriac._core.model.ports.transactions import (
     ImplicitTransactions,
     PendingChange,
     PendingChanges,
+    Revoker,
     TaskTransaction,
     Transactions,
 )
@@ -61,6 +62,7 @@ __all__ = [
     "PendingChanges",
     "ResultWaits",
     "ResultWatch",
+    "Revoker",
     "Serializer",
     "SlotTableFile",
     "SortedStore",

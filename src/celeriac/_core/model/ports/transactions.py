@@ -62,6 +62,19 @@ class Transactions(ABC):
         """
 
 
+class Revoker(Protocol):
+    """The options of a revocation, with the means to carry it out. Revocations with equal ones can be made together."""
+
+    @property
+    def terminate(self) -> bool:
+        """Whether running tasks are stopped too."""
+        ...
+
+    def revoke_together(self, ids: Sequence[str]) -> None:
+        """Revoke the ids of several revocations. Unlike a single one, it raises unless it has reached every journal."""
+        ...
+
+
 class PendingChange(NamedTuple):
     """A change of shared state, such as a revocation, that is made after the caller's transaction has committed."""
 
@@ -72,6 +85,8 @@ class PendingChange(NamedTuple):
     """If it is not None, this change also does the work of earlier changes with an equal key, so those are not made."""
     revoked_ids: frozenset[str] = frozenset()
     """The ids that it revokes."""
+    revoker: Revoker | None = None
+    """For a revocation of those ids, what can make it together with others, in place of `apply`."""
 
 
 class PendingChanges(Protocol):
@@ -124,10 +139,13 @@ class ImplicitTransactions(Protocol):
         ...
 
     def await_committed_changes(self, open_part: Callable[[], Transactions | None]) -> None:
-        """Wait, for a few seconds at most, until the transactions that have committed have made their changes.
+        """Wait until the transactions that have committed have made their changes, or their processes have died.
 
         Whoever has seen a commit, for example by getting its row lock or its message, then also sees those changes.
         It never waits for an open transaction. `open_part` is as for `pending_changes`.
+
+        Raises:
+            BackendUnavailable: The wait has reached its limit, or has failed. The caller must not go on.
         """
         ...
 

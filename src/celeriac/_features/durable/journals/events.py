@@ -175,6 +175,8 @@ def undelivered_events(stored: StoredJournal) -> list[Event]:
     sent = [*filter(None, (_event_in(app, message) for message in messages))]
     recipients = {recipient for recipient, _ in sent}
     own_recipients = {recipient for recipient in recipients if _is_for(stored, recipient)}
+    if own_recipients:  # as in `_add`, an earlier revocation has to reach the journal first
+        producer.await_committed_changes()
     return [event for recipient, event in sent if recipient in own_recipients]
 
 
