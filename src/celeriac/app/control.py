@@ -44,7 +44,8 @@ Matcher = str | Callable[[str, str], bool]
 class _Broadcaster:
     """Sends requests with `Control.broadcast`. Unlike a closure, it equals another one with the same options."""
 
-    control: Control
+    control: Control = field(compare=False)
+    """It is not compared, because `app.control` is a new object each time."""
     destination: str | Sequence[str] | None
     options: Mapping[str, Any]
     replies: list[dict[str, Any]] = field(default_factory=list, compare=False)

@@ -604,7 +604,8 @@ class AsyncResult(ResultBase, Generic[R_co]):
             ValueError: The name is invalid, the task has too many unread events, or it is not durable and is not the end
                 of a workflow with exactly one durable task.
             EncodeError: The value cannot be serialized.
-            BackendUnavailable: The state store cannot be reached.
+            BackendUnavailable: The state store cannot be reached. With the broker ``django://``, also if another process
+                takes too long to make the revocations that it has committed.
             BrokerUnavailable: The event is kept, but the task could not be woken.
         """
         target = self._durable_target()

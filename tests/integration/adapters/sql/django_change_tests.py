@@ -10,15 +10,18 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, nullcontext, suppress
-from datetime import datetime, timezone
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from datetime import datetime, timedelta, timezone
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
 import django
 import pytest
+import sqlalchemy as sa
 from asgiref.sync import async_to_sync
 from django.db import connection, transaction
 from django.test import RequestFactory, TestCase
@@ -26,8 +29,10 @@ from django_jobs import WAIT_S, album, app, approval, join, query, report_progre
 
 from celeriac import Celeriac, group
 from celeriac._core.model.ids import new_id
+from celeriac._features.durable.journals.store import find_stored
+from celeriac.adapters.sql import django_pending
 from celeriac.beat import EntryNotFound, InvalidEntry
-from celeriac.exceptions import TaskRevokedError
+from celeriac.exceptions import BackendUnavailable, BrokerUnavailable, TaskRevokedError
 from celeriac.testing import Sandbox
 
 NIGHTLY = "30 2 * * *"
@@ -403,6 +408,17 @@ def check_a_read_only_transaction_changes_at_once():
         cursor.execute("SELECT 1")  # the transaction is still usable
     assert stored_entry(name) is not None
 
+    if connection.vendor == "postgresql":  # there a transaction may write first, and become read-only later
+        earlier, later = waiting_task(), waiting_task()
+        with transaction.atomic():
+            earlier.revoke()
+            sent = join.delay("ab")
+            query("SET TRANSACTION READ ONLY")
+            later.revoke()
+            sent.revoke()
+            assert [is_revoked(result) for result in (earlier, later, sent)] == [False, True, True]
+        assert is_revoked(earlier)
+
 
 @contextmanager
 def client_log():
@@ -554,6 +570,261 @@ def in_production():
     check_where_no_commit_can_be_followed()
     assert not [name for name in query("SELECT name FROM celeriac_kv") if bytes(name).startswith(b"pending-changes:")]
     check_a_sender_that_dies_after_its_commit_loses_its_revocation_but_not_its_approval()
+
+
+# ---------------------------------------------------------------- many changes, and slow ones
+
+
+@contextmanager
+def on_each_request(listener):
+    """Call a function whenever this thread takes one of Celeriac's own connections."""
+    thread = threading.current_thread()
+
+    def on_checkout(*_):
+        if threading.current_thread() is thread:
+            listener()
+
+    sa.event.listen(sa.pool.Pool, "checkout", on_checkout)
+    try:
+        yield
+    finally:
+        sa.event.remove(sa.pool.Pool, "checkout", on_checkout)
+
+
+def suspended_album():
+    result = album.delay()
+    until_suspended(result)
+    return result
+
+
+def final_state(result):
+    result.get(WAIT_S, propagate=False)
+    return result.state
+
+
+def check_many_revocations_take_fewer_requests_than_one_each():
+    with transaction.atomic():
+        results = {name: [waiting_task() for _ in range(40)] for name in REVOCATIONS}
+    spared = waiting_task()
+
+    requests = []
+    with ExitStack() as after_the_commit, transaction.atomic():
+        for index in range(40):
+            for name, revoke in REVOCATIONS.items():
+                revoke(results[name][index])
+            with rolled_back():
+                spared.revoke()
+        after_the_commit.enter_context(on_each_request(lambda: requests.append(None)))
+
+    assert 0 < len(requests) < 80, len(requests)
+    assert all(is_revoked(result) for each in results.values() for result in each)
+    assert not is_revoked(spared)
+
+
+def check_revocations_keep_their_options_and_terminations_come_first():
+    sent, name = [], new_id()
+
+    def send(request):
+        arguments = request.arguments
+        sent.append((list(arguments["task_id"]), arguments["terminate"], arguments.get("signal"), stored_entry(name)))
+
+    revoke = partial(app.operations.tasks.revoke, send=send)
+    with transaction.atomic():
+        schedules.add(name, join.s("ab"), NIGHTLY)
+        revoke("a")
+        revoke("b", terminate=True)
+        revoke("c", terminate=True, signal="SIGKILL")
+        revoke("b")
+        revoke("d", terminate=True)
+
+    assert sent == [(["b", "d"], True, None, None), (["c"], True, "SIGKILL", None), (["a", "b"], False, None, None)]
+    assert stored_entry(name)
+
+
+def check_durable_tasks_are_revoked_together_whatever_their_state():
+    waiting, failed, finished = suspended_album(), app.send_task("read_durably", ["missing"]), suspended_album()
+    finished.notify("review", "published")
+    assert (final_state(failed), final_state(finished)) == ("FAILURE", "SUCCESS")
+
+    with transaction.atomic():
+        for result in (waiting, failed, finished):
+            result.revoke()
+    wait_until(lambda: is_revoked(waiting) and is_revoked(failed))
+    assert app.AsyncResult(finished.id).state == "SUCCESS"
+
+
+def check_a_revocation_that_fails_does_not_stop_the_others():
+    first, bad, last = waiting_task(), waiting_task(), waiting_task()
+
+    def send(request):
+        if bad.id in request.arguments["task_id"]:
+            raise BrokerUnavailable("refused")
+
+    with client_log() as log, transaction.atomic():
+        for result in (first, bad, last):
+            app.operations.tasks.revoke(result.id, send=send)
+    assert (is_revoked(first), is_revoked(last)) == (True, True)
+    (error,) = (record.getMessage() for record in log)
+    assert f"the revocation of {bad.id} has failed" in error
+
+
+def fail_once(errors):
+    if errors:
+        raise errors.pop()
+
+
+def check_one_error_of_the_state_store_leaves_no_journal_untold():
+    orders = [suspended_album(), suspended_album()]
+    errors = [TimeoutError(1)]
+    with ExitStack() as after_the_commit, transaction.atomic():
+        for order in orders:
+            order.revoke()
+        after_the_commit.enter_context(on_each_request(partial(fail_once, errors)))
+    assert not errors
+    assert all(find_stored(app, order.id, "album").journal.revocation == "cancel" for order in orders)
+
+
+def check_nobody_goes_on_without_having_looked_for_committed_changes():
+    with on_each_request(partial(fail_once, [TimeoutError(1)])), pytest.raises(BackendUnavailable, match="overtake"):
+        schedules.list()
+
+
+def revoke_slowly(meanwhile):
+    """Add a change that calls a function after the commit. As a termination, it comes before all other changes."""
+    app.operations.tasks.revoke(new_id(), terminate=True, send=lambda _request: meanwhile())
+
+
+@contextmanager
+def stuck_after_commit(change):
+    """Commit `change` on another thread, which is then stuck until the block ends or calls the yielded function."""
+    has_committed, may_go_on = threading.Event(), threading.Event()
+
+    def commit():
+        with transaction.atomic():
+            change()
+            revoke_slowly(lambda: (has_committed.set(), may_go_on.wait(WAIT_S)))
+
+    with ThreadPoolExecutor(1) as thread:
+        committing = thread.submit(elsewhere, commit)
+        try:
+            assert has_committed.wait(WAIT_S)
+            yield may_go_on.set
+        finally:
+            may_go_on.set()
+        committing.result(WAIT_S)
+
+
+def check_nobody_overtakes_a_process_that_is_stuck_in_one_change():
+    notified, notified_by_message = suspended_album(), suspended_album()
+    added, paused, edited = new_id(), new_entry(), new_entry()
+
+    def change():
+        for order in (notified, notified_by_message):
+            order.revoke()
+        notified_by_message.notify("review", "published")
+        schedules.add(added, join.s("ab"), NIGHTLY)
+        schedules.pause(paused)
+        schedules.edit(edited, args=["earlier"])
+
+    with client_log() as log, ThreadPoolExecutor(4) as requests, stuck_after_commit(change) as go_on:
+        others = [
+            requests.submit(elsewhere, notified.notify, "review", "published"),
+            requests.submit(elsewhere, schedules.remove, added),
+            requests.submit(elsewhere, transaction.atomic(lambda: schedules.edit(edited, args=["later"]))),
+            reading := requests.submit(elsewhere, schedules.get, paused),
+        ]
+        time.sleep(django_pending._SILENT_S_MAX + 2)
+        assert [other.done() for other in others] == [False] * 4
+        go_on()
+        for other in others:
+            other.result(WAIT_S)
+
+    assert (final_state(notified), final_state(notified_by_message)) == ("REVOKED", "REVOKED")
+    assert (stored_entry(added), reading.result().entry.enabled) == (None, False)
+    assert list(stored_entry(edited).args) == ["later"]
+    assert log == []
+
+
+def check_a_wait_at_its_deadline_takes_no_event_ahead_of_a_revocation():
+    deadline = datetime.now(timezone.utc) + timedelta(seconds=3)
+    order = approval.delay(deadline)
+    wait_until(lambda: order.ready() or ((journal := app.operations.tasks.journal(order.id)) and journal.wait))
+    app.operations.queues.pause_task("celery.notify")  # so the wait has to fetch the event from the broker
+
+    with stuck_after_commit(lambda: (order.revoke(), order.notify("approval", "approved"))):
+        was_in_time = datetime.now(timezone.utc) < deadline
+        time.sleep(max(0, deadline.timestamp() - time.time()) + 2)
+    assert final_state(order) == "REVOKED" or not was_in_time
+    app.operations.queues.resume_task("celery.notify")
+
+
+def check_whoever_cannot_wait_any_longer_raises_and_changes_nothing():
+    order, name = suspended_album(), new_entry()
+    calls = (partial(order.notify, "review", "first"), partial(schedules.remove, name), schedules.list)
+
+    with pytest.MonkeyPatch.context() as patch, stuck_after_commit(lambda: None):
+        patch.setattr(django_pending, "_AWAIT_S_MAX", 0.2)
+        for call in calls:
+            with pytest.raises(BackendUnavailable, match=r"nothing was done.*try again") as raised:
+                call()
+            assert not isinstance(raised.value, BrokerUnavailable)  # from `notify`, that means that the event is kept
+
+    order.notify("review", "second")
+    assert order.get(WAIT_S) == "second"
+    assert stored_entry(name)
+
+
+def check_a_process_is_not_taken_for_dead_while_sqlite_has_another_writer():
+    if connection.vendor != "sqlite":
+        return
+
+    name = new_id()
+    change = partial(schedules.add, name, join.s("ab"), NIGHTLY)
+    with client_log() as log, ThreadPoolExecutor(1) as request, stuck_after_commit(change) as go_on:
+        reading = request.submit(elsewhere, schedules.get, name)
+        with transaction.atomic():  # which takes the write lock
+            time.sleep(django_pending._SILENT_S_MAX + 2)
+        go_on()
+        try:
+            assert reading.result(WAIT_S).name == name
+        except BackendUnavailable as error:  # a statement has its own timeout
+            assert "nothing was done" in str(error)  # noqa: PT017 - either outcome is right
+    assert log == []
+
+
+def check_a_process_that_is_killed_amid_its_changes_is_waited_for_once():
+    sender = subprocess.run([sys.executable, __file__, "die_amid_changes"], timeout=WAIT_S, check=False)
+    assert sender.returncode == -signal.SIGKILL
+
+    with client_log() as log:
+        began_at = time.monotonic()
+        schedules.list()
+        waited_s = time.monotonic() - began_at
+        schedules.list()
+    assert [record.action for record in log] == ["change_after_commit_missing"]
+    assert 5 <= waited_s < 10, waited_s
+
+
+def die_amid_changes():
+    with transaction.atomic():
+        revoke_slowly(lambda: (time.sleep(1), os.kill(os.getpid(), signal.SIGKILL)))
+
+
+def with_many_changes():
+    check_many_revocations_take_fewer_requests_than_one_each()
+    check_revocations_keep_their_options_and_terminations_come_first()
+    check_durable_tasks_are_revoked_together_whatever_their_state()
+    check_a_revocation_that_fails_does_not_stop_the_others()
+    check_one_error_of_the_state_store_leaves_no_journal_untold()
+    check_nobody_goes_on_without_having_looked_for_committed_changes()
+    check_whoever_cannot_wait_any_longer_raises_and_changes_nothing()
+
+
+def with_slow_changes():
+    check_nobody_overtakes_a_process_that_is_stuck_in_one_change()
+    check_a_wait_at_its_deadline_takes_no_event_ahead_of_a_revocation()
+    check_a_process_is_not_taken_for_dead_while_sqlite_has_another_writer()
+    check_a_process_that_is_killed_amid_its_changes_is_waited_for_once()
 
 
 def with_signing(settings):

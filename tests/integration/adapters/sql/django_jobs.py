@@ -76,6 +76,11 @@ def approval(deadline):
         return "timed out"
 
 
+@app.task(name="read_durably", durable=True)
+def read_durably(path):
+    return durable.step("read", Path(path).read_text)
+
+
 @app.task(name="read")
 def read(path):
     return Path(path).read_text()

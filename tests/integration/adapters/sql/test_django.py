@@ -90,15 +90,29 @@ def test_every_way_to_send_is_committed_and_rolled_back_with_its_atomic_block(tm
     run(tmp_path, environment, "promises")
 
 
-@pytest.mark.proof_variants("sqlite")
-def test_revocations_events_and_schedules_take_effect_with_the_commit_and_block_nobody(tmp_path, environment):
-    run(tmp_path, environment, "migrate")
-    worker = Worker(tmp_path, "-c", "1", "-B", "-Q", "celery,orders", app="django_jobs", environment=environment)
+def check_changes(folder, environment, scenario, *options):
+    run(folder, environment, "migrate")
+    worker = Worker(folder, *options, app="django_jobs", environment=environment)
     try:
         worker.ready()
-        python(tmp_path, environment, "django_change_tests.py", "in_production")
+        python(folder, environment, "django_change_tests.py", scenario)
     finally:
         worker.kill_all()
+
+
+@pytest.mark.proof_variants("sqlite")
+def test_revocations_events_and_schedules_take_effect_with_the_commit_and_block_nobody(tmp_path, environment):
+    check_changes(tmp_path, environment, "in_production", "-c", "1", "-B", "-Q", "celery,orders")
+
+
+@pytest.mark.proof_variants("sqlite")
+def test_the_revocations_of_a_transaction_are_made_together_and_an_impatient_caller_raises(tmp_path, environment):
+    check_changes(tmp_path, environment, "with_many_changes", "-c", "1")
+
+
+@pytest.mark.proof
+def test_others_wait_for_the_changes_of_a_slow_process_and_five_seconds_for_a_dead_one(tmp_path, environment):
+    check_changes(tmp_path, environment, "with_slow_changes", "-c", "2")
 
 
 @pytest.mark.parametrize("environment", ["postgres"], indirect=True)
