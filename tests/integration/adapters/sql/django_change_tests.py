@@ -538,10 +538,10 @@ def check_a_sender_that_dies_after_its_commit_loses_its_revocation_but_not_its_a
     assert result.get(WAIT_S) == "approved"
     assert not is_revoked(unrevoked)
 
+    # The task has waited for the sender before it took the event, so nobody waits again.
     with client_log() as log:
         schedules.list()
-        schedules.list()
-    assert [record.action for record in log] == ["change_after_commit_missing"]
+    assert log == []
     app.operations.queues.resume("celery")
 
 
@@ -746,15 +746,15 @@ def check_nobody_overtakes_a_process_that_is_stuck_in_one_change():
 
 
 def check_a_wait_at_its_deadline_takes_no_event_ahead_of_a_revocation():
-    deadline = datetime.now(timezone.utc) + timedelta(seconds=3)
+    deadline = datetime.now(timezone.utc) + timedelta(seconds=5)
     order = approval.delay(deadline)
-    wait_until(lambda: order.ready() or ((journal := app.operations.tasks.journal(order.id)) and journal.wait))
+    until_suspended(order)
     app.operations.queues.pause_task("celery.notify")  # so the wait has to fetch the event from the broker
 
     with stuck_after_commit(lambda: (order.revoke(), order.notify("approval", "approved"))):
-        was_in_time = datetime.now(timezone.utc) < deadline
+        assert datetime.now(timezone.utc) < deadline
         time.sleep(max(0, deadline.timestamp() - time.time()) + 2)
-    assert final_state(order) == "REVOKED" or not was_in_time
+    assert final_state(order) == "REVOKED"
     app.operations.queues.resume_task("celery.notify")
 
 
@@ -793,6 +793,7 @@ def check_a_process_is_not_taken_for_dead_while_sqlite_has_another_writer():
 
 
 def check_a_process_that_is_killed_amid_its_changes_is_waited_for_once():
+    """Return the seconds for which it has delayed the next call."""
     sender = subprocess.run([sys.executable, __file__, "die_amid_changes"], timeout=WAIT_S, check=False)
     assert sender.returncode == -signal.SIGKILL
 
@@ -802,7 +803,7 @@ def check_a_process_that_is_killed_amid_its_changes_is_waited_for_once():
         waited_s = time.monotonic() - began_at
         schedules.list()
     assert [record.action for record in log] == ["change_after_commit_missing"]
-    assert 5 <= waited_s < 10, waited_s
+    return waited_s
 
 
 def die_amid_changes():
@@ -822,9 +823,14 @@ def with_many_changes():
 
 def with_slow_changes():
     check_nobody_overtakes_a_process_that_is_stuck_in_one_change()
+    check_a_process_that_is_killed_amid_its_changes_is_waited_for_once()
+
+
+def with_timing():
     check_a_wait_at_its_deadline_takes_no_event_ahead_of_a_revocation()
     check_a_process_is_not_taken_for_dead_while_sqlite_has_another_writer()
-    check_a_process_that_is_killed_amid_its_changes_is_waited_for_once()
+    waited_s = check_a_process_that_is_killed_amid_its_changes_is_waited_for_once()
+    assert 5 <= waited_s < 7, waited_s
 
 
 def with_signing(settings):

@@ -110,9 +110,14 @@ def test_the_revocations_of_a_transaction_are_made_together_and_an_impatient_cal
     check_changes(tmp_path, environment, "with_many_changes", "-c", "1")
 
 
-@pytest.mark.proof
-def test_others_wait_for_the_changes_of_a_slow_process_and_five_seconds_for_a_dead_one(tmp_path, environment):
+@pytest.mark.proof_variants("sqlite")
+def test_others_wait_for_the_changes_of_a_slow_process_and_once_for_a_dead_one(tmp_path, environment):
     check_changes(tmp_path, environment, "with_slow_changes", "-c", "2")
+
+
+@pytest.mark.proof
+def test_a_deadline_or_a_lock_lets_nobody_overtake_and_a_dead_process_costs_five_seconds(tmp_path, environment):
+    check_changes(tmp_path, environment, "with_timing", "-c", "2")
 
 
 @pytest.mark.parametrize("environment", ["postgres"], indirect=True)
