@@ -524,12 +524,16 @@ class MessageProducer:
 
     def send_now(self, message: Message, retries: PublishRetries) -> None:
         """Publish a message at once, even inside a batch, and always confirmed. Raises as `send` does."""
+        self.send_many_now([message], retries)
+
+    def send_many_now(self, messages: Sequence[Message], retries: PublishRetries) -> None:
+        """Publish one or more messages together, as `send_now` does."""
         if send_target_of(self._own_batch(), self._savepoint()) in _TRANSACTIONAL:
             raise BrokerRejected(
-                f"transaction: {message.task} has to be published at once, which a rollback cannot undo; do this after "
-                "the commit"
+                f"transaction: {messages[0].task} has to be published at once, which a rollback cannot undo; do this "
+                "after the commit"
             )
-        self._publish([confirmed(message)], retries)
+        self._publish([confirmed(message) for message in messages], retries)
 
     async def sending(self, call: Callable[[], T], *, is_overridden: bool = False) -> T:
         """Run `call`, publish its messages together without blocking the event loop, and return its result.

@@ -24,7 +24,7 @@ from celeriac.adapters.sql import failures
 from celeriac.adapters.sql.by_key import delete_matching, delete_rows, lock_matching
 from celeriac.adapters.sql.cancellations import decode_owners
 from celeriac.adapters.sql.counts import IS_DUE, count_all, count_up_to
-from celeriac.adapters.sql.database import BATCH_ROWS, Database, put
+from celeriac.adapters.sql.database import BATCH_ROWS, Database
 from celeriac.adapters.sql.deadlines import BULK, Timeout
 from celeriac.adapters.sql.dialects import NOW, POSTGRESQL
 from celeriac.adapters.sql.messages import (
@@ -237,9 +237,18 @@ def _pause(conn: sa.Connection, queue: str, paused: bool) -> None:
 
 
 def _cancel(conn: sa.Connection, ids: Sequence[str], keep_s: float) -> None:
-    for task_id in sorted(set(ids)):
-        put(conn, cancellation.c.task_id, task_id, revoked_at=NOW, keep_s=keep_s, expires_at=NOW + float(keep_s))
-    for some in batched(ids, BATCH_ROWS):
+    """Store or renew cancellations. If another transaction inserts one of them first, this one is repeated."""
+    now = conn.execute(sa.select(NOW)).scalar_one()
+    times = {"revoked_at": now, "keep_s": keep_s, "expires_at": now + float(keep_s)}
+    task_id = cancellation.c.task_id
+
+    for some in batched(sorted(set(ids)), BATCH_ROWS):
+        known_ids = set(conn.scalars(sa.select(task_id).where(task_id.in_(some)).with_for_update()))
+        if known_ids:
+            conn.execute(cancellation.update().where(task_id.in_(sorted(known_ids))).values(times))
+        if new_rows := [{"task_id": each, **times} for each in some if each not in known_ids]:
+            conn.execute(cancellation.insert(), new_rows)
+
         _requeue(conn, _IS_PARKED & m.task_id.in_(some))
 
 
