@@ -124,6 +124,7 @@ def test_the_fixed_seed_commits_and_rolls_back_what_clients_do():
     for chosen in (committed, rolled_back):
         assert {event.action for event in chosen} >= set(CLIENT_ACTIONS) - {"terminate"}
         assert any(event.action == "send" and event.job.period_s for event in chosen)
+        assert any(event.other_jobs and event.unsent_count for event in chosen)
     assert {event.transaction.savepoint_ending for event in rolled_back} == {None, "release", "rollback"}
 
 

@@ -47,6 +47,7 @@ _PAIR_STRIDE = 7
 _TENANTS = ("acme", "globex", "initech", "hooli")
 _KILLS_MAX = 2
 """A third crash would make a task a dead letter."""
+_BULK_JOBS_MAX = 5
 _FAILOVER_SLOT_COUNT = 4
 _NOT_WITH_FAILOVER = ("kill child", "kill worker", "downtime", "terminate", "resend")
 
@@ -102,6 +103,10 @@ class Event(NamedTuple):
     moment: str = "during"
     """When a kill in the sandbox comes: ``during`` a piece of work, or ``before`` or ``after`` its outcome is stored."""
     transaction: Transaction | None = None
+    other_jobs: tuple[Job, ...] = ()
+    """For a revocation, the jobs that the client revokes along with `job`, each with a call of its own."""
+    unsent_count: int = 0
+    """For a revocation, how many ids without a task the client revokes first, as for jobs that ended long ago."""
 
 
 class Plan(NamedTuple):
@@ -159,6 +164,7 @@ def draw_plan_with_transactions(seed: int, size: Size) -> Plan:
         job = replace(event.job, is_urgent=event.job in urgent_jobs)
         events.extend(_in_transactions(random, event._replace(job=job)))
 
+    events += _bulk_cancellations(Random(f"bulk cancellations {seed}"), events)
     return plan._replace(events=_in_order(events))
 
 
@@ -208,6 +214,25 @@ def _in_transactions(random: Random, event: Event) -> Iterator[Event]:
     elif random.random() < 0.4:
         action = random.choice(["cancel", "cancel", "terminate"])
         yield later._replace(action=action, transaction=_draw_transaction(random, takes_effect=False))
+
+
+def _bulk_cancellations(random: Random, events: list[Event]) -> Iterator[Event]:
+    """Yield two transactions that each cancel a tenant's latest jobs and hundreds of other ids. One is rolled back."""
+    committed = [event for event in events if event.transaction and event.transaction.takes_effect]
+    sends = [event for event in committed if event.action == "send" and not event.job.period_s]
+
+    for takes_effect in (True, False):
+        last = random.choice(sends)
+        earlier = [send for send in sends if send.job.tenant == last.job.tenant and send.at_s < last.at_s]
+        yield Event(
+            round(last.at_s + random.uniform(0, 2), 2),
+            "cancel",
+            last.job,
+            awaited_entries=random.choice([0, 1, 2]),
+            transaction=_draw_transaction(random, takes_effect=takes_effect),
+            other_jobs=tuple(send.job for send in _in_order(earlier)[-_BULK_JOBS_MAX:]),
+            unsent_count=random.choice([100, 600]),
+        )
 
 
 def _draw_transaction(random: Random, *, takes_effect: bool) -> Transaction:

@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from celeriac import Celeriac, current_task
+from celeriac._core.model.ids import new_id
 from celeriac.beat import EntryNotFound
 from celeriac.exceptions import TaskRevokedError
 from celeriac.operations import BulkAction, FailureFilter, WaitingFilter
@@ -372,10 +373,16 @@ class World(ABC):
         self._list_schedules()
 
     def _revoke(self, event: Event) -> None:
-        task_id = self._task_ids[event.job.name]
-        revoke = partial(self.app.AsyncResult(task_id).revoke, terminate=event.action == "terminate")
+        jobs = [job for job in (*event.other_jobs, event.job) if job.name in self._task_ids]
+        task_ids = list(dict.fromkeys(self._task_ids[job.name] for job in jobs))
+        unsent_ids = [new_id() for _ in range(event.unsent_count)]
+
+        def revoke() -> None:
+            for task_id in (*unsent_ids, *task_ids):
+                self.app.AsyncResult(task_id).revoke(terminate=event.action == "terminate")
+
         self.read_states()
-        self.perform(event, self._names_with_id(task_id), revoke)
+        self.perform(event, [name for task_id in task_ids for name in self._names_with_id(task_id)], revoke)
         self.read_states()
 
     def _names_with_id(self, task_id: str) -> list[str]:
