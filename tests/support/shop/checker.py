@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import pairwise
+from itertools import pairwise, product
 from pathlib import Path
 from typing import NamedTuple
 
@@ -254,7 +254,8 @@ class _JobChecker:
 
         handler = self._handlers[0]
         for work in self._work:
-            if work.began > handler.began and self._is_retried_between(handler.began, work.began):
+            is_retry = self._is_retried_between(handler.began, work.began) and not self._is_marked_repeat(work)
+            if work.began > handler.began and is_retry:
                 yield self._breach(5, f"is retried at {work.subject} after its {handler.subject}")
             elif work.ended > handler.began and not (self._has_plain_timeout() or self._is_revived_by_kill(work)):
                 yield self._breach(2, f"works on {work.subject} after its {handler.subject} has begun")
@@ -269,11 +270,16 @@ class _JobChecker:
             if later_parts.intersection(parts_by_release[release.subject]) and not self._restarts():
                 yield self._breach(2, f"works on after its {release.subject} has begun")
 
-        if self._has_plain_timeout() or not self._handlers:
+        if self._has_plain_timeout():
             return
-        for release in self._releases:
-            if release.ended > self._handlers[0].began:
-                yield self._breach(2, f"works on {release.subject} after its {self._handlers[0].subject} has begun")
+        for release, handler in product(self._releases, self._handlers):
+            if release.ended > handler.began and not self._has_failed_before_cancellation(handler, release):
+                yield self._breach(2, f"works on {release.subject} after its {handler.subject} has begun")
+
+    def _has_failed_before_cancellation(self, handler: Operation, release: Operation) -> bool:
+        """Return whether a handler has reacted to a failure, and a member has cleaned up for a later cancellation."""
+        cancels = self._history.between(self._name, "cancel", handler.began, release.began)
+        return bool(cancels) and handler.ended < release.began
 
     def _check_final_state_is_last(self) -> Iterator[Breach]:
         if self._has_plain_timeout() or self._is_terminated() or self._is_asked_for_twice():

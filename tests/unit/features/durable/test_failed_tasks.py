@@ -620,9 +620,23 @@ def test_a_cancellation_that_gather_has_collected_does_not_hide_the_failure_besi
     assert (did, job.state) == (["reserve", "refund"], "REVOKED")
 
 
+@pytest.mark.parametrize("gone", ["failure", "result"])
+def test_the_clean_up_begins_once_the_failure_is_kept_or_stored(shop, sandbox, did, gone):
+    order = shop.fail(shop.order.s())
+    if gone == "failure":
+        shop.failures.delete(order.id)
+    else:
+        order.forget()
+    order.revoke()
+
+    sandbox.advance(1)
+    assert (did, shop.state(order)) == (["charge", "refund"], "REVOKED")
+
+
 def test_the_clean_up_waits_for_a_failure_that_may_yet_be_kept(shop, sandbox, did):
     order = shop.fail(shop.order.s())
     shop.failures.delete(order.id)
+    order.forget()
     order.revoke()
 
     sandbox.advance(25)
