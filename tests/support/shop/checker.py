@@ -134,6 +134,12 @@ class _JobChecker:
         work = [work for name in self._sharers() for work in self._history.of(name, "work")]
         return "time_limit" in self._job.features and any(each.outcome is None for each in work)
 
+    def _has_hit_time_limit_at_shutdown(self, work: Operation, repeat: Operation) -> bool:
+        shutdowns = [
+            self._history.between(self._name, each, work.began, repeat.began) for each in ("deploy", "downtime")
+        ]
+        return "time_limit" in self._job.features and work.outcome is None and any(shutdowns)
+
     def _may_be_lost(self) -> bool:
         """Return whether a task that runs at most once may have been lost with its process."""
         return "early_ack" in self._job.features and bool(self._of("kill", "failover"))
@@ -278,8 +284,11 @@ class _JobChecker:
 
     def _has_failed_before_cancellation(self, handler: Operation, release: Operation) -> bool:
         """Return whether a handler has reacted to a failure, and a member has cleaned up for a later cancellation."""
-        cancels = self._history.between(self._name, "cancel", handler.began, release.began)
-        return bool(cancels) and handler.ended < release.began
+        errors = [work for work in self._work if work.outcome == "refused"]
+        is_cancelled_later = any(
+            self._history.between(self._name, "cancel", error.ended, release.began) for error in errors
+        )
+        return self._job.on_error == "undo" and is_cancelled_later and handler.ended < release.began
 
     def _check_final_state_is_last(self) -> Iterator[Breach]:
         if self._has_plain_timeout() or self._is_terminated() or self._is_asked_for_twice():
@@ -381,6 +390,8 @@ class _JobChecker:
         # The mark goes to the first step of a run, which is another part if the order has changed.
         is_marked = work.is_marked or self._job.shape == "unordered steps"
         if is_marked and self._is_killed(earlier) and not self._has_stored_outcome(earlier):
+            return True
+        if is_marked and self._has_hit_time_limit_at_shutdown(earlier, work):
             return True
         if self._may_be_lost() and self._is_killed(earlier) and self._is_retried_between(earlier.began, work.began):
             return True

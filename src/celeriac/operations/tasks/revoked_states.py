@@ -58,7 +58,7 @@ def finish_revoked(app: AppLike, ids: Sequence[str]) -> list[str]:
     # A durable task gets its state after its own clean-up.
     unreadable_ids: set[str] = set()
     for stored in journals_of(app, sorted(unfinished_ids), unreadable_ids):
-        if stored.journal.is_unfinished:
+        if stored.journal.goes_on:
             unfinished_ids.discard(stored.task_id)
     unfinished_ids -= unreadable_ids
 

@@ -597,6 +597,15 @@ def test_a_revocation_during_the_step_that_fails_leads_to_the_clean_up(app, shop
     assert (did, job.state, shop.kept_ids()) == (["refund"], "REVOKED", [])
 
 
+def test_a_failed_task_is_not_shown_as_revoked_before_its_clean_up(app, shop, did):
+    order = shop.fail(shop.order.s())
+    order.forget()
+    order.revoke()
+
+    app._celeriac.finish_revoked([order.id])  # as a worker does after it has ended a task that the order has called
+    assert (did, shop.state(order)) == (["charge"], "PENDING")
+
+
 def test_a_cancellation_that_gather_has_collected_does_not_hide_the_failure_beside_it(app, shop, sandbox, did):
     async def pay():
         app.AsyncResult("order-7").revoke()
