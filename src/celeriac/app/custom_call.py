@@ -151,8 +151,12 @@ class _BlockingRun(partial):  # type: ignore[type-arg]
         if run is None or run.run_coroutine is None or run.custom_call is None:
             return value
         task, loop, bodies = run.custom_call
-        # The call belongs to the `__call__` of another task, or comes from another event loop than that of `__call__`.
-        if task is not self.task or loop is not running_loop():
+        if task is not self.task:  # the call belongs to the `__call__` of another task
+            return value
+
+        if run.durable is not None:
+            value = run.durable.await_as_body(value)
+        if loop is not running_loop():  # it comes from another event loop than that of `__call__`
             return value
 
         if self.is_bridge:

@@ -6,8 +6,8 @@ has made the error final, because a replay has to get to the same block. If the 
 
 So the failing run notes a `Rewind` in the journal, and the run that reacts to the cancellation applies it. The failed
 call is then open again, and raises `Cancelled`. The calls that the handlers had made are *set aside*: they no longer lie
-on the path that a replay has to follow. If the clean-up makes one of them again, it gets the earlier outcome instead of
-repeating the work.
+on the path that a replay has to follow. If the clean-up makes a call with the key of one of them, it gets the earlier
+outcome instead of repeating the work.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class ErrorTrail:
 
     def rewind_for(self, error: BaseException, steps: Mapping[str, RecordedStep]) -> Rewind | None:
         """Return the rewind for a body that fails with `error`, or None if no recorded error has led to that."""
-        causes = [self._raised[id(each)] for each in _with_causes(error) if id(each) in self._raised]
+        causes = [*self._causes_of(error)]
         recorded = [cause for cause in causes if cause.key in steps]
         if not recorded:
             return None
@@ -66,18 +66,24 @@ class ErrorTrail:
             handler_steps={key: steps[key] for key in handler_keys if key in steps},
         )
 
+    def _causes_of(self, error: BaseException) -> Iterator[_Raised]:
+        """Yield the latest noted errors that have led to an error: itself, or else those in whose handlers it was raised.
 
-def _with_causes(error: BaseException) -> Iterator[BaseException]:
-    """Yield an error, those in whose handlers it was raised, and the members of the groups among them."""
-    seen_ids: set[int] = set()
-    pending = [error]
-    while pending:
-        error = pending.pop()
-        if id(error) not in seen_ids:
+        An earlier one is left alone. It is a timeout, in whose handler a cancellation reaches calls as it does elsewhere.
+        """
+        seen_ids: set[int] = set()
+        pending = [error]
+        while pending:
+            error = pending.pop()
+            if id(error) in seen_ids:
+                continue
+
             seen_ids.add(id(error))
-            yield error
-            pending += members_of(error)
-            pending += [cause for cause in (error.__cause__, error.__context__) if cause is not None]
+            if id(error) in self._raised:
+                yield self._raised[id(error)]
+            else:
+                pending += members_of(error)
+                pending += [cause for cause in (error.__cause__, error.__context__) if cause is not None]
 
 
 def _reopened(step: RecordedStep) -> OpenStep:
@@ -118,8 +124,22 @@ def _rewound(journal: Journal, kept_steps: dict[str, RecordedStep], token: str) 
     )
 
 
-def earlier_record(rewind: Rewind, key: str, kind: StepKind, checksum: int) -> RecordedStep | None:
-    """Return the value that a handler has recorded for a call with this key, or with this function and arguments."""
-    steps = {each: step for each, step in rewind.handler_steps.items() if step.kind == kind and step.outcome == "value"}
-    equal_steps = (step for step in steps.values() if checksum and step.checksum == checksum)
-    return steps.get(key) or next(equal_steps, None)
+def earlier_record(rewind: Rewind, key: str, kind: StepKind) -> RecordedStep | None:
+    """Return the value that a handler has recorded for a call with this key."""
+    step = rewind.handler_steps.get(key)
+    return step if step is not None and step.kind == kind and step.outcome == "value" else None
+
+
+def problem_of_clean_up(rewind: Rewind, checksum: int) -> str | None:
+    """Return why a call without an `earlier_record` must not run, or None.
+
+    A checksum does not tell two objects of one class apart, so it can neither prove nor rule out the same work.
+    """
+    for key, step in rewind.handler_steps.items():
+        if checksum and step.checksum == checksum and step.outcome == "value":
+            return (
+                f"it looks like the step {key!r}, which an error handler has already run with the same function and "
+                "arguments. If it is the same work, give it that name; otherwise pass an argument that tells them "
+                "apart. Then retry the task"
+            )
+    return None

@@ -1,11 +1,12 @@
 """A failed job is one failure, which only a retry resumes and a cancellation cleans up."""
 
 import asyncio
+import sys
 from datetime import datetime, timedelta, timezone
 
 import pytest
 
-from celeriac import chord, durable, group, signature
+from celeriac import Task, chord, durable, group, signature
 from celeriac.exceptions import ChordError, JournalLost, TaskRevokedError
 from celeriac.operations import FailureFilter, InvalidArgument
 from celeriac.operations.tasks.revoking import RevokeIds
@@ -128,10 +129,11 @@ def test_a_failed_job_is_one_failure_whose_retry_sends_only_the_failed_members(s
         (["mail", "pack", "ship"], ["ship"]),
         (["ship"], ["ship"]),
         (["pack", "post", "mail"], ["post"]),
-        (["post", "pack", "mail"], []),
-        (["pack", "mail"], []),
+        (["post", "pack", "mail"], ["ship"]),
+        (["bill", "print", "post"], ["ship"]),
+        (["pack", "mail"], ["ship"]),
     ],
-    ids=["another order", "only what is left", "changed", "changed and moved", "gone"],
+    ids=["another order", "only what is left", "changed", "changed and moved", "all changed", "gone"],
 )
 @pytest.mark.parametrize("hidden", [(), ["name"]], ids=["shown", "hidden"])
 def test_a_retry_finds_the_failed_member_by_its_arguments(app, sandbox, did, names, effects, hidden):
@@ -149,10 +151,36 @@ def test_a_retry_finds_the_failed_member_by_its_arguments(app, sandbox, did, nam
     shop.retry(ALL)
 
     assert did == effects
-    if effects:
-        assert app.AsyncResult(result.id).result == ["pack", *effects, "mail"]
-    else:
-        assert "is no longer in the group" in shop.failures.find(result.id).reason
+    assert app.AsyncResult(result.id).result == ["pack", *effects, "mail"]
+
+
+def test_a_durable_member_that_is_no_longer_in_its_group_resumes(shop, did):
+    prefixes = ["a ", "b "]
+
+    @shop.define
+    def job():
+        return durable.call("parts", group(map(shop.order.s, prefixes)))
+
+    shop.broken = {"b ship"}
+    result = shop.fail(job.s())
+    did.clear()
+    prefixes[:] = ["c "]
+    shop.retry(ALL)
+    assert (did, shop.state(result)) == (["b ship"], "SUCCESS")
+
+
+def test_a_retry_stops_if_the_options_of_a_member_that_is_gone_are_not_known(shop, did):
+    items = ["pack", "ship", "mail"]
+
+    @shop.define
+    def job():
+        return durable.call("parts", group(shop.plain.s(item).set(task_id=item) for item in items))
+
+    result = shop.fail(job.s())
+    did.clear()
+    items.remove("ship")
+    shop.retry(ALL)
+    assert (did, "is no longer in the group" in shop.failures.find(result.id).reason) == ([], True)
 
 
 def test_another_caller_does_not_resume_a_failed_task_by_calling_its_id(shop, sandbox, did):
@@ -486,20 +514,96 @@ def test_the_clean_up_after_an_error_is_completed_and_not_repeated(shop, sandbox
     )
 
 
-def test_an_undo_is_not_repeated_under_another_name(shop, did):
+def test_an_undo_under_another_name_stops_the_clean_up_until_it_has_the_same_name(shop, did):
+    names = ["refund after a cancellation"]
+
     @shop.define
     def careful():
         try:
             durable.step("ship", shop.work, "ship")
         except durable.Cancelled:
-            durable.step("refund after a cancellation", shop.work, "refund")
-            durable.step("mail", shop.work, f"mail {durable.done('refund after an error')}")
+            durable.step(names[0], shop.work, "refund")
+            durable.step("mail", shop.work, "mail")
         except Exception:
-            durable.step("refund after an error", shop.work, "refund")
+            durable.step("refund", shop.work, "refund")
             raise
 
-    shop.cancel(shop.fail(careful.s()))
-    assert did == ["refund", "mail True"]
+    job = shop.fail(careful.s())
+    shop.cancel(job)
+    assert (did, "it looks like the step 'refund'" in shop.failures.find(job.id).reason) == (["refund"], True)
+
+    names[0] = "refund"
+    shop.retry(ALL)
+    assert (did, shop.state(job)) == (["refund", "mail"], "REVOKED")
+
+
+@pytest.mark.parametrize("is_called", [False, True])
+def test_work_that_has_failed_after_a_timeout_gets_its_own_clean_up(shop, did, is_called):
+    @shop.define
+    def patient():
+        try:
+            durable.wait_for("objection", timeout=5)
+        except durable.WaitTimeout:
+            return durable.call("order", shop.order.s()) if is_called else shop.order.run()
+
+    job = shop.fail(patient.s(), after_s=60)
+    shop.cancel(job)
+    assert (did, shop.state(job)) == (["charge", "refund"], "REVOKED")
+
+
+class _Wrapping(Task):
+    def __call__(self, *args, **kwargs):
+        return super().__call__(*args, **kwargs)
+
+
+class _Bridging(Task):
+    def __call__(self, *args, **kwargs):
+        return asyncio.run(self.run(*args, **kwargs))
+
+
+@pytest.mark.parametrize("base", [Task, _Wrapping, _Bridging])
+@pytest.mark.parametrize(("action", "effects"), [("cancel", ["refund"]), ("retry", ["ship", "label", "mail"])])
+def test_concurrent_steps_fail_and_resume_alike_under_a_base_class(app, shop, did, base, action, effects):
+    async def deliver():
+        await durable.astep("ship", shop.work, "ship")
+        await durable.astep("label", shop.work, "label")
+
+    @app.task(durable=True, base=base, shared=False)
+    async def both():
+        try:
+            outcomes = await asyncio.gather(deliver(), durable.astep("pay", did.later, "pay"), return_exceptions=True)
+            for error in (each for each in outcomes if isinstance(each, Exception)):
+                raise error
+            await durable.astep("mail", did.later, "mail")
+        except durable.Cancelled:
+            await durable.astep("refund", did.later, "refund")
+
+    job = shop.fail(both.s())
+    if action == "cancel":
+        shop.cancel(job)
+    else:
+        shop.retry(ALL)
+    assert did == ["pay", *effects]
+
+
+@pytest.mark.skipif(sys.version_info < (3, 11), reason="Python has no TaskGroup")
+def test_the_cancellation_of_one_branch_of_a_task_group_lets_no_other_go_on(shop, did):
+    async def deliver(name):
+        await durable.astep(name, shop.work, name)
+        await durable.astep(f"confirm {name}", shop.work, f"confirm {name}")
+
+    @shop.define
+    async def both():
+        async with asyncio.TaskGroup() as branches:
+            branches.create_task(deliver("ship"))
+            branches.create_task(deliver("post"))
+
+    for _ in range(20):  # the order in which the two get their answers varies
+        shop.broken.add("ship")
+        job = shop.fail(both.s())
+        did.clear()
+        shop.cancel(job)
+        assert (did, shop.state(job)) == ([], "REVOKED")
 
 
 def test_a_cancellation_does_not_run_a_fallback_that_has_failed(shop, did):
