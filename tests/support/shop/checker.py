@@ -388,7 +388,8 @@ class _JobChecker:
 
     def _may_repeat(self, earlier: Operation, work: Operation) -> bool:
         # The mark goes to the first step of a run, which is another part if the order has changed.
-        is_marked = work.is_marked or self._job.shape == "unordered steps"
+        has_concurrent_retries = self._job.kind == "booking" and self._job.retried_by == "task"
+        is_marked = work.is_marked or self._job.shape == "unordered steps" or has_concurrent_retries
         if is_marked and self._is_killed(earlier) and not self._has_stored_outcome(earlier):
             return True
         if is_marked and self._has_hit_time_limit_at_shutdown(earlier, work):

@@ -75,7 +75,8 @@ def _answer_duplicate(delivery: DeliveredCall, duplicate: Duplicate) -> JobResul
     value = restore_result(builder.run, duplicate.value)
     outcome = Outcome(states.SUCCESS, value) if duplicate.error is None else raised_outcome(duplicate.error)
 
-    if duplicate.workflow == "same" and isinstance(duplicate.error, TaskRevokedError):
+    is_revoked = isinstance(duplicate.error, TaskRevokedError) and not duplicate.has_failed
+    if duplicate.workflow == "same" and is_revoked:
         builder.store_error(outcome, states.REVOKED)
     elif duplicate.workflow == "same":
         builder.finalize(outcome)

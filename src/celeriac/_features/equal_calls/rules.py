@@ -73,6 +73,8 @@ class ComparedCall(Struct, frozen=True, omit_defaults=True):
     """
     ended: Moment | None = None
     """With `unique_until`, when an owner has finished. The next owner notes it, so that later calls need not look."""
+    queue: str = ""
+    """A call gives way to a later burst only in its own queue, because another may not be served for hours."""
 
     @property
     def order(self) -> Moment:
@@ -223,7 +225,8 @@ def later_burst(history: KeyHistory, call: ComparedCall) -> Burst | None:
 def _will_run_for(history: KeyHistory, last: ComparedCall, call: ComparedCall) -> bool:
     """Return whether the last call of a burst is later than `call`, and has its run, or a later one, still to come."""
     is_later = supersedes(last, call) and _can_follow(call.stamp, last.order)
-    return is_later and not history.has_started(last) and not _later_owners(history, last)
+    is_in_same_queue = last.queue == call.queue
+    return is_later and is_in_same_queue and not history.has_started(last) and not _later_owners(history, last)
 
 
 def displaced_call(before: KeyHistory, burst: Burst) -> ComparedCall | None:

@@ -166,10 +166,10 @@ class CallOrder:
         _, burst = with_debounced(self._history, ComparedCall("", self.stamp), self._rule)
         return {**options, "countdown": min(burst.due_at(self._rule) - self.stamp.sent_at, self._rule.wait_s)}
 
-    def record_published(self, task_id: str) -> None:
+    def record_published(self, task_id: str, queue: str) -> None:
         """Enter a call that `delay_until_due` has delayed in its burst, because no worker sees it before it is due."""
         assert isinstance(self._rule, Debounce)
-        call = ComparedCall(task_id, self.stamp)
+        call = ComparedCall(task_id, self.stamp, queue=queue)
         with self._using_store():
             for _ in range(_TRIES_MAX):
                 # `join_burst` returns None if another process has changed the history since it was read.

@@ -66,6 +66,8 @@ _ABANDONED_S = 3600.0
 """The new lifetime of a counter whose process is taken to have died. It tells others not to wait for that counter."""
 _POLL_FIRST_S = 0.002
 _POLL_MAX_S = 0.1
+_POLL_COUNTED_S_MAX = 0.5
+"""A poll that takes longer shows a stall of the database, and not the distance to it."""
 
 log = logging.getLogger("celeriac.client")
 _applying: ContextVar[_TransactionRecord | None] = ContextVar("celeriac_applying_changes", default=None)
@@ -283,9 +285,9 @@ def _await_earlier_commits(connection: Any, db: Database) -> None:
 def _await_counters(db: Database, names: Collection[bytes]) -> None:
     """Wait until each of these counters is deleted or abandoned. Raises BackendUnavailable after `_AWAIT_S_MAX`.
 
-    While the database does not answer, a living process cannot renew its counter. So only the pauses between the polls
-    count as its silence, and not the time that the polls take. On SQLite, a renewal also waits for any other writer, so
-    the polls take the write lock too.
+    While the database does not answer, a living process cannot renew its counter. So a poll counts as its
+    silence for at most `_POLL_COUNTED_S_MAX`. On SQLite, a renewal also waits for any other writer, so the polls take the
+    write lock too.
     """
     poll = db.write if db.family == SQLITE else db.read
     backoff = Backoff(_POLL_FIRST_S, _POLL_MAX_S)
@@ -303,12 +305,15 @@ def _await_counters(db: Database, names: Collection[bytes]) -> None:
         time.sleep(pause_s)
 
         earlier_expiries = expiries
+        polled_at = time.monotonic()
         expiries = poll(_visible_counters)
+        poll_s = min(time.monotonic() - polled_at, _POLL_COUNTED_S_MAX)
+
         for name in list(silent_s):
             if name not in expiries:
                 del silent_s[name]
             elif expiries[name] == earlier_expiries.get(name):
-                silent_s[name] += pause_s
+                silent_s[name] += pause_s + poll_s
             else:
                 silent_s[name] = 0.0
 

@@ -750,6 +750,17 @@ def check_nobody_overtakes_a_process_that_is_stuck_in_one_change():
     assert log == []
 
 
+def check_a_retry_does_not_overtake_a_revocation():
+    failed = app.send_task("read_durably", ["missing"])
+    assert final_state(failed) == "FAILURE"
+
+    with ThreadPoolExecutor(1) as request, stuck_after_commit(failed.revoke) as go_on:
+        retrying = request.submit(elsewhere, app.operations.failures.retry, failed.id)
+        time.sleep(1)
+        go_on()
+        assert retrying.result(WAIT_S).count == 0
+
+
 def check_a_wait_at_its_deadline_takes_no_event_ahead_of_a_revocation():
     deadline = datetime.now(timezone.utc) + timedelta(seconds=5)
     order = approval.delay(deadline)
@@ -824,6 +835,7 @@ def with_many_changes():
     check_one_error_of_the_state_store_leaves_no_journal_untold()
     check_nobody_goes_on_without_having_looked_for_committed_changes()
     check_whoever_cannot_wait_any_longer_raises_and_changes_nothing()
+    check_a_retry_does_not_overtake_a_revocation()
 
 
 def with_slow_changes():

@@ -340,6 +340,17 @@ def test_a_retry_from_the_journal_resumes_the_workflow_once(app, shop, sandbox, 
     assert (did[-2:], did.count("charge"), shop.state(result)) == (["ship", "mail"], 1, "SUCCESS")
 
 
+def test_a_second_send_gets_a_failure_that_a_revoked_member_has_caused(app, shop, sandbox):
+    app.control.revoke("ship-7")
+    work = shop.calls.s(shop.plain.s("ship").set(task_id="ship-7")).set(task_id="order-7")
+    order = shop.fail(work)
+    order.forget()
+
+    work.delay()
+    sandbox.advance(1)
+    assert shop.state(order) == "FAILURE"
+
+
 def test_a_filter_skips_the_failure_of_an_id_that_has_since_succeeded(shop, sandbox, did):
     ship = shop.plain.s("ship").set(task_id="ship-7")
     shop.fail(ship)

@@ -349,6 +349,17 @@ def test_the_calls_of_a_backlog_give_way_to_the_newest(app, sandbox, sender, opt
         assert f"superseded by the later call {results[5].id}" in app.operations.tasks.why(results[1].id).text
 
 
+def test_the_calls_of_a_backlog_do_not_give_way_to_a_later_burst_in_another_queue(app, sandbox):
+    index, runs = define(app, sandbox)
+    app.operations.queues.pause("celery")
+    app.operations.queues.pause("nightly")
+    at_night = [lambda task, revision: task.apply_async([revision], queue="nightly")]
+    send_bursts(sandbox, index, [SENDERS["delay"]] * 3 + at_night)
+    app.operations.queues.resume("celery")
+    sandbox.advance(10)
+    assert revisions_of(runs) == [0, 2]
+
+
 def test_identical_calls_of_a_backlog_give_way_but_not_to_another_key(app, sandbox):
     index, runs = define(app, sandbox, debounce_by=None)
     app.operations.queues.pause("celery")
