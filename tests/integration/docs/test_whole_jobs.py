@@ -302,9 +302,8 @@ def test_the_undo_after_an_invalid_row_waits_for_the_other_chunks(importer):
     importer.execute("ALTER TABLE contact DROP CONSTRAINT contact_email_check")
     failures = importer.program.app.operations.failures
     assert failures.retry(FailureFilter()).count == 1
-    (chunk,) = failures.list(FailureFilter(task=importer.program.import_chunk.name)).tasks
-    assert failures.retry(chunk.message.id).count == 1
-    eventually(lambda: "NoResultFound" in importer.site.worker.output(), WAIT_S)
+    # The undo has made the error final, so the retry fails with it again and imports nothing.
+    eventually(lambda: [each.message.id for each in failures.list().tasks] == [result.id], WAIT_S)
     assert outcome(importer, importer.program.app.AsyncResult(result.id)) == ("FAILURE", 0)
 
 
