@@ -9,15 +9,15 @@ as an example. Users import the types of arguments and results from this module.
 
 - `tasks/` has single tasks by their ids, and the list of the tasks in every state.
 - `timeline/` gives the account of a whole job.
-- `workflows/` has chains, groups and chords.
+- `workflows/` has the list of durable tasks, chains, groups and chords.
 - `waiting/` has queues, limits, and the tasks that wait for them.
 - `failed/` has the tasks that are over and kept for a retry: failures, dead letters and parked messages.
 - `monitoring/` has workers, statistics and warnings.
 - `deployment/` has the servers and the checks of a release, and `migrate/` moves a store.
 - `gateway/` has what the HTTP gateway keeps in the stores.
 
-The modules beside them are shared. `connections.py` opens the servers, `messages.py` describes a message, and
-`state_words.py` has the word for each state. `bulk.py` divides an action on many tasks into steps, and `unfinished.py`
+The modules beside them are shared. `connections.py` opens the servers, `messages.py` describes a message,
+`task_state.py` decides the state of a task, and `state_words.py` has the word for each state. `bulk.py` divides an action on many tasks into steps, and `unfinished.py`
 remembers those that were stopped halfway.
 """
 
@@ -49,7 +49,7 @@ from celeriac.operations.monitoring.health import HealthOperations, HealthWarnin
 from celeriac.operations.monitoring.stats import Outlier, RunStats, StatsOperations, StatsPoint, TaskStats
 from celeriac.operations.monitoring.workers import ActiveTask, PoolSlots, WorkerOperations, WorkerProcess, WorkerStatus
 from celeriac.operations.tasks.details import ResultText, TaskAttempt, TaskDetails, TaskOperations
-from celeriac.operations.tasks.durable import DurableOperations, DurablePage, DurableTask, DurableWait
+from celeriac.operations.tasks.durable import DurableOperations
 from celeriac.operations.tasks.listing import ListedTask, TaskCount, TaskFilter, TaskList, TaskPage, ValueCounts
 from celeriac.operations.tasks.results import GroupCounts, ResultOperations, TaskStatus
 from celeriac.operations.tasks.running import CurrentRun
@@ -66,8 +66,10 @@ from celeriac.operations.waiting.queues import (
     WaitingPage,
     WaitingTask,
 )
+from celeriac.operations.workflows.canvases import Canvases
 from celeriac.operations.workflows.graph import FailedStep, WorkflowGraph, WorkflowNode
-from celeriac.operations.workflows.listing import WorkflowOperations, WorkflowPage, WorkflowSummary
+from celeriac.operations.workflows.listing import WorkflowOperations
+from celeriac.operations.workflows.model import WorkflowError, WorkflowFilter, WorkflowPage, WorkflowSummary
 from celeriac.result.diagnosis import Reason
 
 __all__ = [
@@ -79,9 +81,6 @@ __all__ = [
     "CurrentRun",
     "DeadLetterFilter",
     "DeadTask",
-    "DurablePage",
-    "DurableTask",
-    "DurableWait",
     "FailedStep",
     "Failure",
     "FailureFilter",
@@ -143,6 +142,8 @@ __all__ = [
     "WorkerProcess",
     "WorkerRecord",
     "WorkerStatus",
+    "WorkflowError",
+    "WorkflowFilter",
     "WorkflowGraph",
     "WorkflowNode",
     "WorkflowPage",
@@ -170,22 +171,23 @@ class Operations:
         """The stored states of tasks and groups."""
         self.workers = WorkerOperations(connections)
         """The workers that are online."""
-        self.workflows = WorkflowOperations(connections, self.workers)
-        """Chains, groups and chords."""
-        self.tasks = TaskOperations(connections, self.workflows)
+        canvases = Canvases(connections, self.workers)
+        self.tasks = TaskOperations(connections, canvases)
         """Single tasks, wherever they are."""
+        self.workflows = WorkflowOperations(connections, canvases, self.tasks, self.workers)
+        """Durable tasks with what they have called, and chains, groups and chords."""
         self.queues = QueueOperations(connections, self.tasks)
         """Queues and the tasks that wait in them."""
 
-        self.durable = DurableOperations(connections, self.tasks, self.workers)
-        """The durable tasks that have not finished, and the retry of a failed one from a step."""
+        self.durable = DurableOperations(connections, self.tasks)
+        """The retry of a failed durable task from a step."""
         self.failures = FailureOperations(connections, self.tasks)
         """The tasks that have failed and can be retried."""
-        self.timelines = TimelineOperations(connections, self.tasks, self.workflows, self.workers, self.failures)
+        self.timelines = TimelineOperations(connections, self.tasks, canvases, self.workers, self.failures)
         """What a task has done over all its runs, what it waits for, and why it has failed."""
         self.dead_letters = DeadLetterOperations(connections, self.tasks)
         """The tasks that workers have given up or do not know."""
-        self.task_list = TaskList(connections, self.queues, self.workers, self.durable, self.failures)
+        self.task_list = TaskList(connections, self.queues, self.workers, self.failures)
         """The tasks in every state under one search, as the console lists them."""
 
         self.limits = LimitOperations(connections)

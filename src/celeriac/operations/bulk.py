@@ -23,13 +23,15 @@ class BulkReport(Struct, frozen=True):
     """What a bulk action, or one step of it, has done or would do."""
 
     count: int = 0
-    """The number of tasks."""
+    """The number of tasks. A workflow that was selected as a whole counts as one."""
     cursor: str | None = None
     """Where to go on: the first step after a preview, the next one after a step, and None after the last."""
     warnings: Mapping[str, int] = field(default_factory=dict[str, int])
     """Sentences that the operator should read first, each with the number of tasks that it applies to."""
     skipped: Mapping[str, str] = field(default_factory=dict[str, str])
     """The ids that were asked for and are not counted, each with the reason."""
+    workflow_count: int = 0
+    """How many of `count` are workflows."""
 
 
 class BulkAction(ABC):
@@ -68,17 +70,19 @@ class BulkAction(ABC):
 
     def _steps(self, cursor: str | None, on_progress: Callable[[int], object] | None, *, dry_run: bool) -> BulkReport:
         count = 0
+        workflow_count = 0
         warnings = Counter[str]()
         skipped = dict[str, str]()
         while cursor is not None:
             step = self.step(cursor, dry_run=dry_run)
             count = count + step.count
+            workflow_count += step.workflow_count
             cursor = step.cursor
             warnings.update(step.warnings)
             skipped.update(step.skipped)
             if on_progress is not None:
                 on_progress(count)
-        return BulkReport(count, None, dict(warnings), skipped)
+        return BulkReport(count, None, dict(warnings), skipped, workflow_count)
 
 
 def encode_cursor(position: object) -> str:

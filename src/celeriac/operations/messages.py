@@ -10,8 +10,11 @@ from celeriac._client.protocols import AppLike
 from celeriac._core.model.calls.call import RequestFields
 from celeriac._core.model.errors import CeleriacError, InvalidArgument
 from celeriac._core.model.message import Head, Message, Priority
+from celeriac._core.model.workflows.derived_ids import is_derived
+from celeriac._core.monitoring.history.steps import place_of
+from celeriac._core.monitoring.history.workflows import WorkflowPlace
 from celeriac._core.wire.protocol2 import decode_head, decode_request
-from celeriac.result.diagnosis import DATA_FORMATS
+from celeriac.result.diagnosis import DATA_FORMATS, data_formats
 
 LISTED_MAX = 1_000_000
 """The most messages or dead letters that are read at once, which bounds the memory of a listing."""
@@ -72,6 +75,13 @@ def request_of(message: Message, formats: frozenset[str]) -> RequestFields | Non
         return decode_request(message, formats)
     except CeleriacError:
         return None
+
+
+def canvas_place_of(app: AppLike, message: Message) -> WorkflowPlace | None:
+    """Return the place of a message in its chain, group or chord, or None if it is in none."""
+    head = head_of(message)
+    may_be_step = head.linked or head.group or head.parent_id or is_derived(head.id)
+    return place_of(head, request_of(message, data_formats(app))) if may_be_step else None
 
 
 def describe_message(app: AppLike, message: Message) -> TaskMessage:

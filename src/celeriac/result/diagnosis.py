@@ -84,7 +84,7 @@ _WORKFLOW_SEARCH_S = 2.0
 Kind = Literal[
     "finished", "running", "reserved", "queued", "not_due", "paused", "limited", "no_worker", "unknown_task",
     "in_order", "earlier_step", "step_failed", "group", "dead_letter", "not_searched", "not_found", "superseded",
-    "suspended", "unfit_call", "task_paused",
+    "suspended", "step_waits", "unfit_call", "task_paused",
 ]  # fmt: skip
 
 _NEEDS_ACTION = frozenset({"no_worker", "paused", "task_paused", "unknown_task", "unfit_call", "dead_letter"})
@@ -117,6 +117,10 @@ class Reason(Struct, frozen=True):
     """The lane of this task as it was paused, such as ``tenant=acme``, if it is paused."""
     paused_tasks: tuple[str, ...] = ()
     """The paused task that it calls. If its message was not found, all those that it may wait for."""
+    member_id: str | None = None
+    """For ``step_waits``, a task that it has called and waits for."""
+    member_message: Message | None = None
+    """The message of that task, if it was found."""
 
     @property
     def sentence(self) -> str:
@@ -523,8 +527,8 @@ class Explainer:
     def _about(self, message: Message, reason: Reason) -> Reason:
         """Put the subject before the description of a message."""
         if message.id not in self._ids:
-            return Reason("earlier_step", f"task {message.id}, which has to finish first, {reason.text}", message)
-        subject = "it" if len(self._ids) == 1 else f"task {message.id}"
+            return Reason("earlier_step", f"the task {message.task}, which has to finish first, {reason.text}", message)
+        subject = "it" if len(self._ids) == 1 else f"the task {message.task}[{message.id}]"
         return replace(reason, text=f"{subject} {reason.text}", message=message)
 
     def _describe(self, depth: Depth, peeked_message: PeekedMessage) -> Reason:
@@ -545,7 +549,9 @@ class Explainer:
                 return Reason("suspended", wait)
 
         if later_id := self._superseded_by(message):
-            return Reason("superseded", f"was superseded by the later call {later_id} (debounce), and will not run")
+            return Reason(
+                "superseded", f"will not run, because it was superseded (debounce) by the later call {later_id}"
+            )
         if paused := self._paused_tasks() & _tasks_called_by(self._app, message):
             text = f"is a call of the paused task {min(paused)!r}, and waits in queue {depth.queue!r}"
             return Reason("task_paused", text, paused_tasks=(min(paused),))
@@ -558,8 +564,7 @@ class Explainer:
             return self._describe_behind(depth, lane.first, lane.is_parked)
 
         if peeked_message.state == "delayed" and peeked_message.due_at is not None:
-            word = "suspended" if is_timer else "delayed"
-            return self._describe_delayed(peeked_message, word, _format_timestamp(peeked_message.due_at))
+            return self._describe_delayed(peeked_message, _format_timestamp(peeked_message.due_at))
         return self._describe_ready(depth, message, lane)
 
     def _describe_letter(self, letter: DeadLetter) -> Reason:
@@ -589,17 +594,17 @@ class Explainer:
             return lanes.lane(queue, message.lane)
         return None
 
-    def _describe_delayed(self, peeked_message: PeekedMessage, word: str, due: str) -> Reason:
+    def _describe_delayed(self, peeked_message: PeekedMessage, due: str) -> Reason:
         """Describe a delayed message by the cause of its delay.
 
-        `word` is "delayed" or "suspended", and `due` is the time as text.
+        `due` is the time as text.
 
         The causes are, in this order: a crash of its last run, a wait for an equal call, a limit, and its own ETA,
         retry or debounce time. A message with an `attempt` has been delivered before, so a worker has delayed it.
         """
         message = peeked_message.message
         if peeked_message.crashes:
-            return Reason("not_due", f"is {word} until {due}, because the process of its last run died")
+            return Reason("not_due", f"is delayed until {due}, because the process of its last run died")
         # `STAMP_PROPERTY` marks a call that is compared with equal calls (`unique_for`, debounce). `WAITING_BYTES`
         # marks one that is only waiting for that comparison, so that its task's limits do not apply to it yet.
         has_limit = bool(self._limit_of(message)) and WAITING_BYTES not in message.properties
@@ -611,7 +616,7 @@ class Explainer:
             limit = self._limit_of(message) or "a rate limit or concurrency limit"
             return Reason("limited", f"is held back by {limit}; a worker looks at it again at {due}")
         note = _retry_note(message) or self._debounce_note(message)
-        return Reason("not_due", f"is {word} until {due}{note}")
+        return Reason("not_due", f"is delayed until {due}{note}")
 
     def _debounce_note(self, message: Message) -> str:
         task = self._app.tasks.get(message.task)
@@ -662,7 +667,7 @@ class Explainer:
             # Without its lane, which may have changed meanwhile.
             state = self._describe(depth, replace(first, message=replace(first.message, lane="")))
         first_id = first.message.id
-        text = f"runs after the earlier tasks with its key; the first of them, {first_id}, {state.text}"
+        text = f"runs after the earlier tasks with its key; the first of them, {first.message.task}, {state.text}"
         # What needs action for the first message also holds up this one. A paused task is the exception, because the
         # first message may be a call of another task.
         is_shared = state.kind in _NEEDS_ACTION - {"task_paused"}

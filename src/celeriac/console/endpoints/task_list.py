@@ -20,7 +20,7 @@ from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Limit, Name, Time, action, query
 from celeriac.operations import InvalidArgument
 from celeriac.operations.tasks.listing import Tab, TaskFilter
-from celeriac.operations.tasks.revoking import RevocableTab, RevokeIds, RevokeMatching
+from celeriac.operations.tasks.revoking import RevokeIds, RevokeMatching
 
 _VALUES_SHOWN = 8
 
@@ -30,7 +30,7 @@ _Outcome = Literal["SUCCESS", "FAILURE", "RETRY", "REVOKED", "IGNORED", "INTERRU
 class _Match(Struct, frozen=True, forbid_unknown_fields=True):
     """The filter in the parameter `match`, which selects the tasks to revoke."""
 
-    tab: RevocableTab
+    tab: Literal["running"]
     task: Name | None = None
     queue: Name | None = None
     search: Name | None = None
@@ -150,6 +150,4 @@ def revoke(
     if match is None:
         return answer_bulk(RevokeIds(operations.tasks, ids, terminate=terminate), step)
     selection = TaskFilter(task=match.task, queue=match.queue, search=match.search)
-    return answer_bulk(
-        RevokeMatching(operations.tasks, operations.task_list, match.tab, selection, terminate=terminate), step
-    )
+    return answer_bulk(RevokeMatching(operations.tasks, operations.task_list, selection, terminate=terminate), step)

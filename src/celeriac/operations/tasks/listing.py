@@ -1,7 +1,7 @@
 """The tasks in every state under one search: `app.operations.task_list`.
 
-No store has a table of all tasks. Waiting ones are in the broker, running ones on the workers, suspended ones in their
-journals, and finished ones in the history or among the failures. Each of these is a *tab* of the list. A tab is read
+No store has a table of all tasks. Waiting ones are in the broker, running ones on the workers, and finished ones in the
+history or among the failures. Each of these is a *tab* of the list. Durable tasks that wait are in the list of workflows. A tab is read
 through the operations of its subject, so a search selects the same tasks here as in a command.
 
 Arguments have no index, so a page reads a bounded number of tasks, and has a cursor if it has not reached the end.
@@ -11,16 +11,17 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Literal
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac._core.model.calls.hidden import MASK
-from celeriac._core.model.errors import InvalidArgument
+from celeriac._core.model.errors import CeleriacError, InvalidArgument
 from celeriac._core.model.message import Message, WaitingState
 from celeriac._core.model.runs.progress import Progress
-from celeriac._core.model.states import FAILURE, REVOKED, SUCCESS, SUSPENDED
+from celeriac._core.model.states import FAILURE, SUCCESS
 from celeriac._core.monitoring.counts import QueueCounts
 from celeriac._core.monitoring.history import TaskRun
 from celeriac._core.monitoring.search import Match
@@ -38,12 +39,12 @@ from celeriac.operations.failed.selection import (
 )
 from celeriac.operations.messages import TaskMessage, describe_message, listing_limit
 from celeriac.operations.monitoring.workers import ActiveTask, WorkerOperations
-from celeriac.operations.tasks.durable import DurableOperations, DurableTask
+from celeriac.operations.task_state import evidence_of_letters, state_of
 from celeriac.operations.waiting.actions import DELETING_QUEUE, DelayedFilter, Matcher, WaitingFilter
 from celeriac.operations.waiting.queues import QueueOperations, WaitingTask, describe_waiting, state_of_waiting
 from celeriac.operations.waiting.selection import CallMatcher, key_names
 
-Tab = Literal["waiting", "delayed", "running", "suspended", "succeeded", "failed", "parked", "runs"]
+Tab = Literal["waiting", "delayed", "running", "succeeded", "failed", "parked", "runs"]
 """``failed`` has the kept failures and the dead letters. ``runs`` has every run in the history, however it ended."""
 
 EXAMINED_MAX = 5000
@@ -94,10 +95,10 @@ class ListedTask(Struct, frozen=True, kw_only=True):
     state: str
     """As in `TaskDetails`, or the state of a run."""
     at: float | None = None
-    """When it was sent, started or suspended, or when it ended."""
+    """When it was sent or started, or when it ended."""
     due_at: float | None = None
     detail: str = ""
-    """Its result, its error, or what it waits for."""
+    """Its result or its error."""
     retries: int = 0
     worker: str = ""
     release: str | None = None
@@ -165,13 +166,11 @@ class TaskList:
         connections: Connections,
         queues: QueueOperations,
         workers: WorkerOperations,
-        durable: DurableOperations,
         failures: FailureOperations,
     ) -> None:
         self._connections = connections
         self._queues = queues
         self._workers = workers
-        self._durable = durable
         self._failures = failures
 
     def page(self, tab: Tab, selection: TaskFilter, *, limit: int = 50, cursor: str | None = None) -> TaskPage:
@@ -186,8 +185,6 @@ class TaskList:
                 return self._queued("delayed", selection, limit, cursor)
             case "running":
                 return _part_of(self._running(selection), limit, cursor)
-            case "suspended":
-                return self._suspended(selection, limit, cursor)
             case "succeeded":
                 return self._runs(replace(selection, outcome=SUCCESS), limit, cursor)
             case "failed":
@@ -276,7 +273,7 @@ class TaskList:
         tasks = self._connections.app._celeriac.load_tasks().values()
         may_have_timers = any(task._celeriac.policy.is_durable for task in tasks)
         delayed = sum(each.delayed for each in queues)
-        # The broker's count includes the timers of suspended durable tasks, which belong to another tab. So the
+        # The broker's count includes the timers of suspended durable tasks, which this tab leaves out. So the
         # messages are read if there may be timers, and also if they are few enough to be counted exactly.
         if may_have_timers or delayed <= COUNTED_MAX:
             return None
@@ -352,12 +349,6 @@ class TaskList:
             is_cut_off=any(len(front) == EXAMINED_MAX for front in fronts),
         )
 
-    def _suspended(self, selection: TaskFilter, limit: int, cursor: str | None) -> TaskPage:
-        page = self._durable.suspended(
-            task=selection.task, queue=selection.queue, search=selection.search, limit=limit, cursor=cursor
-        )
-        return TaskPage(tasks=[*map(_listed_suspended, page.tasks)], cursor=page.cursor, unreadable=page.unreadable)
-
     def _runs(self, selection: TaskFilter, limit: int, cursor: str | None) -> TaskPage:
         page = self._connections.history().search(
             name=selection.task,
@@ -379,7 +370,18 @@ class TaskList:
         if cursor is not None:
             wanted = replace(wanted, until=decode_cursor(cursor, float))
         page = self._failures.list(wanted, limit=limit, scanned_max=EXAMINED_MAX)
-        return _page_until([*map(_listed_letter, page.tasks)], page.next_until, page.unreadable)
+        rows = self._with_present_states([*map(_listed_letter, page.tasks)])
+        return _page_until(rows, page.next_until, page.unreadable)
+
+    def _with_present_states(self, rows: Sequence[ListedTask]) -> Sequence[ListedTask]:
+        """Correct the rows of the failures whose tasks have since succeeded or been cancelled."""
+        now = self._connections.app._celeriac.times.wall()
+        states: dict[str, str] = {}
+        with suppress(CeleriacError):  # the failures can be listed without the other stores
+            letters = self._connections.letters([row.id for row in rows]) if rows else {}
+            evidence = evidence_of_letters(self._connections, [*letters.values()])
+            states = {task_id: state_of(each, now) for task_id, each in zip(letters, evidence, strict=True)}
+        return [replace(row, state=states.get(row.id, row.state)) for row in rows]
 
     def _parked(self, selection: TaskFilter) -> TaskPage:
         return self._dead_letters(ParkedFilter(task=selection.task, queue=selection.queue, search=selection.search))
@@ -479,14 +481,6 @@ def listed_running(task: ActiveTask) -> ListedTask:
         worker=task.worker,
         progress=task.progress,
     )
-
-
-def _listed_suspended(task: DurableTask) -> ListedTask:
-    assert task.message is not None
-    assert task.wait is not None
-    state = REVOKED if task.is_revoked else SUSPENDED
-    row = _listed(task.message, state)
-    return replace(row, at=task.wait.since_at, due_at=task.wait.until_at, detail=task.wait.text)
 
 
 def _listed_letter(letter: DeadTask) -> ListedTask:

@@ -82,11 +82,11 @@ def _busy_ids(app: AppLike, broker: Broker, ids: Sequence[str]) -> set[str]:
         busy_ids |= unfinished_owners(app, ids)
 
     # A program that is written for Celery expects REVOKED at once, even for a running task.
-    if not follows_celery() and _acknowledges_early(app):
+    if not follows_celery() and acknowledges_early(app):
         busy_ids |= ask_for_held_ids(app, broker, _REPLY_WAIT_S)
     return busy_ids
 
 
-def _acknowledges_early(app: AppLike) -> bool:
+def acknowledges_early(app: AppLike) -> bool:
     """Return whether the app has a task that is acknowledged before it runs."""
     return any(task._celeriac.policy.acks_late is False for task in list(app.tasks.values()))

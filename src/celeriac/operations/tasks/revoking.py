@@ -1,10 +1,9 @@
-"""Revoking many tasks of the list: those that were picked, or all that match in a tab."""
+"""Revoking many tasks of the list: those that were picked, or all running ones that match."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from typing import Literal
 
 from celeriac._core.model.ids import created_at
 from celeriac._core.model.states import REVOKED
@@ -13,9 +12,6 @@ from celeriac.operations.messages import LISTED_MAX
 from celeriac.operations.tasks.details import TaskOperations
 from celeriac.operations.tasks.listing import TaskFilter, TaskList
 from celeriac.operations.waiting.selection import UNREADABLE
-
-RevocableTab = Literal["running", "suspended"]
-"""The tasks that match in a queue are deleted from it instead, which stores no revocation for each."""
 
 _NOT_TERMINATED = "it was cancelled, but no worker has confirmed that it terminated it"
 _FAILED_CANCELLED = "durable and failed: it runs its clean-up, and can then no longer be retried"
@@ -48,14 +44,14 @@ class RevokeIds(BulkAction):
 
 
 class RevokeMatching(BulkAction):
-    """Revokes the tasks of a tab that match a filter. With `terminate`, it also stops those that are running."""
+    """Revokes the running tasks that match a filter. With `terminate`, it also stops them.
 
-    def __init__(
-        self, tasks: TaskOperations, task_list: TaskList, tab: RevocableTab, selection: TaskFilter, *, terminate: bool
-    ) -> None:
+    The tasks that match in a queue are deleted from it instead, which stores no revocation for each.
+    """
+
+    def __init__(self, tasks: TaskOperations, task_list: TaskList, selection: TaskFilter, *, terminate: bool) -> None:
         self._tasks = tasks
         self._task_list = task_list
-        self._tab: RevocableTab = tab
         self._selection = selection
         self._terminate = terminate
 
@@ -67,8 +63,7 @@ class RevokeMatching(BulkAction):
         """Carry out one step."""
         until_at, page_cursor = decode_cursor(cursor, tuple[float, str | None])
         # The pages of running tasks are numbered, and would shift as their tasks end.
-        limit = LISTED_MAX if self._tab == "running" else STEP_SIZE
-        page = self._task_list.page(self._tab, self._selection, limit=limit, cursor=page_cursor)
+        page = self._task_list.page("running", self._selection, limit=LISTED_MAX, cursor=page_cursor)
         earlier = [task for task in page.tasks if (created_at(task.id) or task.at or 0) <= until_at]
         ids = [task.id for task in earlier if task.state != REVOKED]
         skipped = {} if dry_run else _revoke(self._tasks, ids, terminate=self._terminate)

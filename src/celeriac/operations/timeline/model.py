@@ -84,7 +84,7 @@ class TimelineRow(Struct, frozen=True, kw_only=True):
 
 
 class Failure(Struct, frozen=True, kw_only=True):
-    """The error with which a job or a workflow has failed, where it was first raised."""
+    """The error with which a task or a workflow has failed, or after which it is retried, where it was first raised."""
 
     error: str
     at: float | None
@@ -107,6 +107,10 @@ class Failure(Struct, frozen=True, kw_only=True):
     """For the remedy ``retry_from_step``, the task that has recorded the error. It may be a called task."""
     retry_step: str = ""
     """The step at which it has done so."""
+    attempt: int | None = None
+    """In `Timeline.retrying`, the number of the attempt that is due or running, from 2, if that is known."""
+    attempts_max: int | None = None
+    """How many attempts the task declares, if that is known."""
 
 
 class Timeline(Struct, frozen=True, kw_only=True):
@@ -120,6 +124,8 @@ class Timeline(Struct, frozen=True, kw_only=True):
     ended_at: float | None
     """None until the task has ended."""
     failure: Failure | None
+    retrying: Failure | None
+    """The last error of an unfinished task, or of the called task or the earlier step whose retry it waits for."""
     action: Action | None
     """The one thing that an operator would most likely do now, or None if no action fits."""
     kept_ids: Sequence[str]

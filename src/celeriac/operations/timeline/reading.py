@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from celeriac._client.hidden import hides_any
 from celeriac._core.model.errors import InvalidArgument
 from celeriac._core.model.marks.internal_tasks import MAP_TASKS
-from celeriac._core.model.states import FAILURE, IGNORED, READY_STATES, SUCCESS
+from celeriac._core.model.states import FAILURE, IGNORED, READY_STATES, REVOKED, SUCCESS
 from celeriac._core.monitoring.shown_calls import ShownCall, read_map
 from celeriac._features.durable.journals.views import HIDDEN_TEXT, JournalView, find_journal
 from celeriac.operations.connections import Connections
@@ -22,18 +22,19 @@ from celeriac.operations.failed.failures import FailureOperations
 from celeriac.operations.failed.selection import DeadTask
 from celeriac.operations.monitoring.workers import WorkerOperations
 from celeriac.operations.state_words import DEAD, PARKED, RUNNING, count_states
+from celeriac.operations.task_state import FAILED_STATES
 from celeriac.operations.tasks.details import TaskDetails, TaskOperations
 from celeriac.operations.timeline import rows
 from celeriac.operations.timeline.causes import CauseFinder
 from celeriac.operations.timeline.members import CallMembers, MemberReader, MemberTask
 from celeriac.operations.timeline.model import Action, Failure, Timeline, TimelineRow
+from celeriac.operations.timeline.retries import RetryFinder
+from celeriac.operations.workflows.canvases import Canvases
 from celeriac.operations.workflows.graph import FailedStep
-from celeriac.operations.workflows.listing import WorkflowOperations
 
 MEMBERS_DEFAULT = 10
 MEMBERS_MAX = 1000
 _TEXT_CHARS_MAX = 500
-_FAILED_STATES = frozenset({FAILURE, DEAD})
 _ENDED_STATES = frozenset({*READY_STATES, IGNORED, DEAD})
 
 _HISTORY_IS_OFF = (
@@ -52,16 +53,17 @@ class TimelineOperations:
         self,
         connections: Connections,
         tasks: TaskOperations,
-        workflows: WorkflowOperations,
+        canvases: Canvases,
         workers: WorkerOperations,
         failures: FailureOperations,
     ) -> None:
         self._connections = connections
         self._tasks = tasks
-        self._workflows = workflows
+        self._canvases = canvases
         self._failures = failures
         self._members = MemberReader(connections, workers)
         self._causes = CauseFinder(connections.app, self._members, self._arguments_of)
+        self._retries = RetryFinder(connections, self._arguments_of)
 
     def read(
         self, task_id: str, *, fold: bool = True, rows_from: int | None = None, members_max: int = MEMBERS_DEFAULT
@@ -87,7 +89,7 @@ class TimelineOperations:
         letter = self._letter_of(task)
         started_at = _start_of(task)
         ended_at = _end_of(task, letter)
-        marks = rows.marks_of(task.attempts, has_failed=task.state in _FAILED_STATES)
+        marks = rows.marks_of(task.attempts, has_failed=task.state in FAILED_STATES)
 
         journal = task.journal
         if journal is None:
@@ -114,7 +116,7 @@ class TimelineOperations:
             first = failed_members[0]
             first_journal = find_journal(self._connections.app, first.id, with_texts=True)
             failure = self._causes.failure_of(first, first_journal, {}, other_count=len(failed_steps) - 1)
-        elif task.state in _FAILED_STATES:
+        elif task.state in FAILED_STATES:
             failure = self._causes.failure_of(_as_member(task, letter, ended_at), journal, calls)
 
         is_kept = letter is not None or task.state in {DEAD, PARKED}
@@ -125,6 +127,7 @@ class TimelineOperations:
             started_at=started_at,
             ended_at=ended_at,
             failure=failure,
+            retrying=None if task.state in _ENDED_STATES else self._retries.retry_for(task),
             action=self._action_for(task, failure, kept_ids),
             kept_ids=kept_ids,
             notes=list(self._notes_on(task)),
@@ -210,7 +213,7 @@ class TimelineOperations:
         waits_for_failed_step = task.why.failed_id not in {None, task.id}
         if not (waits_for_failed_step or task.is_group):
             return ()
-        return [step for step in self._workflows.graph(task.id).failed if step.id != task.id]
+        return [step for step in self._canvases.graph(task.id).failed if step.id != task.id]
 
     def _read_failed(self, steps: Sequence[FailedStep]) -> list[MemberTask]:
         members = self._members.of_failed([step.id for step in steps]) if steps else []
@@ -224,7 +227,7 @@ class TimelineOperations:
     # The suggested action and the notes
 
     def _action_for(self, task: TaskDetails, failure: Failure | None, kept_ids: Sequence[str]) -> Action | None:
-        if task.journal is not None and task.journal.is_cancellation_due:
+        if task.state == REVOKED and failure is None:
             return None
         if kept_ids:
             return _retry_action(failure, is_own_failure=task.id in kept_ids)
@@ -312,7 +315,7 @@ def _has_ended_run(task: TaskDetails) -> bool:
         # sender's message. Any other message was sent by an earlier run, so that the task could go on.
         return task.journal.owner not in {None, ""} or task.journal.wait is not None or task.journal.end is not None
     has_own_outcome = task.why.failed_id in {None, task.id} and not task.is_group
-    return has_own_outcome and task.state in {SUCCESS, *_FAILED_STATES}
+    return has_own_outcome and task.state in {SUCCESS, *FAILED_STATES}
 
 
 def _lacks_first_run(task: TaskDetails, journal: JournalView) -> bool:

@@ -19,7 +19,7 @@ from celeriac._core.model.states import FAILURE, IGNORED, RETRY, REVOKED, SUCCES
 from celeriac._core.monitoring.history import INTERRUPTED
 from celeriac._features.durable.journals.views import JournalEntry, JournalEvent, JournalView
 from celeriac._features.durable.rules import StepOutcome
-from celeriac.operations.state_words import QUEUED, RUNNING, TIMED_OUT, UNFINISHED, count_states
+from celeriac.operations.state_words import RUNNING, TIMED_OUT, UNFINISHED, count_states
 from celeriac.operations.tasks.details import TaskAttempt, TaskDetails
 from celeriac.operations.timeline.model import Mark, RowKind, TimelineRow
 
@@ -133,7 +133,7 @@ def job_row(task: TaskDetails, marks: Sequence[Mark], started_at: float | None, 
 
 def step_rows(task: TaskDetails, journal: JournalView, marks: Sequence[Mark]) -> list[TimelineRow]:
     """Return a row for each durable call, without its members, followed by the step that is running, if one is."""
-    rows = [_step_row(entry, journal, task) for entry in journal.steps]
+    rows = [_step_row(entry, journal) for entry in journal.steps]
 
     # A plain step enters the journal only when it ends. So if the task runs and no row does, it is in such a step.
     is_in_unrecorded_step = task.running is not None and all(row.state != RUNNING for row in rows)
@@ -155,8 +155,8 @@ def step_key(name: str) -> str:
     return f"step:{name}"
 
 
-def _step_row(entry: JournalEntry, journal: JournalView, task: TaskDetails) -> TimelineRow:
-    state = _state_of(entry, journal, task)
+def _step_row(entry: JournalEntry, journal: JournalView) -> TimelineRow:
+    state = _state_of(entry, journal)
     ended_at = entry.ended_at or entry.left_at
     is_error = entry.outcome == "error"
 
@@ -179,16 +179,14 @@ def _kind_of(entry: JournalEntry) -> RowKind:
     return entry.kind
 
 
-def _state_of(entry: JournalEntry, journal: JournalView, task: TaskDetails) -> str:
+def _state_of(entry: JournalEntry, journal: JournalView) -> str:
     if entry.outcome is not None:
         return _STATES[entry.outcome]
     if entry.left_at is not None:
         return FAILURE if entry.has_failed else UNFINISHED
 
-    waits_for_members = entry.kind == "call" and not entry.retry
-    if waits_for_members or task.state == RUNNING:
-        return RUNNING
-    return SUSPENDED if entry == journal.wait else QUEUED
+    is_idle = entry == journal.wait and entry.kind in {"sleep", "wait_for"}
+    return SUSPENDED if is_idle else RUNNING
 
 
 def _summary_of(entry: JournalEntry, journal: JournalView) -> str:

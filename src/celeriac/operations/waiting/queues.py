@@ -38,7 +38,7 @@ from celeriac._core.model.ids import one_or_many
 from celeriac._core.model.message import CountLimits, Depth, MessageState, PeekedMessage, WaitingState
 from celeriac._core.model.ports import Lanes
 from celeriac._core.model.ports.backlog import ScanStep
-from celeriac._core.model.states import REVOKED, SUSPENDED
+from celeriac._core.model.states import REVOKED
 from celeriac._core.monitoring.counts import QueueCounts, ReadyAge
 from celeriac._core.monitoring.queue_age import sent_at
 from celeriac._core.monitoring.search import Match
@@ -50,7 +50,7 @@ from celeriac.operations.bulk import STEP_SIZE, BulkAction
 from celeriac.operations.connections import Connections
 from celeriac.operations.deployment.hand_back import HandBack
 from celeriac.operations.messages import TaskMessage, describe_message, head_of, listing_limit
-from celeriac.operations.state_words import MESSAGE_STATES
+from celeriac.operations.task_state import states_of_messages
 from celeriac.operations.tasks.details import TaskOperations
 from celeriac.operations.waiting.actions import (
     DELETING_QUEUE,
@@ -103,13 +103,13 @@ class WaitingTask(Struct, frozen=True):
     """Whether its stored state is REVOKED. The message stays until it is due, and is then discarded by a worker."""
     is_suspended: bool = False
     """Whether the message is the timer of a durable task that waits. Its `state` is then ``delayed``."""
+    task_state: str = ""
+    """The state of its task, as in `TaskDetails`."""
 
 
 def state_of_waiting(task: WaitingTask) -> str:
     """Return the state that listings show for a task in a queue."""
-    if task.is_revoked:
-        return REVOKED
-    return SUSPENDED if task.is_suspended else MESSAGE_STATES[task.state]
+    return REVOKED if task.is_revoked else task.task_state
 
 
 class WaitingPage(Struct, frozen=True):
@@ -793,7 +793,9 @@ class QueueOperations:
 
 def describe_waiting(connections: Connections, views: Sequence[PeekedMessage]) -> Sequence[WaitingTask]:
     """Return what operations show of messages in a queue."""
-    return _mark_revoked(connections, [_describe(connections, view) for view in views])
+    states = states_of_messages(connections.app, views)
+    tasks = [replace(_describe(connections, view), task_state=state) for view, state in zip(views, states, strict=True)]
+    return _mark_revoked(connections, tasks)
 
 
 def _mark_revoked(connections: Connections, tasks: Sequence[WaitingTask]) -> Sequence[WaitingTask]:

@@ -1,6 +1,15 @@
-"""Chains, groups and chords.
+"""Workflows: `app.operations.workflows`.
 
-`listing.py` lists the open and failed workflows, and explains a task by the rest of its workflow. `graph.py` finds the
-tasks of one workflow and their order. Both read the task history. That is a moment behind, so `failed_steps.py` reads
-the failed steps from the broker too.
+A *workflow* is a durable task with the tasks that it has called, or a *canvas*, which is a chain, a group or a chord. No
+store has a table of them, so the list is put together from what is stored anyway. `listing.py` merges these *sources*:
+
+- `kept_failures.py` has the failed workflows, from the failures that the broker keeps.
+- `durable_tasks.py` has the open durable tasks, from the index of journals and from the workers.
+- `recorded.py` has the open canvases and the succeeded workflows, from the task history.
+
+`model.py` has the values of the list, `calls.py` follows a durable task to the members that it waits for, and
+`actions.py` cancels and retries.
+
+`canvases.py` explains a task by the rest of its canvas, and `graph.py` finds the tasks of one canvas and their order.
+Both read the task history. That is a moment behind, so `failed_steps.py` reads the failed steps from the broker too.
 """

@@ -11,8 +11,9 @@ is the id of the last task or group.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
+from itertools import islice
 
 from msgspec import Struct
 
@@ -25,7 +26,7 @@ from celeriac._core.model.workflows.derived_ids import block_of, in_same_block, 
 from celeriac._core.monitoring.history.steps import following_steps, place_of
 from celeriac.operations.connections import Connections
 from celeriac.operations.failed.uncommitted import await_commits
-from celeriac.operations.messages import head_of, request_of
+from celeriac.operations.messages import canvas_place_of, head_of, request_of
 from celeriac.operations.workflows.graph import FailedStep, letter_step
 from celeriac.result.diagnosis import data_formats
 
@@ -35,6 +36,7 @@ _CLOCK_SKEW_S = 60.0
 _RECENT_S = 300.0
 _RECENT_MAX = 500
 """Steps with other ids are searched among the newest failures. The history has the older ones."""
+_THOROUGH_MAX = 3000
 _UNCOMMITTED = "it has failed, but its worker has not committed that; it runs again if the worker is lost"
 
 
@@ -45,11 +47,21 @@ class FailedMessage(Struct, frozen=True):
     message: Message
 
 
-def find_failed_messages(connections: Connections, task_id: str, end_id: str) -> dict[str, FailedMessage]:
-    """Return the failed steps in the workflow of a task or a group, by id. `end_id` is its last id, or empty."""
+def find_failed_messages(
+    connections: Connections, task_id: str, end_id: str, *, is_thorough: bool
+) -> dict[str, FailedMessage]:
+    """Return the failed steps in the workflow of a task or a group, by id.
+
+    Args:
+        connections: The app's servers.
+        task_id: The task or the group.
+        end_id: The last id of its workflow, or an empty string.
+        is_thorough: Whether to test as many failures for membership as a page of the list of workflows examines.
+    """
     workflow = _Membership(connections, task_id, end_id)
     uncommitted = await_commits(connections, workflow.contains)
-    letters = {each.message.id: each for each in reversed(_recent(connections)) if workflow.contains(each.message)}
+    newest = [*islice(newest_failures(connections), _THOROUGH_MAX)] if is_thorough else _recent(connections)
+    letters = {each.message.id: each for each in reversed(newest) if workflow.contains(each.message)}
     letters |= {each.message.id: each for each in _of_same_block(connections, task_id)}
     found = {message.id: FailedMessage(_uncommitted_step(message), message) for message in uncommitted}
     for step_id, letter in letters.items():
@@ -79,6 +91,34 @@ def failures_since(connections: Connections, sent_at: float | None) -> Iterator[
         cursor = page.cursor
         if cursor is None:
             return
+
+
+def newest_failures(connections: Connections, sent_at: float | None = None) -> Iterator[DeadLetter]:
+    """Yield all failures since a workflow was sent, the newest first. None stands for any time."""
+    store = connections.broker().failures
+    since_at = None if sent_at is None else sent_at - _CLOCK_SKEW_S
+    cursor = None
+
+    while store is not None:
+        page = store.page(limit=PAGE_MAX, since_at=since_at, cursor=cursor)
+        yield from page.letters
+        if (cursor := page.cursor) is None:
+            return
+
+
+def failed_steps_of(connections: Connections, end_ids: Collection[str]) -> dict[str, list[DeadLetter]]:
+    """Return the kept failures of the canvases with these ids, the newest first. A canvas without any is left out."""
+    if not end_ids:
+        return {}
+
+    wanted_ids = set(end_ids)
+    sent_at = min(created_at(end_id) or 0.0 for end_id in wanted_ids)
+    found: dict[str, list[DeadLetter]] = {}
+    for letter in newest_failures(connections, sent_at or None):
+        place = canvas_place_of(connections.app, letter.message)
+        if place is not None and place.end_id in wanted_ids:
+            found.setdefault(place.end_id, []).append(letter)
+    return found
 
 
 def _recent(connections: Connections) -> Sequence[DeadLetter]:

@@ -19,14 +19,14 @@ from msgspec.structs import replace
 
 from celeriac._core.model.marks.internal_tasks import ACCUMULATE_TASK, UNLISTED_TASKS
 from celeriac._core.model.message import CountLimits, DeadLetter, Head, Message, PeekedMessage
-from celeriac._core.model.states import FAILURE, IGNORED, PENDING, PROPAGATE_STATES, SUCCESS, SUSPENDED
+from celeriac._core.model.states import FAILURE, IGNORED, PENDING, PROPAGATE_STATES, SUCCESS
 from celeriac._core.monitoring.history import TaskRun, WorkflowStep
 from celeriac._core.monitoring.history.workflows import STEPS_MAX, is_failure
-from celeriac._features.durable.journals.messages import is_timer, without_spent_timers
+from celeriac._features.durable.journals.messages import without_spent_timers
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import head_of
 from celeriac.operations.monitoring.workers import WorkerOperations
-from celeriac.operations.state_words import MESSAGE_STATES
+from celeriac.operations.task_state import states_of_messages
 from celeriac.result.diagnosis import steps_after
 
 _MESSAGES_MAX = 500
@@ -330,7 +330,7 @@ class _Collector:
             if has_messages and self._connections.broker().facts.admin_sees_all:
                 for state in ("delayed", "ready", "claimed"):
                     views = admin.peek(depth.queue, _MESSAGES_MAX, state)
-                    yield from map(_found_queued, without_spent_timers(self._connections.app, views))
+                    yield from _found_queued(self._connections, [*without_spent_timers(self._connections.app, views)])
             if depth.dead or depth.parked:
                 yield from map(_found_letter, admin.dead(depth.queue, _MESSAGES_MAX))
 
@@ -374,9 +374,9 @@ class _Collector:
             later.after.update(step.after)
 
 
-def _found_queued(view: PeekedMessage) -> _FoundMessage:
-    state = SUSPENDED if is_timer(view) else MESSAGE_STATES[view.state]
-    return _FoundMessage(head_of(view.message), view.message, state)
+def _found_queued(connections: Connections, views: Sequence[PeekedMessage]) -> Iterator[_FoundMessage]:
+    for view, state in zip(views, states_of_messages(connections.app, views), strict=True):
+        yield _FoundMessage(head_of(view.message), view.message, state)
 
 
 def _found_letter(letter: DeadLetter) -> _FoundMessage:

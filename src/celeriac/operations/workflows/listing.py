@@ -1,458 +1,296 @@
-"""Open and failed workflows, and the workflow of a task: `app.operations.workflows`.
+"""The list of workflows, and the operations on them: `app.operations.workflows`.
 
-Workers with the task history record an *event* for each run in a workflow. An index merges these events into one
-`WorkflowRecord` for each workflow (`celeriac._core.monitoring.history.workflows`). A record is known by its `end_id`,
-the id of the last task or of the *final group*, which is the id that the sender gets.
-
-A record may lack runs, for example those of a killed worker. This module therefore also reads the failures that the
-broker keeps, and the result store. An event that it derives from a stored result is called *concluded*.
+The list has *parts*, which follow each other: the failed workflows, and then the open ones. Each part merges one or two
+sources by time. Arguments have no index, so a page examines a bounded number of candidates in each part. A flood of
+ordinary failures can therefore delay the failed workflows behind it, but cannot hide the open ones.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
-from typing import get_args
+import heapq
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from operator import attrgetter
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac._core.model.errors import CeleriacError, ImproperlyConfigured, InvalidArgument, NotFound
-from celeriac._core.model.marks.internal_tasks import UNLISTED_TASKS
-from celeriac._core.model.message import Message, Record
-from celeriac._core.model.states import FAILURE, PENDING, PROPAGATE_STATES, RECEIVED, REVOKED, SUCCESS
-from celeriac._core.model.workflows.derived_ids import ids_before, is_derived, position_of
-from celeriac._core.monitoring.history import WorkflowStep
-from celeriac._core.monitoring.history.steps import place_of
-from celeriac._core.monitoring.history.workflows import (
-    EXPIRED_ERROR,
-    StepEvent,
-    WorkflowPlace,
-    WorkflowRecord,
-    WorkflowState,
-)
-from celeriac._core.runtime.batches import batched
-from celeriac._core.wire.saferepr import saferepr
+from celeriac._core.model.errors import BackendUnavailable, ImproperlyConfigured, InvalidArgument
+from celeriac._core.model.message import Record
+from celeriac._core.model.ports.broker import why_no_failures
+from celeriac._core.model.runs.progress import Progress
+from celeriac._core.model.states import RETRY
+from celeriac._core.monitoring.search import Match
+from celeriac._features.durable.journals.index import scan_index
+from celeriac._features.durable.rules import Journal
+from celeriac.operations.bulk import BulkAction, decode_cursor, digest_of, encode_cursor
 from celeriac.operations.connections import Connections
-from celeriac.operations.messages import head_of, request_of
+from celeriac.operations.failed.actions import RetryLetters
+from celeriac.operations.failed.uncommitted import await_commits
+from celeriac.operations.messages import listing_limit
 from celeriac.operations.monitoring.workers import WorkerOperations
-from celeriac.operations.state_words import count_states
-from celeriac.operations.workflows.failed_steps import FailedMessage, find_failed_messages
-from celeriac.operations.workflows.graph import FailedStep, WorkflowGraph, build_graph
-from celeriac.result.diagnosis import Reason, data_formats, steps_after
+from celeriac.operations.tasks.details import TaskOperations, result_text
+from celeriac.operations.workflows import durable_tasks, kept_failures, recorded
+from celeriac.operations.workflows.actions import CancelIds, OnMatchingWorkflows
+from celeriac.operations.workflows.calls import awaited_call, retried_member, unfinished_members
+from celeriac.operations.workflows.canvases import Canvases
+from celeriac.operations.workflows.graph import WorkflowGraph
+from celeriac.operations.workflows.matching import WorkflowQuery
+from celeriac.operations.workflows.model import (
+    Candidate,
+    WorkflowError,
+    WorkflowFilter,
+    WorkflowPage,
+    WorkflowSummary,
+)
 
-_UNRECORDED = "this task or an earlier one has failed, but no worker has recorded that"
-_LISTED_MAX = 1000
-_LISTED_STEPS_MAX = 3
-_RESULTS_PER_READ = 200
-_EARLIER_IDS_MAX = 5000
-"""How many tasks before a final group are looked up among the results."""
-_DECODED_MAX = 10
-"""The most failed steps whose messages are decoded to find out whether a task follows them."""
+OPEN_AND_FAILED = WorkflowFilter()
+EXAMINED_MAX = 3000
+"""How many candidates of one part a page examines."""
+_MEMBERS_MAX = 5000
+"""For how many members of calls a page reads whether they have ended. Rows beyond that show no progress."""
+_SEEN_MAX = 40
+"""How many of the latest rows a cursor remembers, so that the next page does not repeat them for a further candidate."""
 
+_NO_HISTORY = (
+    "Open chains, groups and chords, and workflows that have succeeded, are listed only from the task history. To record "
+    "it, start the workers with --task-history, or set worker_task_history = True."
+)
+_NOT_STARTED = "A workflow that no worker has started yet is listed only among the waiting tasks."
 
-class WorkflowSummary(Struct, frozen=True, kw_only=True):
-    """A workflow that has not finished, or has a failed step."""
-
-    id: str
-    """The id that sending it returned or, if that is not known, the id of one of its tasks."""
-    name: str
-    """The names of its first and last task, such as ``shop.reserve → shop.ship``, or one of them."""
-    state: WorkflowState
-    started_at: float
-    """When a worker received or started its first task, in POSIX seconds."""
-    updated_at: float
-    """When one of its tasks last changed."""
-    succeeded: int
-    """The number of its tasks that have succeeded."""
-    total: int | None
-    """The number of its tasks, or None if that is not known."""
-    failed: Sequence[FailedStep]
-    """Its first three failed steps."""
-    failed_count: int
-    """The number of its failed steps, up to 100."""
+_Source = Callable[[str | None], Iterator[Candidate]]
+_Part = dict[str, _Source]
 
 
-class WorkflowPage(Struct, frozen=True):
-    """One page of a list of workflows."""
-
-    workflows: Sequence[WorkflowSummary]
-    """The one that started last comes first."""
-    next_before_at: float | None = None
-    """The `before_at` of the next page, or None if there are no older ones. A page may be short and still have one."""
-    has_history: bool = True
-    """Whether any run is recorded. If not, no worker may be recording the task history."""
+class _Cursor(Struct, array_like=True):
+    positions: dict[str, str] = {}
+    """Where each source goes on, by its name."""
+    seen: list[str] = []
+    """Digests of the ids of the rows so far, the latest last."""
 
 
-class Explanation(Struct, frozen=True):
-    """A reason, with the name and the state of a task or a group if only its workflow has them."""
+class _PageReader:
+    """Fills one page from the parts of the list."""
 
-    reason: Reason
-    name: str | None = None
-    state: str | None = None
-    is_group: bool = False
-    """If so, the name is that of a member."""
+    def __init__(self, limit: int | None, cursor: _Cursor) -> None:
+        self._limit = listing_limit(limit)
+        self._examined_max = None if limit is None else max(limit, EXAMINED_MAX)
+        self._positions = cursor.positions
+        self._seen = dict.fromkeys(cursor.seen)
+        self.found: list[Candidate] = []
+        self.unreadable = 0
+        self.is_partial = False
+        self.is_full = False
+        """Whether a match did not fit. A full page ends only there, so that the last page usually has no cursor."""
 
+    def read(self, part: _Part) -> None:
+        """Add the matches of a part."""
+        streams = [source(self._positions.get(name)) for name, source in part.items()]
+        previous_at = None
 
-class _Links(Struct, frozen=True):
-    """What depends on a step."""
+        for examined, candidate in enumerate(heapq.merge(*streams, key=attrgetter("at"), reverse=True)):
+            digest = "" if candidate.workflow is None else digest_of(candidate.workflow.id)
+            match = Match.NO if digest in self._seen else candidate.match
 
-    later_steps: Sequence[WorkflowStep] = ()
-    group_id: str | None = None
+            # Where a position is a time, the next page could not begin between two candidates with the same one.
+            can_stop = candidate.at != previous_at or candidate.source == durable_tasks.SOURCE
+            if can_stop and self._examined_max is not None and examined >= self._examined_max:
+                self.is_partial = True
+                return
+            if can_stop and match is Match.YES and len(self.found) >= self._limit:
+                self.is_full = True
+                return
+
+            self.unreadable += match is Match.UNKNOWN
+            if match is Match.YES:
+                self.found.append(candidate)
+                self._seen[digest] = None
+            self._positions[candidate.source] = candidate.position
+            previous_at = candidate.at
+
+    def cursor(self) -> str | None:
+        """Return the cursor of the next page, or None if the list has ended."""
+        if not (self.is_full or self.is_partial):
+            return None
+        return encode_cursor(_Cursor(self._positions, [*self._seen][-_SEEN_MAX:]))
 
 
 class WorkflowOperations:
-    """Chains, groups and chords."""
+    """Durable tasks with what they have called, and chains, groups and chords."""
 
-    def __init__(self, connections: Connections, workers: WorkerOperations) -> None:
+    def __init__(
+        self, connections: Connections, canvases: Canvases, tasks: TaskOperations, workers: WorkerOperations
+    ) -> None:
         self._connections = connections
+        self._canvases = canvases
+        self._tasks = tasks
         self._workers = workers
 
     def list(
-        self, state: WorkflowState | None = None, *, limit: int = 50, before_at: float | None = None
+        self, selection: WorkflowFilter = OPEN_AND_FAILED, *, limit: int | None = 50, cursor: str | None = None
     ) -> WorkflowPage:
-        """List open and failed workflows, from the task history.
+        """List workflows. A task that a durable task has called is part of that one, and has no row of its own.
+
+        Open canvases and succeeded workflows are known only from the task history. A durable task that has never waited
+        is listed while a worker says that it is running it, and one that has not started is not listed.
 
         Args:
-            state: ``open`` or ``failed``, or None for both.
-            limit: The number of workflows on a page, up to 1,000.
-            before_at: The `next_before_at` of the previous page.
+            selection: Which ones to list. By default, all that have failed or are open.
+            limit: The number on a page, or None for all, up to a million. A page may be shorter and still have a cursor.
+            cursor: That of the previous page.
 
         Raises:
-            InvalidArgument: `state` or `limit` is invalid.
-            ImproperlyConfigured: The state store cannot hold a history.
+            InvalidArgument: The filter, `limit` or `cursor` is invalid.
         """
-        states: Sequence[WorkflowState] = get_args(WorkflowState)
-        if state is not None and state not in states:
-            raise InvalidArgument("state", f"expected open, failed or None, not {state!r}")
-        if not 1 <= limit <= _LISTED_MAX:
-            raise InvalidArgument("limit", f"expected a number from 1 to {_LISTED_MAX}, not {limit!r}")
+        query = WorkflowQuery(self._connections, selection)
+        reader = _PageReader(limit, _Cursor() if cursor is None else decode_cursor(cursor, _Cursor))
 
-        history = self._connections.history()
-        index = history.workflow_index()
-        index.merge()
+        parts, notes = self._parts(query)
+        for part in parts:
+            if not reader.is_full:
+                reader.read(part)
 
-        wanted: Sequence[WorkflowState] = [state] if state else states
-        found = [each for one in wanted for each in index.newest(one, before_at, limit + 1)]
-        found.sort(key=lambda record: record.started_at, reverse=True)
-        records = found[:limit]
-
-        # `_catch_up` also changes the records, so some of them may no longer be in a wanted state.
-        index.add(self._catch_up(records))
-        listed = [record for record in records if record.state in wanted]
-
-        failed_ids = [each.id for one in listed for each in one.failed[:_LISTED_STEPS_MAX]]
-        kept = self._connections.letters(failed_ids, may_scan=True)
-
-        next_before_at = records[-1].started_at if len(found) > limit else None
         return WorkflowPage(
-            [_summary(record, set(kept)) for record in listed], next_before_at, bool(found) or history.has_runs()
+            workflows=[*self._with_progress(reader.found, query)],
+            cursor=reader.cursor(),
+            is_partial=reader.is_partial,
+            unreadable=reader.unreadable,
+            notes=notes,
         )
 
-    def dismiss(self, workflow_id: str) -> None:
-        """Remove a workflow from the list. Its tasks, failures and results stay, and it returns if a step runs again.
+    def _parts(self, query: WorkflowQuery) -> tuple[Sequence[_Part], Sequence[str]]:
+        """Return the parts that may have matches, and the notes about the sources that the app lacks."""
+        connections = self._connections
+        wanted = query.wanted
+        history = recorded.RecordedWorkflows(connections, self._canvases, query)
+        has_history = connections.has_history() or self._canvases.has_records()
+        notes = [] if has_history else [_NO_HISTORY]
+
+        if wanted.state == "succeeded":
+            return [{recorded.SUCCEEDED_SOURCE: history.succeeded}] if has_history else [], notes
+
+        parts: list[_Part] = []
+        if wanted.state in {None, "failed"} and wanted.awaits is None:
+            store = connections.broker().failures
+            if store is None:
+                notes.append(f"Failed durable tasks are not listed, because {why_no_failures(connections.broker())}.")
+            else:
+                await_commits(connections)
+                parts.append(
+                    {kept_failures.SOURCE: kept_failures.FailedWorkflows(connections, store, query).candidates}
+                )
+            if has_history:
+                parts.append({"failed": partial(history.canvases, "failed")})
+
+        if wanted.state != "failed":
+            open_part: _Part = {}
+            if reason := self._why_no_index():
+                notes.append(f"Open durable tasks are not listed: {reason}.")
+            else:
+                source = durable_tasks.OpenDurableTasks(connections, self._workers, query)
+                open_part[durable_tasks.SOURCE] = source.candidates
+            if has_history and wanted.state != "suspended" and wanted.awaits is None:
+                open_part["open"] = partial(history.canvases, "open")
+            parts.append(open_part)
+            notes.append(_NOT_STARTED)
+        return parts, notes
+
+    def _why_no_index(self) -> str:
+        try:
+            scan_index(self._connections.app, limit=1)
+        except BackendUnavailable:
+            raise
+        except (ImproperlyConfigured, NotImplementedError) as error:
+            return str(error).removesuffix(".")
+        return ""
+
+    def _with_progress(self, found: Sequence[Candidate], query: WorkflowQuery) -> Iterator[WorkflowSummary]:
+        """Yield the rows of a page. Those of open durable tasks get their progress, and the error that they retry."""
+        open_ids = [each.workflow.id for each in found if each.workflow is not None and each.journal is not None]
+        records = dict(zip(open_ids, self._connections.records(open_ids), strict=True))
+        members_left = _MEMBERS_MAX
+
+        for candidate in found:
+            row = candidate.workflow
+            assert row is not None
+            if candidate.journal is None:
+                yield row
+                continue
+
+            call = awaited_call(candidate.journal)
+            if call is not None and len(call.task_ids) <= members_left:
+                members_left -= len(call.task_ids)
+                row = self._with_members(row, candidate.journal, query)
+
+            record = records[row.id]
+            if record is not None and record.state == RETRY:
+                row = replace(row, error=self._error_in(record, call=""))
+            yield replace(row, progress=self._connections.reported_progress(record) or row.progress)
+
+    def _with_members(self, row: WorkflowSummary, journal: Journal, query: WorkflowQuery) -> WorkflowSummary:
+        call = awaited_call(journal)
+        assert call is not None
+        member_ids = unfinished_members(self._connections.app, call)
+        if call.is_group:
+            row = replace(row, progress=Progress(len(call.task_ids) - len(member_ids), len(call.task_ids)))
+
+        member = retried_member(self._connections, journal, member_ids)
+        if member is None:
+            return row
+
+        message = member.message
+        text = "a called task" if message is None else f"{message.task}({query.arguments_of(message)})"
+        return replace(row, error=replace(self._error_in(member.record, text), other_count=member.other_count))
+
+    def _error_in(self, record: Record, call: str) -> WorkflowError:
+        text = result_text(self._connections, record).text or "The error cannot be decoded here."
+        return WorkflowError(text=text, task_id=record.id, call=call)
+
+    def cancelling(self, selection: str | Iterable[str] | WorkflowFilter) -> BulkAction:
+        """Return the action that cancels an id, several ids, or the workflows that a filter matches.
+
+        An id may be that of any task. It is skipped only if a complete search has found nothing under it. If the search
+        cannot tell, the cancellation is recorded, and the report warns that the task was not seen.
 
         Raises:
-            NotFound: No workflow with this id is listed.
+            InvalidArgument: The selection is invalid.
         """
-        if not self._connections.history().workflow_index().remove(workflow_id):
-            raise NotFound("id", f"no workflow with the id {workflow_id[:100]!r} is listed")
+        cancelling = partial(CancelIds, self._connections, self._tasks)
+        if not isinstance(selection, WorkflowFilter):
+            return cancelling(selection)
+        return self._on_matching(selection, partial(cancelling, are_workflows=True))
+
+    def retrying(self, selection: str | Iterable[str] | WorkflowFilter) -> BulkAction:
+        """Return the action that retries an id, several ids, or the failed workflows that a filter matches.
+
+        The id of a canvas retries all its failed steps. Ids are treated as by `app.operations.failures.retrying`.
+
+        Raises:
+            InvalidArgument: The selection is invalid, or is a filter for workflows that have not failed.
+        """
+        retrying = partial(RetryLetters, self._connections, self._tasks)
+        if not isinstance(selection, WorkflowFilter):
+            return retrying(selection)
+        if selection.state not in {None, "failed"}:
+            raise InvalidArgument("state", "only failed workflows can be retried; leave it out")
+        return self._on_matching(replace(selection, state="failed"), retrying)
+
+    def _on_matching(self, selection: WorkflowFilter, act_on: Callable[[Sequence[str]], BulkAction]) -> BulkAction:
+        WorkflowQuery(self._connections, selection)  # so that an invalid filter is refused now
+        return OnMatchingWorkflows(self._connections.app, partial(self.list, selection), act_on)
+
+    def dismiss(self, workflow_id: str) -> None:
+        """Remove a canvas from the list that has no kept failure. It returns if one of its steps runs again.
+
+        Raises:
+            NotFound: The task history has no canvas with this id.
+        """
+        self._canvases.dismiss(workflow_id)
 
     def graph(self, task_id: str) -> WorkflowGraph:
-        """Return the workflow of a task or a group: its name, its failed steps, and the 200 nodes nearest to it.
+        """Return the canvas of a task or a group: its name, its failed steps, and the 200 nodes nearest to it.
 
         Finished tasks are found in the task history, and the others in the messages in the broker. A kept failure
         is included as soon as `get` has raised because of it, also before the history has it.
         """
-        record = self._record(task_id)
-        in_broker = self._failed_in_broker(task_id, record)
-        seeds = [step.id for step in self._failed_steps(task_id, record, in_broker)]
-        if record is not None:
-            seeds.append(record.last_id)
-        uncommitted = [each.step for each in in_broker.values() if not each.step.can_retry]
-        graph = build_graph(self._connections, self._workers, task_id, seeds=seeds, uncommitted=uncommitted)
-
-        if record is None or record.end_id != task_id:
-            return graph
-        graph = replace(graph, name=_shown(record.end_name) or graph.name)
-
-        if graph.is_group or task_id not in record.group_ids:
-            return graph
-        # The id is that of the final group, but none of its members has been sent. So the graph is built from the task
-        # of the latest event instead.
-        return replace(self.graph(record.last_id), name=graph.name, is_group=True)
-
-    def explain(self, task_id: str, reason: Reason) -> Explanation:
-        """Add what its workflow knows to the reason why a task or a group has no result. Use `tasks.why` instead.
-
-        The first of these that applies is used: the task's own message or run, a failed step that it depends on, the
-        states of a group's members, and what the workflow shows about a task that was not found.
-        """
-        has_own_message = reason.message is not None and reason.message.id == task_id
-        if has_own_message or reason.kind in {"running", "suspended"}:
-            return Explanation(reason)
-
-        record = self._record(task_id)
-        is_known_group = record is not None and task_id in record.group_ids
-        step, name = self._failed_before(task_id, record)
-        if record is not None and record.end_id == task_id:
-            name = _shown(record.end_name) or name
-
-        if step is not None:
-            return _explain_by_step(reason, step, name, is_group=is_known_group)
-        if reason.kind == "finished" or not self._may_be_in_workflow(task_id, record):
-            return Explanation(reason, name)
-
-        if reason.message is None or is_known_group:
-            graph = self.graph(task_id)
-            if graph.is_group:
-                return _explain_group(graph, reason.paused_tasks)
-
-        if reason.kind == "not_found" and (found := self._why_not_found(task_id, record)):
-            reason = found.with_pause_hint(reason.paused_tasks, "it or an earlier step")
-        return Explanation(reason, name)
-
-    def _may_be_in_workflow(self, task_id: str, record: WorkflowRecord | None) -> bool:
-        return record is not None or is_derived(task_id) or bool(self._connections.related_runs({task_id}))
-
-    def _why_not_found(self, task_id: str, record: WorkflowRecord | None) -> Reason | None:
-        """Return why a task has neither a result nor a message, if the rest of its workflow shows that."""
-        if record is not None:
-            if record.end_id != task_id or record.state != "open":
-                return None
-            text = (
-                f"its workflow is open, but the message of its next step was not found; the latest was {record.last_id}"
-            )
-            return Reason("earlier_step", text)
-
-        if not is_derived(task_id):
-            return None
-        text = (
-            "it has no result and no message, but it is an id from a workflow: that of a group, or of a step whose "
-            "result is ignored or has expired, or whose message was removed"
-        )
-        return Reason("not_found", text)
-
-    def _results(self, ids: Sequence[str]) -> Iterator[Record | None]:
-        for some in batched(ids, _RESULTS_PER_READ):
-            yield from self._connections.records(some)
-
-    def _failed_before(self, task_id: str, record: WorkflowRecord | None) -> tuple[FailedStep | None, str | None]:
-        """Return the first failed step that a task or a group depends on, and the task's name. Each may be None."""
-        follows_all = record is not None and self._follows_all_steps(task_id, record)
-        in_broker = self._failed_in_broker(task_id, record)
-        steps = [step for step in self._failed_steps(task_id, record, in_broker) if step.id != task_id]
-        for step, links in self._with_links(steps[:_DECODED_MAX], in_broker):
-            name = next((later.name for later in links.later_steps if later.id == task_id), None)
-            if links.group_id == task_id:
-                return step, name or step.name
-            if follows_all or name is not None:
-                return step, _shown(name or "") or None
-        return None, None
-
-    def _follows_all_steps(self, task_id: str, record: WorkflowRecord) -> bool:
-        """Return whether a task or a group depends on every failed step of a workflow."""
-        if record.end_id or task_id in record.steps:
-            return record.end_id == task_id
-        # The record has no end, because the workflow's messages could not be decoded. The task is not among its failed
-        # steps either. If a failure is stored for the task all the same, it has not run, and so follows a failed step.
-        (result,) = self._connections.records([task_id])
-        return result is not None and result.state == FAILURE
-
-    def _with_links(
-        self, steps: Sequence[FailedStep], in_broker: Mapping[str, FailedMessage]
-    ) -> Iterator[tuple[FailedStep, _Links]]:
-        """Yield each step with what depends on it, from its message or else from its latest run."""
-        if not steps:
-            return
-
-        ids = [step.id for step in steps]
-        letters = self._connections.letters(ids)
-        runs = {run.id: run for run in self._connections.related_runs(set(ids))}
-
-        for step in steps:
-            found = letters.get(step.id) or in_broker.get(step.id)
-            if found is not None:
-                yield step, _Links(steps_after(self._connections.app, found.message), head_of(found.message).group)
-            elif step.id in runs:
-                yield step, _Links(runs[step.id].steps, runs[step.id].group_id)
-            else:
-                yield step, _Links()
-
-    def _record(self, task_id: str) -> WorkflowRecord | None:
-        try:
-            record = self._connections.history().workflow_index().get(task_id)
-        except ImproperlyConfigured:  # the history is optional
-            return None
-        if record is not None:
-            self._catch_up([record])
-        return record
-
-    def _failed_in_broker(self, task_id: str, record: WorkflowRecord | None) -> Mapping[str, FailedMessage]:
-        end_id = "" if record is None else record.end_id
-        return find_failed_messages(self._connections, task_id, end_id)
-
-    def _failed_steps(
-        self, task_id: str, record: WorkflowRecord | None, in_broker: Mapping[str, FailedMessage]
-    ) -> Sequence[FailedStep]:
-        """Return the failed and the cancelled steps that may be in the workflow of a task, oldest first.
-
-        Neither source has all: workers write the history in batches, and the broker does not keep every failure.
-        """
-        steps = {step_id: each.step for step_id, each in in_broker.items()}
-        record = record or self._record_of_later_step(task_id)
-        if record is not None:
-            stopped = (event for event in record.steps.values() if event.state in PROPAGATE_STATES)
-            steps |= {event.id: _step(event, can_retry=False) for event in stopped if not event.is_concluded}
-        return sorted(steps.values(), key=lambda step: step.failed_at)
-
-    def _record_of_later_step(self, task_id: str) -> WorkflowRecord | None:
-        """Return the record of the failed workflow in whose middle a task lies, or None.
-
-        An id that Celeriac has not generated for the workflow leads to a record only if it is the `end_id`. But the run
-        of a failed step names all later steps, and the last of those leads to the record.
-        """
-        failed_runs = (run for run in self._connections.related_runs({task_id}) if run.state in PROPAGATE_STATES)
-        end_ids = {run.steps[-1].id for run in failed_runs if run.steps} - {task_id}
-        return next(filter(None, map(self._record, end_ids)), None)
-
-    def _catch_up(self, records: Sequence[WorkflowRecord]) -> Sequence[StepEvent]:
-        """Add the outcomes that only the result store knows to these records, and return them as events.
-
-        The history lacks the last runs of a killed worker, and those of workers that do not record it.
-        """
-        watched = [(record, task_id) for record in records for task_id in _awaited_ids(record)]
-        stored = self._connections.records([task_id for _, task_id in watched])
-
-        events: list[StepEvent] = []
-        for (record, task_id), result in zip(watched, stored, strict=True):
-            if result is None:
-                continue
-            if result.state == SUCCESS:
-                event = self._concluded_success(record, task_id)
-            elif result.state == REVOKED:
-                event = self._concluded_revocation(record, result)
-            else:
-                event = _concluded_end(record, task_id, result.state, _UNRECORDED)
-            if event is not None:
-                record.add(event)
-                events.append(event)
-        return events
-
-    def _concluded_success(self, record: WorkflowRecord, task_id: str) -> StepEvent | None:
-        """Return the event for a stored success, if it changes the record."""
-        ends_in_group = record.end_id in record.group_ids
-        is_last = self._is_group_done(record) if ends_in_group else task_id == record.end_id
-        if not is_last and task_id not in record.steps:
-            return None
-        place = WorkflowPlace(record.end_id, role="last" if is_last else "step")
-        # The event gets the time of the record and not the current time, so that a later failure of a task with the
-        # same id still replaces it.
-        return StepEvent(at=record.updated_at, id=task_id, name="", state=SUCCESS, place=place)
-
-    def _concluded_revocation(self, record: WorkflowRecord, result: Record) -> StepEvent | None:
-        """Return the event for a stored revocation or expiry, if it ends the workflow."""
-        if record.end_id in record.group_ids:
-            # The workflow ends in a group, which has no result of its own. The task with the id just before the group's
-            # is watched in its place (`_awaited_ids`), and the other tasks are read only once that has ended.
-            is_last = position_of(result.id) + 1 == position_of(record.end_id)
-            is_over = is_last and self._is_group_done(record)
-            return _concluded_end(record, record.end_id, REVOKED, error="") if is_over else None
-
-        error = EXPIRED_ERROR if self._has_expired(result) else ""
-        return _concluded_end(record, result.id, REVOKED, error)
-
-    def _has_expired(self, result: Record) -> bool:
-        with suppress(CeleriacError):  # a pickled result is not read
-            return result.state == REVOKED and saferepr(self._connections.decode(result).result) == EXPIRED_ERROR
-        return False
-
-    def _is_group_done(self, record: WorkflowRecord) -> bool:
-        """Return whether all tasks up to the final group of a workflow have succeeded or were cancelled."""
-        earlier = ids_before(record.end_id, record.seed, _EARLIER_IDS_MAX + 1)
-        ids = [each for each in earlier if each not in record.group_ids]
-        if not 0 < len(ids) <= _EARLIER_IDS_MAX:
-            return False
-        return all(
-            result is not None and result.state in {SUCCESS, REVOKED} and not self._has_expired(result)
-            for result in self._results(ids)
-        )
-
-
-def record_retries(connections: Connections, messages: Iterable[Message], at: float) -> None:
-    """Make the workflows of these failed steps open again. `at` is a POSIX time before they were retried."""
-    events: list[StepEvent] = []
-    for message in messages:
-        head = head_of(message)
-        if head.linked or head.group or head.parent_id:
-            request = request_of(message, data_formats(connections.app))
-            if place := place_of(head, request):
-                events.append(StepEvent(at, head.id, head.shadow or head.task, PENDING, place, is_repeated=True))
-    with suppress(CeleriacError):  # the history is optional, and the worker that receives the step records that too
-        if events and connections.has_history():
-            connections.history().workflow_index().add(events)
-
-
-def _explain_by_step(reason: Reason, step: FailedStep, name: str | None, *, is_group: bool) -> Explanation:
-    outcome = "was cancelled" if step.state == REVOKED else "has failed"
-    cause = f"the step {step.name}[{step.id}] of its workflow {outcome}: {step.error}"
-    if reason.kind == "finished":
-        return Explanation(Reason("finished", f"{reason.text}, because {cause}", failed_id=step.id), name)
-    reason = Reason("step_failed", f"it cannot succeed by waiting, because {cause}", failed_id=step.id)
-    return Explanation(reason, name, state=step.state if is_group else None, is_group=is_group)
-
-
-def _explain_group(graph: WorkflowGraph, paused: Sequence[str]) -> Explanation:
-    reason = Reason("group", f"it is a group, whose workflow has these tasks: {count_states(graph.states)}")
-    state = SUCCESS if set(graph.states) == {SUCCESS} else None
-    if state is None:
-        reason = reason.with_pause_hint(paused, "one of them")
-    return Explanation(reason, graph.name, state=state, is_group=True)
-
-
-def _concluded_end(record: WorkflowRecord, task_id: str, state: str, error: str) -> StepEvent | None:
-    """Return the event for a stored state that shows that an open workflow has failed or was cancelled."""
-    if state not in PROPAGATE_STATES or task_id != record.end_id or record.state != "open":
-        return None
-    if any(event.state in {PENDING, RECEIVED} for event in record.steps.values()):
-        return None  # a step that was retried may have left its old failure in the later ones
-    place = WorkflowPlace(task_id)
-    return StepEvent(at=record.updated_at, id=task_id, name="", state=state, place=place, error=error)
-
-
-def _awaited_ids(record: WorkflowRecord) -> list[str]:
-    """Return the tasks whose success would change the state of a workflow."""
-    unfinished = [event for event in record.steps.values() if event.state != SUCCESS and not event.is_cancelled]
-    ids = [event.id for event in unfinished[:_DECODED_MAX]]
-    if not record.is_ended and record.end_id in record.group_ids:
-        # A group has no result of its own, so its last member is watched. That has the id just before the group's.
-        ids += ids_before(record.end_id, record.seed, 1)
-    elif not record.is_ended and record.end_id:
-        ids.append(record.end_id)
-    return list(dict.fromkeys(ids))
-
-
-def _shown(name: str) -> str:
-    """Return the name of a task, or an empty string for an internal one."""
-    return "" if name in UNLISTED_TASKS else name
-
-
-def _step(event: StepEvent, *, can_retry: bool) -> FailedStep:
-    return FailedStep(
-        id=event.id, name=event.name, state=event.state, error=event.error, failed_at=event.at, can_retry=can_retry
-    )
-
-
-def _summary(record: WorkflowRecord, kept: set[str]) -> WorkflowSummary:
-    failed = record.failed
-    return WorkflowSummary(
-        id=record.end_id or record.last_id,
-        name=" → ".join(dict.fromkeys(filter(_shown, (record.first_name, record.end_name)))),
-        state="failed" if failed else "open",
-        started_at=record.started_at,
-        updated_at=record.updated_at,
-        succeeded=record.succeeded,
-        total=record.total,
-        failed=[_step(event, can_retry=event.id in kept) for event in failed[:_LISTED_STEPS_MAX]],
-        failed_count=len(failed),
-    )
+        return self._canvases.graph(task_id)

@@ -69,8 +69,10 @@ def remove_from_index(stored: StoredJournal) -> None:
                 index.write_sorted({}, delete=_keys_of(stored))
 
 
-def scan_index(app: AppLike, after: bytes = INDEX_PREFIX, limit: int = 500) -> list[IndexEntry]:
-    """Return the entries that follow a key, the oldest first. There are fewer than `limit` only at the end.
+def scan_index(
+    app: AppLike, past: bytes | None = None, limit: int = 500, *, newest_first: bool = False
+) -> list[IndexEntry]:
+    """Return the entries that follow a key, by default the oldest first. There are fewer than `limit` only at the end.
 
     Raises:
         NotImplementedError: The state store has no sorted keys.
@@ -82,8 +84,10 @@ def scan_index(app: AppLike, after: bytes = INDEX_PREFIX, limit: int = 500) -> l
 
     while len(entries) < limit:
         count = limit - len(entries)
-        # Appending a zero byte gives the smallest key that sorts above `after`.
-        keys = index.scan_sorted((after + b"\0", _INDEX_END), count)
+        if newest_first:
+            keys = index.scan_sorted((INDEX_PREFIX, past or _INDEX_END), count, reverse=True)
+        else:  # appending a zero byte gives the smallest key that sorts above `past`
+            keys = index.scan_sorted(((past or INDEX_PREFIX) + b"\0", _INDEX_END), count)
         values = index.read_sorted(keys) if keys else ()
         for key, value in zip(keys, values, strict=True):
             if value is not None:  # otherwise its task has just ended
@@ -91,7 +95,7 @@ def scan_index(app: AppLike, after: bytes = INDEX_PREFIX, limit: int = 500) -> l
 
         if len(keys) < count:
             break
-        after = keys[-1]
+        past = keys[-1]
     return entries
 
 
@@ -217,3 +221,9 @@ def index_key(stored: StoredJournal) -> bytes:
     journal = stored.journal
     digest = hashlib.blake2b(msgspec.msgpack.encode((stored.task_id, journal.task)), digest_size=12).digest()
     return INDEX_PREFIX + struct.pack(">Q", int(journal.started_at * 1e6)) + digest
+
+
+def started_at_of(key: bytes) -> float:
+    """Return the start time in a task key, in POSIX seconds."""
+    (microseconds,) = struct.unpack_from(">Q", key, len(INDEX_PREFIX))
+    return float(microseconds / 1e6)

@@ -1,0 +1,172 @@
+"""The state of a task, as the lists, the page of a task, its timeline and `why` show it.
+
+No store has the state of every task. A result expires after a day, a failure is kept for a week, the history may be off,
+and a durable task has a journal besides. Each view collects what these say as `Evidence`, and `state_of` alone decides
+between them, so that the views agree. `AsyncResult.state` reads only the result, as it does in Celery.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+
+from msgspec import Struct
+
+from celeriac._client.protocols import AppLike
+from celeriac._core.model.errors import CeleriacError
+from celeriac._core.model.message import DeadLetter, Message, PeekedMessage, Record
+from celeriac._core.model.states import FAILURE, IGNORED, PENDING, READY_STATES, REVOKED, SUSPENDED
+from celeriac._core.monitoring.history import TaskRun
+from celeriac._features.durable import rules
+from celeriac._features.durable.journals.messages import is_continuation, is_timer
+from celeriac._features.durable.journals.store import journals_of
+from celeriac._features.durable.rules import Journal
+from celeriac.operations.connections import Connections
+from celeriac.operations.messages import canvas_place_of
+from celeriac.operations.state_words import DEAD, MESSAGE_STATES, PARKED, RUNNING
+
+FINAL_STATES = frozenset({*READY_STATES, IGNORED})
+FAILED_STATES = frozenset({FAILURE, DEAD})
+"""The states of a task that a retry may resume."""
+
+
+class Evidence(Struct, frozen=True, kw_only=True):
+    """What the stores say about one id. A source that has nothing, or was not read, is None."""
+
+    journal: Journal | None = None
+    """That of a durable task that has begun."""
+    message_state: str | None = None
+    """The state that its message in the broker, or a worker that has it, gives it."""
+    record: Record | None = None
+    letter: DeadLetter | None = None
+    last_run: TaskRun | None = None
+    canvas_state: str | None = None
+    """The state that other tasks of its canvas give it: that of a failed step before it, or of a group's members."""
+    is_cancelled: bool = False
+    """Whether its canvas has failed, and has been cancelled since."""
+
+
+def state_of(evidence: Evidence, now: float) -> str:
+    """Return the state of a task at a POSIX time. The first of these that has an answer decides.
+
+    1. The journal of a durable task that goes on.
+    2. A message of the task, or a worker that has it.
+    3. The cancellation of its failed canvas.
+    4. A final result.
+    5. A kept failure, unless the history has a later end.
+    6. What is left: any other result, the end in its journal, its last run, and its canvas.
+    """
+    journal = evidence.journal
+    record = evidence.record
+    letter_state = _state_of_letter(evidence)
+
+    if journal is not None and journal.goes_on:
+        set_aside_states = (state for state in (PARKED, DEAD) if state in {evidence.message_state, letter_state})
+        return next(set_aside_states, None) or _state_of_durable(journal, now)
+
+    if evidence.message_state is not None:
+        return evidence.message_state
+    if evidence.is_cancelled:
+        return REVOKED
+    if record is not None and record.state in READY_STATES:
+        return record.state
+
+    others = (
+        letter_state,
+        record and record.state,
+        journal and (FAILURE if journal.end in rules.FAILED_STATES else journal.end),
+        evidence.last_run and evidence.last_run.state,
+        evidence.canvas_state,
+    )
+    return next((state for state in others if isinstance(state, str) and state), PENDING)
+
+
+def _state_of_durable(journal: Journal, now: float) -> str:
+    """Return the state of a durable task that goes on.
+
+    It is suspended only while it waits for an event or a time. While it waits for a call, a limit, a retry or a worker,
+    its work is under way, so it is running.
+    """
+    if journal.is_cancellation_due:
+        return REVOKED
+
+    wait = journal.wait
+    is_idle = wait is not None and wait.kind in {"wait_for", "sleep"} and rules.delay_s(journal, wait, now) > 0
+    return SUSPENDED if is_idle else RUNNING
+
+
+def _state_of_letter(evidence: Evidence) -> str | None:
+    letter = evidence.letter
+    run = evidence.last_run
+    if letter is None:
+        return None
+
+    has_ended_since = run is not None and run.state in FINAL_STATES - {FAILURE} and run.ended_at > letter.buried_at
+    if has_ended_since:
+        return None
+    if letter.parked:
+        return PARKED
+    return FAILURE if letter.failed else DEAD
+
+
+def read_evidence(connections: Connections, task_id: str) -> Evidence:
+    """Read what the stores say about an id, without searching the queues or asking the workers."""
+    letter = connections.letters([task_id]).get(task_id)
+    (record,) = connections.records([task_id])
+    journal = begun_journals(connections.app, [task_id]).get(task_id)
+
+    runs: Sequence[TaskRun] = ()
+    with suppress(CeleriacError):  # the history is optional
+        runs = connections.history().runs(task_id)
+
+    steps = [letter.message] if letter is not None and journal is None else []
+    return Evidence(
+        journal=journal,
+        record=record,
+        letter=letter,
+        last_run=runs[-1] if runs else None,
+        is_cancelled=bool(cancelled_steps(connections, steps)),
+    )
+
+
+def evidence_of_letters(connections: Connections, letters: Sequence[DeadLetter]) -> list[Evidence]:
+    """Like `read_evidence` for the tasks of many letters, with a few requests and without the history."""
+    ids = [letter.message.id for letter in letters]
+    journals = begun_journals(connections.app, ids)
+    cancelled_ids = cancelled_steps(connections, (each.message for each in letters if each.message.id not in journals))
+
+    return [
+        Evidence(journal=journals.get(task_id), record=record, letter=letter, is_cancelled=task_id in cancelled_ids)
+        for task_id, letter, record in zip(ids, letters, connections.records(ids), strict=True)
+    ]
+
+
+def states_of_messages(app: AppLike, views: Sequence[PeekedMessage]) -> list[str]:
+    """Return the states of the tasks of some messages in a queue. Only the journals of continuations are read."""
+    journals = begun_journals(app, [view.message.id for view in views if is_continuation(view.message)])
+    now = app._celeriac.times.wall()
+
+    states = []
+    for view in views:
+        message_state = SUSPENDED if is_timer(view) else MESSAGE_STATES[view.state]
+        states.append(state_of(Evidence(journal=journals.get(view.message.id), message_state=message_state), now))
+    return states
+
+
+def begun_journals(app: AppLike, task_ids: Sequence[str]) -> dict[str, Journal]:
+    """Return the readable journals of the durable tasks that have begun. Of several with one id, an unfinished one counts."""
+    journals: dict[str, Journal] = {}
+    with suppress(CeleriacError):  # the other sources still answer while the state store is down
+        for stored in journals_of(app, task_ids, unreadable=set()):
+            earlier = journals.get(stored.task_id)
+            is_preferred = earlier is None or stored.journal.goes_on or not earlier.goes_on
+            if stored.journal.owner is not None and is_preferred:
+                journals[stored.task_id] = stored.journal
+    return journals
+
+
+def cancelled_steps(connections: Connections, messages: Iterable[Message]) -> set[str]:
+    """Return the ids of those kept messages that are steps of a canvas, and were cancelled alone or with it."""
+    store = connections.broker().failures
+    steps = [message for message in messages if canvas_place_of(connections.app, message) is not None]
+    return set(store.cancelled(steps)) if store is not None and steps else set()

@@ -1,0 +1,152 @@
+"""Cancelling workflows, and acting on all that match a filter."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from typing import Literal
+
+from msgspec.structs import replace
+
+from celeriac._client.protocols import AppLike
+from celeriac._core.model.states import PENDING, REVOKED, SUCCESS
+from celeriac._core.model.workflows.derived_ids import is_derived
+from celeriac.operations.bulk import STEP_SIZE, BulkAction, BulkReport, decode_cursor, distinct_ids, encode_cursor
+from celeriac.operations.connections import Connections
+from celeriac.operations.task_state import Evidence, begun_journals, state_of
+from celeriac.operations.tasks.details import TaskOperations
+from celeriac.operations.tasks.revoked_states import acknowledges_early
+from celeriac.operations.tasks.revoking import RevokeIds
+from celeriac.operations.waiting.selection import UNREADABLE
+from celeriac.operations.workflows.model import WorkflowPage
+from celeriac.result.diagnosis import REPLY_TIMEOUT_S, ask_workers
+
+_SEARCHED_MAX = 10
+"""For how many ids one step searches the queues and asks the workers."""
+_NOT_FOUND = "no task or workflow has this id, in any queue, worker or store"
+_NOT_SEEN = "not seen, because not everything could be searched; the cancellation is recorded all the same"
+_HAS_ENDED = "it has already succeeded or been cancelled, so this changes nothing"
+
+_Finding = Literal["workflow", "task", "ended", "unseen", "absent"]
+
+
+class CancelIds(BulkAction):
+    """Cancels the tasks and workflows with these ids, except for the ids under which there certainly is nothing.
+
+    Args:
+        connections: The app's servers.
+        tasks: Its tasks.
+        ids: One or several ids.
+        are_workflows: Whether the ids have just been listed as workflows, so that they need no search.
+    """
+
+    def __init__(
+        self, connections: Connections, tasks: TaskOperations, ids: str | Iterable[str], *, are_workflows: bool = False
+    ) -> None:
+        self._connections = connections
+        self._tasks = tasks
+        self._ids = distinct_ids(ids)
+        self._are_workflows = are_workflows
+
+    def start(self) -> str:
+        """Return the cursor of the first step."""
+        return encode_cursor(0)
+
+    def step(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
+        """Carry out one step."""
+        start = max(0, decode_cursor(cursor, int))
+        end = start + STEP_SIZE
+        findings = self._look_for(self._ids[start:end])
+        counts = Counter(findings.values())
+
+        revoking = RevokeIds(self._tasks, [each for each in findings if findings[each] != "absent"], terminate=False)
+        report = revoking.step(revoking.start(), dry_run=dry_run)
+
+        warnings = Counter({**report.warnings, _NOT_SEEN: counts["unseen"], _HAS_ENDED: counts["ended"]})
+        return BulkReport(
+            count=report.count,
+            cursor=encode_cursor(end) if end < len(self._ids) else None,
+            warnings=dict(+warnings),
+            skipped={each: _NOT_FOUND for each in findings if findings[each] == "absent"},
+            workflow_count=counts["workflow"],
+        )
+
+    def _look_for(self, ids: Sequence[str]) -> dict[str, _Finding]:
+        if self._are_workflows:
+            return dict.fromkeys(ids, "workflow")
+
+        connections = self._connections
+        journals = begun_journals(connections.app, ids)
+        now = connections.app._celeriac.times.wall()
+        findings: dict[str, _Finding] = {}
+        searches_left = _SEARCHED_MAX
+
+        for task_id, record in zip(ids, connections.records(ids), strict=True):
+            state = state_of(Evidence(journal=journals.get(task_id), record=record), now)
+            if state in {SUCCESS, REVOKED}:
+                findings[task_id] = "ended"
+            elif task_id in journals:
+                findings[task_id] = "workflow"
+            elif searches_left:
+                searches_left -= 1
+                findings[task_id] = self._search(task_id)
+            else:
+                findings[task_id] = "unseen" if state == PENDING else "task"
+        return findings
+
+    def _search(self, task_id: str) -> _Finding:
+        found = self._tasks.describe(task_id)
+        if found.is_group or found.why.kind in {"earlier_step", "step_failed"} or found.why.failed_id is not None:
+            return "workflow"
+        if found.why.message is not None or found.state != PENDING:
+            return "task"
+
+        # An id from a canvas may be that of a group, or of a step that is sent later, and neither has a message.
+        is_certain = found.why.kind == "not_found" and not is_derived(task_id) and self._sees_all_tasks()
+        return "absent" if is_certain else "unseen"
+
+    def _sees_all_tasks(self) -> bool:
+        """Return whether a task that waits or runs has a message that can be found, or a worker that reports it."""
+        app = self._connections.app
+        broker = self._connections.broker()
+        if not broker.facts.admin_sees_all:
+            return False
+
+        app._celeriac.load_tasks()
+        return not acknowledges_early(app) or ask_workers(app, broker, "ping", {}, REPLY_TIMEOUT_S)[1]
+
+
+class OnMatchingWorkflows(BulkAction):
+    """Carries out an action on ids for each page of a list of workflows.
+
+    Args:
+        app: The app, whose clock dates the workflows.
+        read_page: Returns a page of the list, given `limit` and `cursor`.
+        act_on: Returns the action for some ids.
+    """
+
+    def __init__(
+        self, app: AppLike, read_page: Callable[..., WorkflowPage], act_on: Callable[[Sequence[str]], BulkAction]
+    ) -> None:
+        self._app = app
+        self._read_page = read_page
+        self._act_on = act_on
+
+    def start(self) -> str:
+        """Return the cursor of the first step."""
+        return encode_cursor((max(time.time(), self._app._celeriac.times.wall()), None))
+
+    def step(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
+        """Carry out one step."""
+        until_at, page_cursor = decode_cursor(cursor, tuple[float, str | None])
+        page = self._read_page(limit=STEP_SIZE, cursor=page_cursor)
+        earlier = [each for each in page.workflows if (each.ended_at or each.started_at or 0.0) <= until_at]
+
+        action = self._act_on([each.id for each in earlier if not each.is_cancelled])
+        report = action.preview() if dry_run else action.run()
+
+        # Nobody has named these ids, so the reasons for skipping some become warnings.
+        warnings = Counter(report.warnings) + Counter(report.skipped.values()) + Counter({UNREADABLE: page.unreadable})
+        following = None if page.cursor is None else encode_cursor((until_at, page.cursor))
+        return replace(report, cursor=following, warnings=dict(warnings), skipped={}, workflow_count=report.count)

@@ -1,0 +1,164 @@
+"""The open durable tasks, as a source of the list of workflows.
+
+A durable task is in the index of journals once it has waited. One that has never waited is in no store that can be
+listed, so the workers are asked for it. A position in this source is a key of the index, in hexadecimal.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from functools import cached_property
+
+from msgspec.structs import replace
+
+from celeriac._core.model.errors import InvalidArgument
+from celeriac._core.model.message import DeadLetter
+from celeriac._core.monitoring.search import Match
+from celeriac._core.monitoring.shown_calls import ShownCall
+from celeriac._features.durable import rules
+from celeriac._features.durable.journals.index import INDEX_PREFIX, index_key, read_journals, scan_index, started_at_of
+from celeriac._features.durable.journals.store import StoredJournal, journals_of
+from celeriac._features.durable.rules import Journal, Wait
+from celeriac.operations.connections import Connections
+from celeriac.operations.monitoring.workers import ActiveTask, WorkerOperations
+from celeriac.operations.task_state import FAILED_STATES, Evidence, state_of
+from celeriac.operations.workflows.calls import Callers, caller_id_of
+from celeriac.operations.workflows.matching import WorkflowQuery
+from celeriac.operations.workflows.model import Candidate, WorkflowSummary
+
+SOURCE = "durable"
+_BATCH_SIZE = 200
+
+
+class OpenDurableTasks:
+    """One reading of the source."""
+
+    def __init__(self, connections: Connections, workers: WorkerOperations, query: WorkflowQuery) -> None:
+        self._connections = connections
+        self._app = connections.app
+        self._workers = workers
+        self._query = query
+        self._now = self._app._celeriac.times.wall()
+        self._callers = Callers(self._app)
+
+    def candidates(self, position: str | None) -> Iterator[Candidate]:
+        """Yield the tasks that began before a position. Raises as `scan_index` does, and InvalidArgument."""
+        for journals in self._batches(_key_in(position)):
+            begun = [stored for stored in journals.values() if stored is not None]
+            self._callers.read([*filter(None, (caller_id_of(stored.journal) for stored in begun))])
+            letters = self._connections.letters([stored.task_id for stored in begun]) if begun else {}
+
+            for key, stored in journals.items():
+                candidate = Candidate(SOURCE, key.hex(), started_at_of(key))
+                yield candidate if stored is None else self._examine(candidate, stored, letters)
+
+    def _batches(self, before: bytes | None) -> Iterator[Mapping[bytes, StoredJournal | None]]:
+        """Yield the keys before a key, the latest first, each with its journal unless that is known not to match."""
+        wanted = self._query.wanted
+        # The filter by event also finds a called task, whose name is not that of its workflow.
+        task = wanted.task if wanted.awaits is None else None
+        running = self._running() if wanted.state != "suspended" and wanted.awaits is None else {}
+
+        while True:
+            entries = scan_index(self._app, before, _BATCH_SIZE, newest_first=True)
+            is_last = len(entries) < _BATCH_SIZE
+            journals = read_journals(self._app, [entry for entry in entries if task in (None, entry.task)])
+
+            # A running task is merged into the batch in whose range its key falls, so that the keys stay in order.
+            keys = {entry.key for entry in entries}
+            unread_keys = (key for key in running if before is None or key < before)
+            keys.update(key for key in unread_keys if is_last or key > entries[-1].key)
+            yield {key: journals.get(key) or running.get(key) for key in sorted(keys, reverse=True)}
+
+            if is_last:
+                return
+            before = entries[-1].key
+
+    @cached_property
+    def _active(self) -> Mapping[str, ActiveTask]:
+        return {task.id: task for task in self._workers.running()}
+
+    def _running(self) -> Mapping[bytes, StoredJournal]:
+        """Return the journals of the tasks that workers are running, by the keys that they would have in the index."""
+        journals = journals_of(self._app, [*self._active], unreadable=set())
+        return {index_key(stored): stored for stored in journals if stored.journal.is_unfinished}
+
+    def _examine(self, candidate: Candidate, stored: StoredJournal, letters: Mapping[str, DeadLetter]) -> Candidate:
+        """Complete the candidate of a task. A called task stands for its workflow, but only if it awaits what is wanted."""
+        awaits = self._query.wanted.awaits
+        wait = self._present_wait(stored.journal)
+        if awaits is not None and (wait is None or awaits not in (*wait.events, wait.key, rules.name_of(wait.key))):
+            return candidate
+
+        outermost = self._callers.workflow_of(stored.task_id, caller_id_of(stored.journal))
+        if outermost is not None and awaits is None:
+            return candidate
+        workflow_id, journal = outermost or (stored.task_id, stored.journal)
+
+        state = state_of(Evidence(journal=journal, letter=letters.get(workflow_id)), self._now)
+        if state in FAILED_STATES and outermost is None:  # it is listed with its dead letter
+            return candidate
+
+        active = self._active.get(workflow_id) if journal.is_running else None
+        call = None if active is None else ShownCall(active.name, active.args, active.kwargs)
+        # The first message of a wait is the one with which the task will go on, so it has the task's own arguments.
+        message = None if journal.wait is None else journal.wait.messages[0]
+
+        row = WorkflowSummary(
+            id=workflow_id,
+            kind="durable",
+            name=journal.task,
+            state=state,
+            started_at=journal.started_at,
+            is_cancelled=bool(journal.revocation),
+        )
+        row = _with_wait(row, stored, wait)
+        match = self._query.compare(row, [journal.task], message or call)
+        if match is Match.YES:
+            row = replace(row, arguments=self._query.arguments_of(message or call))
+        return replace(candidate, workflow=row, match=match, journal=journal)
+
+    def _present_wait(self, journal: Journal) -> Wait | None:
+        wait = journal.wait
+        return wait if wait is not None and rules.delay_s(journal, wait, self._now) > 0 else None
+
+
+def _key_in(position: str | None) -> bytes | None:
+    if position is None:
+        return None
+    try:
+        key = bytes.fromhex(position)
+    except ValueError:
+        key = b""
+    if not key.startswith(INDEX_PREFIX):
+        raise InvalidArgument("cursor", "pass the cursor of the previous answer unchanged")
+    return key
+
+
+def _with_wait(row: WorkflowSummary, stored: StoredJournal, wait: Wait | None) -> WorkflowSummary:
+    """Add the wait of the workflow's own task, or of one that it has called. None stands for a wait that is over."""
+    journal = stored.journal
+    if wait is None:
+        return row if journal.wait is None else replace(row, waits_for="a worker")
+
+    text = _describe_wait(wait.kind, wait.key, wait.events)
+    if stored.task_id != row.id:
+        text += f", in {journal.task}"
+
+    until_at = wait.until_at
+    progress = journal.open_steps.get(wait.key)
+    if wait.kind == "call" and progress is not None and until_at == progress.until_at:
+        until_at = rules.chosen_deadline(progress)
+
+    recipient_id = stored.task_id if wait.events else None
+    return replace(row, waits_for=text, until_at=until_at, events=wait.events, recipient_id=recipient_id)
+
+
+def _describe_wait(kind: str, key: str, events: Sequence[str]) -> str:
+    if kind == "wait_for":
+        return f"event {' or '.join(events)}"
+    if kind == "retry":
+        return f"retry of {key or 'the task'}"
+    if kind == "limit":
+        return f"limit of {key}"
+    return f"{kind} {key}"

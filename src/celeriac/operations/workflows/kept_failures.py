@@ -1,0 +1,121 @@
+"""The failed workflows, as a source of their list.
+
+A failed durable task has one kept failure. A failed canvas has one for each step that has failed, and the message of
+such a step names the end of its canvas. A position in this source is the time of a failure.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+
+from msgspec.structs import replace
+
+from celeriac._core.model.ids import created_at
+from celeriac._core.model.message import DeadLetter, Record
+from celeriac._core.model.ports import FailureStore
+from celeriac._core.model.states import FAILURE
+from celeriac._core.model.stores.failures import PAGE_MAX
+from celeriac._core.monitoring.history.workflows import WorkflowPlace
+from celeriac._core.monitoring.search import Match
+from celeriac._core.monitoring.shown_calls import ShownCall
+from celeriac.operations.bulk import decode_cursor, encode_cursor
+from celeriac.operations.connections import Connections
+from celeriac.operations.messages import canvas_place_of, head_of
+from celeriac.operations.task_state import FAILED_STATES, Evidence, begun_journals, evidence_of_letters, state_of
+from celeriac.operations.workflows.canvases import name_of_canvas
+from celeriac.operations.workflows.graph import letter_step
+from celeriac.operations.workflows.matching import WorkflowQuery
+from celeriac.operations.workflows.model import Candidate, WorkflowError, WorkflowSummary
+
+SOURCE = "failures"
+_TICK_S = 0.5e-6
+"""Less than the distance between the times of two failures, which a store keeps apart by a microsecond."""
+
+
+class FailedWorkflows:
+    """One reading of the source."""
+
+    def __init__(self, connections: Connections, store: FailureStore, query: WorkflowQuery) -> None:
+        self._connections = connections
+        self._store = store
+        self._query = query
+        self._now = connections.app._celeriac.times.wall()
+
+    def candidates(self, position: str | None) -> Iterator[Candidate]:
+        """Yield the failures before a position. Raises InvalidArgument."""
+        until_at = None if position is None else decode_cursor(position, float) - _TICK_S
+        cursor = None
+
+        while True:
+            page = self._store.page(limit=PAGE_MAX, until_at=until_at, cursor=cursor)
+            yield from self._examine(page.letters)
+            if (cursor := page.cursor) is None:
+                return
+
+    def _examine(self, letters: Sequence[DeadLetter]) -> Iterator[Candidate]:
+        app = self._connections.app
+        durable_ids = begun_journals(app, [letter.message.id for letter in letters]).keys()
+        steps = (letter.message for letter in letters if letter.message.id not in durable_ids)
+        places = {message.id: place for message in steps if (place := canvas_place_of(app, message))}
+
+        in_workflows = [each for each in letters if each.message.id in durable_ids or each.message.id in places]
+        evidence = dict(zip(map(id, in_workflows), evidence_of_letters(self._connections, in_workflows), strict=True))
+        step_counts = Counter(place.end_id for place in places.values() if place.end_id)
+        end_records = dict(zip(step_counts, self._connections.records([*step_counts]), strict=True))
+
+        for letter in letters:
+            candidate = Candidate(SOURCE, encode_cursor(letter.buried_at), letter.buried_at)
+            own_evidence = evidence.get(id(letter))
+            if own_evidence is None or state_of(own_evidence, self._now) not in FAILED_STATES:
+                yield candidate
+            elif own_evidence.journal is not None:
+                yield self._with_row(candidate, letter, self._durable_row(letter, own_evidence), ())
+            else:
+                place = places[letter.message.id]
+                row = self._canvas_row(letter, place, end_records, max(0, step_counts[place.end_id] - 1))
+                yield self._with_row(candidate, letter, row, [place.end_name])
+
+    def _durable_row(self, letter: DeadLetter, evidence: Evidence) -> WorkflowSummary:
+        assert evidence.journal is not None
+        message = letter.message
+        error = WorkflowError(text=letter_step(letter).error, task_id=message.id, call="")
+
+        origin = None if letter.error is None else letter.error.origin
+        if origin is not None:
+            arguments = self._query.arguments_of(ShownCall(origin.task, origin.args, origin.kwargs))
+            error = replace(error, task_id=origin.id, call=f"{origin.task}({arguments})")
+
+        return WorkflowSummary(
+            id=message.id,
+            kind="durable",
+            name=message.task,
+            state=state_of(evidence, self._now),
+            started_at=evidence.journal.started_at,
+            error=error,
+        )
+
+    def _canvas_row(
+        self, letter: DeadLetter, place: WorkflowPlace, end_records: Mapping[str, Record | None], other_count: int
+    ) -> WorkflowSummary:
+        message = letter.message
+        workflow_id = place.end_id or message.id
+        name = head_of(message).shadow or message.task
+
+        return WorkflowSummary(
+            id=workflow_id,
+            kind="canvas",
+            name=name_of_canvas(name, place.end_name),
+            state=state_of(Evidence(record=end_records.get(workflow_id), canvas_state=FAILURE), self._now),
+            started_at=created_at(message.id),
+            error=WorkflowError(text=letter_step(letter).error, task_id=message.id, call=name, other_count=other_count),
+        )
+
+    def _with_row(
+        self, candidate: Candidate, letter: DeadLetter, row: WorkflowSummary, other_tasks: Sequence[str]
+    ) -> Candidate:
+        match = self._query.compare(row, [letter.message.task, *other_tasks], letter.message)
+        if match is Match.YES:
+            arguments = self._query.arguments_of(letter.message)
+            row = replace(row, arguments=arguments, ended_at=letter.buried_at, can_retry=True)
+        return replace(candidate, workflow=row, match=match)

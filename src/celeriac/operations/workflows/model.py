@@ -1,0 +1,99 @@
+"""The values of the list of workflows. Times are POSIX seconds."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Literal
+
+from msgspec import Struct
+
+from celeriac._core.model.runs.progress import Progress
+from celeriac._core.monitoring.search import Match
+from celeriac._features.durable.rules import Journal
+
+WorkflowTab = Literal["failed", "running", "suspended", "succeeded"]
+"""The states by which workflows can be selected. A parked durable task is among the running ones."""
+
+
+class WorkflowFilter(Struct, frozen=True, kw_only=True):
+    """A selection of workflows. Without a `state`, it has the failed and the open ones."""
+
+    state: WorkflowTab | None = None
+    task: str | None = None
+    """The registered name of a durable task, or of the first, the last or a failed task of a canvas."""
+    awaits: str | None = None
+    """The name of an event or of a step for which it waits, or for which a durable task that it has called waits."""
+    search: str | None = None
+    """Words that must all occur in the id, name, arguments, wait or error, or ``argument=value``."""
+
+
+class WorkflowError(Struct, frozen=True, kw_only=True):
+    """The error with which a workflow has failed, or after which one of its tasks is being retried."""
+
+    text: str
+    task_id: str
+    """The task that has raised it."""
+    call: str
+    """That task with its arguments, such as ``shop.charge(order=7)``. Empty if it is the workflow itself."""
+    other_count: int = 0
+    """How many further tasks of the workflow are known to have failed, or to be retried."""
+
+
+class WorkflowSummary(Struct, frozen=True, kw_only=True):
+    """A row of the list."""
+
+    id: str
+    """The id that sending it returned or, if that is not known, the id of one of its tasks."""
+    kind: Literal["durable", "canvas"]
+    name: str
+    """That of a durable task. A canvas has the names of a first and its last task, as in ``shop.reserve → shop.ship``."""
+    arguments: str | None = None
+    """Such as ``order=7``, or None if they are not known. For a canvas, those of its failed or its latest task."""
+    state: str
+    """RUNNING, SUSPENDED, PARKED, FAILURE, DEAD or SUCCESS, as in `TaskDetails`."""
+    started_at: float | None = None
+    ended_at: float | None = None
+    progress: Progress | None = None
+    """What it has reported, or else how many members of its present call, or tasks of its canvas, have ended."""
+    waits_for: str = ""
+    """A few words, such as ``event approved or rejected``."""
+    until_at: float | None = None
+    """The deadline of that wait, or the time of its retry."""
+    events: Sequence[str] = ()
+    """The names of the events that would end that wait."""
+    recipient_id: str | None = None
+    """The task to which such an event has to be sent. It differs from `id` if the filter has found a called task."""
+    error: WorkflowError | None = None
+    is_cancelled: bool = False
+    """Whether it was cancelled, and has yet to finish its clean-up."""
+    can_retry: bool = False
+    """Whether a failure of it is kept."""
+
+
+class WorkflowPage(Struct, frozen=True, kw_only=True):
+    """One page of the list."""
+
+    workflows: Sequence[WorkflowSummary]
+    """The failed ones, the latest failure first, and then the open ones, the latest start first."""
+    cursor: str | None = None
+    """Continues the list, or None at its end."""
+    is_partial: bool = False
+    """Whether the search has left a part of the list after reading as much as one page may. `cursor` goes on there."""
+    unreadable: int = 0
+    """How many more workflows may match, although the search cannot tell."""
+    notes: Sequence[str] = ()
+    """Sentences that say what the list cannot show, and how to turn that on."""
+
+
+class Candidate(Struct, frozen=True):
+    """Something that a source has examined. A source yields its candidates by `at`, the latest first."""
+
+    source: str
+    position: str
+    """From where the source goes on after this candidate."""
+    at: float
+    workflow: WorkflowSummary | None = None
+    """None if it is no workflow, or none that the source is asked for."""
+    match: Match = Match.NO
+    journal: Journal | None = None
+    """That of an open durable task."""

@@ -1,0 +1,147 @@
+"""The workflows that only the task history knows, as sources of their list. A position in each is a time.
+
+The history has a record of each open or failed canvas. It has none of a workflow that has succeeded, so that is found by
+its last run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from msgspec.structs import replace
+
+from celeriac._core.model.ids import created_at
+from celeriac._core.model.runs.progress import Progress
+from celeriac._core.model.states import FAILURE, SUCCESS
+from celeriac._core.model.workflows.derived_ids import in_same_block, position_of
+from celeriac._core.monitoring.history import TaskRun
+from celeriac._core.monitoring.history.workflows import WorkflowRecord, WorkflowState
+from celeriac._core.monitoring.shown_calls import ShownCall
+from celeriac._features.durable.rules import Journal
+from celeriac.operations.bulk import decode_cursor, encode_cursor
+from celeriac.operations.connections import Connections
+from celeriac.operations.state_words import RUNNING
+from celeriac.operations.task_state import begun_journals
+from celeriac.operations.workflows.canvases import Canvases, name_of_canvas
+from celeriac.operations.workflows.matching import WorkflowQuery
+from celeriac.operations.workflows.model import Candidate, WorkflowError, WorkflowSummary
+
+SUCCEEDED_SOURCE = "runs"
+_RECORDS_PER_READ = 60
+_RUNS_PER_READ = 500
+
+
+class RecordedWorkflows:
+    """One reading of these sources. Its methods raise InvalidArgument, and the errors of the history."""
+
+    def __init__(self, connections: Connections, canvases: Canvases, query: WorkflowQuery) -> None:
+        self._connections = connections
+        self._canvases = canvases
+        self._query = query
+
+    def canvases(self, state: WorkflowState, position: str | None) -> Iterator[Candidate]:
+        """Yield the canvases that began before a position. The name of this source is the state.
+
+        A canvas with a kept failure is left to the source that has those.
+        """
+        before_at = None if position is None else decode_cursor(position, float)
+
+        while records := self._canvases.newest(state, before_at, _RECORDS_PER_READ):
+            failed_ids = [step.id for record in records for step in record.failed]
+            letters = self._connections.letters(failed_ids) if failed_ids else {}
+            shown_ids = {_shown_task_id(record) for record in records}
+            runs = {run.id: run for run in self._connections.related_runs(shown_ids)}
+
+            for record in records:
+                candidate = Candidate(state, encode_cursor(record.started_at), record.started_at)
+                is_kept = any(step.id in letters for step in record.failed)
+                if record.state == state and not is_kept:
+                    tasks = [record.first_name, record.end_name, *(step.name for step in record.failed)]
+                    candidate = self._with_row(candidate, _row_of(record), tasks, runs.get(_shown_task_id(record)))
+                yield candidate
+            before_at = records[-1].started_at
+
+    def succeeded(self, position: str | None) -> Iterator[Candidate]:
+        """Yield the runs that succeeded before a position."""
+        before_at = None if position is None else decode_cursor(position, float)
+        history = self._connections.history()
+
+        while True:
+            page = history.search(state=SUCCESS, before_at=before_at, limit=_RUNS_PER_READ)
+            ids = {task_id for run in page.runs for task_id in (run.id, run.parent_id) if task_id}
+            journals = begun_journals(self._connections.app, [*ids])
+
+            for run in page.runs:
+                candidate = Candidate(SUCCEEDED_SOURCE, encode_cursor(run.ended_at), run.ended_at)
+                row = self._ended_by(run, journals.get(run.id), is_sent_by_durable=run.parent_id in journals)
+                yield candidate if row is None else self._with_row(candidate, row, [run.name], run)
+
+            before_at = page.next_before_at
+            if before_at is None:
+                return
+            # The search may have read many runs without finding one, which counts as examining something.
+            yield Candidate(SUCCEEDED_SOURCE, encode_cursor(before_at), before_at)
+
+    def _ended_by(self, run: TaskRun, journal: Journal | None, *, is_sent_by_durable: bool) -> WorkflowSummary | None:
+        """Return the workflow that has ended with a successful run, or None if the run has ended none."""
+        row = WorkflowSummary(id=run.id, kind="durable", name=run.name, state=SUCCESS, ended_at=run.ended_at)
+        if journal is not None:
+            return replace(row, started_at=journal.started_at) if journal.caller is None else None
+        if run.steps or is_sent_by_durable:
+            return None
+
+        task = self._connections.app._celeriac.load_tasks().get(run.name)
+        if task is not None and task._celeriac.policy.is_durable:  # its journal has expired
+            return replace(row, started_at=created_at(run.id))
+
+        end_id = self._end_of_canvas(run)
+        return None if end_id is None else replace(row, id=end_id, kind="canvas", started_at=created_at(end_id))
+
+    def _end_of_canvas(self, run: TaskRun) -> str | None:
+        """Return the id of the canvas that has ended with a run which has sent no further step, or None.
+
+        The ids of a canvas share a block, and the id of a group directly follows that of its last member. That member
+        stands for its group, which is the end of the canvas unless the body of a chord follows it.
+        """
+        group_id = run.group_id or ""
+        is_member = in_same_block(run.id, group_id) and run.id < group_id
+        if not is_member:
+            is_later_step = in_same_block(run.parent_id or "", run.id) or in_same_block(group_id, run.id)
+            return run.id if is_later_step else None
+
+        if position_of(run.id) + 1 != position_of(group_id):
+            return None
+        record = self._connections.history().workflow_index().get(group_id)
+        has_succeeded = record is None or (record.is_ended and not record.steps)
+        related = [each for each in self._connections.related_runs({group_id}) if each.group_id == group_id]
+        is_header = any(each.steps or each.id > group_id for each in related)
+        return group_id if has_succeeded and not is_header else None
+
+    def _with_row(
+        self, candidate: Candidate, row: WorkflowSummary, tasks: Sequence[str], run: TaskRun | None
+    ) -> Candidate:
+        call = None if run is None else ShownCall(run.name, run.args, run.kwargs)
+        row = replace(row, arguments=self._query.arguments_of(call))
+        return replace(candidate, workflow=row, match=self._query.compare(row, tasks, call))
+
+
+def _shown_task_id(record: WorkflowRecord) -> str:
+    """Return the task whose arguments stand for those of a canvas."""
+    return record.failed[0].id if record.failed else record.last_id
+
+
+def _row_of(record: WorkflowRecord) -> WorkflowSummary:
+    row = WorkflowSummary(
+        id=record.end_id or record.last_id,
+        kind="canvas",
+        name=name_of_canvas(record.first_name, record.end_name),
+        state=RUNNING,
+        started_at=record.started_at,
+        progress=Progress(record.succeeded, record.total),
+    )
+    if not record.failed:
+        return row
+
+    step, *others = record.failed
+    error = WorkflowError(text=step.error, task_id=step.id, call=step.name, other_count=len(others))
+    return replace(row, state=FAILURE, ended_at=step.at, error=error)
