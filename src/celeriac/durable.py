@@ -197,8 +197,9 @@ def wait_for(name: str, kind: Any = Any, /, *, timeout: When | None = None) -> A
         timeout: Seconds, a timedelta or a datetime. None waits without a limit.
 
     Raises:
-        WaitTimeout: No event has arrived in time. A later one is kept for the next wait. Other errors are those of
-            `sleep`.
+        WaitTimeout: No event has arrived in time. A later one is kept for the next wait. The message names up to five
+            events that were unread at the deadline, unless the task is encrypted or has hidden arguments. Other errors
+            are those of `sleep`.
     """
     _, value = run_blocking(EventCall(_current(name, "wait_for"), BLOCKING, {name: kind}, timeout).perform())
     return value
