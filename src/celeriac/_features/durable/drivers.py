@@ -12,9 +12,11 @@ import sys
 import time
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, wait
+from contextvars import copy_context
 from typing import Any, Protocol, TypeVar
 
 from celeriac._client.blocking import run_in_thread
+from celeriac._core.runtime.off_loop import THREADS_MAX, OffLoopCall, thread_pool
 from celeriac.result.base import ResultBase
 
 T = TypeVar("T")
@@ -32,6 +34,10 @@ class Driver(Protocol):
 
     async def do_io(self, call: Callable[[], T]) -> T:
         """Make a call that may wait for a server."""
+        ...
+
+    async def do_with_queries(self, call: Callable[[], T]) -> T:
+        """Like `do_io`, for a call that reaches user code which may use Django's ORM, such as a signal receiver."""
         ...
 
     async def perform(self, task: Any, work: Callable[[], Any]) -> Any:
@@ -69,6 +75,9 @@ class _Blocking:
     async def do_io(self, call: Callable[[], T]) -> T:
         return call()
 
+    async def do_with_queries(self, call: Callable[[], T]) -> T:
+        return call()
+
     async def perform(self, task: Any, work: Callable[[], Any]) -> Any:
         integration = task.app._celeriac.integration
         return work() if integration is None else integration.run(task.request, work)
@@ -98,6 +107,11 @@ class _OnLoop:
 
     async def do_io(self, call: Callable[[], T]) -> T:
         return await run_in_thread(call)
+
+    async def do_with_queries(self, call: Callable[[], T]) -> T:
+        off_loop = OffLoopCall(call, copy_context(), thread_pool("durable-call", THREADS_MAX))
+        await sys.modules["asyncio"].get_running_loop().run_in_executor(off_loop.executor, off_loop.run)
+        return off_loop.result()
 
     async def perform(self, task: Any, work: Callable[[], Any]) -> Any:
         integration = task.app._celeriac.integration
