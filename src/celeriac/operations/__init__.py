@@ -8,7 +8,7 @@ Each attribute of `Operations` is one class, whose methods are the actions on it
 as an example. Users import the types of arguments and results from this module. The classes are grouped as follows:
 
 - `tasks/` has single tasks by their ids, and the list of the tasks in every state.
-- `timeline/` gives the account of a whole job.
+- `timeline/` gives the account of a whole workflow.
 - `workflows/` has the list of durable tasks, chains, groups and chords.
 - `waiting/` has queues, limits, and the tasks that wait for them.
 - `failed/` has the tasks that are over and kept for a retry: failures, dead letters and parked messages.

@@ -3,7 +3,7 @@
 A *timeline* shows what a task has done, as rows in the order of time. The `kind` of a row says what it stands for:
 
 - ``attempt`` is one run of an ordinary task.
-- ``job`` is a whole durable task. It is followed by a row for each of its durable calls, such as ``step``, ``loop``,
+- ``workflow`` is a whole durable task. It is followed by a row for each of its durable calls, such as ``step``, ``loop``,
   ``sleep`` or ``call``.
 - ``task`` is another task: a failed step of a workflow, or one of the *members* that a ``call`` has sent.
 - ``folded`` stands for rows that are left out.
@@ -212,7 +212,7 @@ class _RowPrinter:
         yield f"  {start:25}  {duration:>9}  {state_word(row.state):11} {indent}{_title_of(row)}"
 
         # The job's row has all runs and marks, but they are printed under the steps to which they belong.
-        if row.kind != "job":
+        if row.kind != "workflow":
             for line in self._details(row):
                 yield textwrap.indent(line, _DETAIL_INDENT + indent)
 

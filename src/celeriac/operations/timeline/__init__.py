@@ -1,7 +1,7 @@
 """The timeline of a task: what it has done and when, what it waits for, and why it has failed.
 
 What is known about a durable task is spread over its journal, the task history, the result store and the kept failures,
-and each of these has only a part. An operator needs one account of the whole *job*, which is the task with all its runs
+and each of these has only a part. An operator needs one account of the whole workflow, which is the task with all its runs
 and the tasks that it has called. This package builds that account for the console and the command line. It stores
 nothing of its own, and says in a note what is missing because a source is off or has expired.
 

@@ -1,10 +1,10 @@
 """Following a failure to the task that has raised it.
 
-Here a *job* is a durable task, a *call* is its use of `durable.call`, and the *members* are the tasks that the call has
-sent. The job's *journal* records its calls and its other steps.
+A *call* is a durable task's use of `durable.call`, and the *members* are the tasks that the call has
+sent. The task's *journal* records its calls and its other steps.
 
-The error of a job is often not its own. A member of a call fails, the call raises that error or a `ChordError` that
-names only an id, and the job fails with it, perhaps after an undo. An operator needs the member: its name, its
+The error of a workflow is often not its own. A member of a call fails, the call raises that error or a `ChordError` that
+names only an id, and the workflow fails with it, perhaps after an undo. An operator needs the member: its name, its
 arguments and its traceback.
 """
 
@@ -71,7 +71,7 @@ class CauseFinder:
 
             # A plain retry would only replay a timeout, or an error that the body has caught and is recorded for good.
             # The task has to be retried from this step. If it has run further steps, which may have undone its work,
-            # the job has to be sent again instead.
+            # the workflow has to be sent again instead.
             if not step.has_failed or step.outcome == "timeout":
                 later_steps += [later.name for later in journal.steps if later.started_at > step.started_at]
                 remedy = "send_again" if later_steps else "retry_from_step"

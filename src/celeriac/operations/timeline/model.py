@@ -1,6 +1,6 @@
 """The values of a timeline. Times are POSIX seconds, by the clock of the worker that has recorded them.
 
-A *timeline* shows an operator what a job has done, as rows in the order of time. A *job* is a task with all its runs
+A *timeline* shows an operator what a task has done, as rows in the order of time. It covers all runs of the task
 and, if it is durable, the tasks that it has called. A durable task has a row for each *durable call*, such as a step, a
 sleep or a `durable.call`. The tasks that a `durable.call` has sent are its *members*.
 """
@@ -15,10 +15,10 @@ from msgspec import Struct
 from celeriac._core.model.runs.inspection import StackFrame
 from celeriac.operations.tasks.details import TaskDetails
 
-RowKind = Literal["job", "step", "loop", "sleep", "wait_for", "call", "event", "attempt", "task", "folded"]
+RowKind = Literal["workflow", "step", "loop", "sleep", "wait_for", "call", "event", "attempt", "task", "folded"]
 """What a row stands for.
 
-``job`` is a whole durable task, and the kinds from ``step`` to ``call`` are its durable calls. ``event`` is an event
+``workflow`` is a whole durable task, and the kinds from ``step`` to ``call`` are its durable calls. ``event`` is an event
 that it has not read. ``attempt`` is one run of any other task. ``task`` is a member of a call, or a failed step of a
 workflow. ``folded`` stands for rows that are left out.
 """
@@ -48,7 +48,7 @@ class Mark(Struct, frozen=True):
 
 
 class TimelineRow(Struct, frozen=True, kw_only=True):
-    """One thing that has happened in a job, or is happening."""
+    """One thing that has happened in a task, or is happening."""
 
     key: str
     """Identifies the row within its timeline, also when that is read again."""
@@ -114,7 +114,7 @@ class Failure(Struct, frozen=True, kw_only=True):
 
 
 class Timeline(Struct, frozen=True, kw_only=True):
-    """The account of a whole job."""
+    """The account of a whole workflow."""
 
     task: TaskDetails
     rows: Sequence[TimelineRow]

@@ -107,7 +107,7 @@ class TimelineOperations:
             own_rows = [self._with_details(row, task, calls, hidden_names) for row in own_rows]
             if journal.owner is not None:
                 # The journal has an owner once the task has begun to run.
-                own_rows.insert(0, rows.job_row(task, marks, started_at, ended_at))
+                own_rows.insert(0, rows.workflow_row(task, marks, started_at, ended_at))
 
         failed_steps = self._failed_steps(task)
         failed_members = self._read_failed(failed_steps[:members_max])

@@ -1,6 +1,6 @@
 """The rows and marks of a timeline, made from a task's journal and runs. This module has no I/O.
 
-An ordinary task has a row for each run. A durable task has one for the whole *job*, and one for each *durable call* in
+An ordinary task has a row for each run. A durable task has one for the whole workflow, and one for each *durable call* in
 its journal, such as a step, a sleep or a wait. A *mark* is a point on a row at which a run has ended in a retry, a
 crash or a failure, and after which the task has gone on.
 """
@@ -116,11 +116,11 @@ def _attempt_row(number: int, state: str, started_at: float | None, worker: str)
 # ---------------------------------------------------------------- a durable task
 
 
-def job_row(task: TaskDetails, marks: Sequence[Mark], started_at: float | None, ended_at: float | None) -> TimelineRow:
+def workflow_row(task: TaskDetails, marks: Sequence[Mark], started_at: float | None, ended_at: float | None) -> TimelineRow:
     """Return the row that spans all runs of a durable task."""
     return TimelineRow(
-        key="job",
-        kind="job",
+        key="workflow",
+        kind="workflow",
         name=task.name or "",
         state=task.state,
         started_at=started_at,
