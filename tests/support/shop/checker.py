@@ -288,7 +288,7 @@ class _JobChecker:
         is_cancelled_later = any(
             self._history.between(self._name, "cancel", error.ended, release.began) for error in errors
         )
-        return self._job.on_error == "undo" and is_cancelled_later and handler.ended < release.began
+        return self._job.on_error in {"undo", "fallback"} and is_cancelled_later and handler.ended < release.began
 
     def _check_final_state_is_last(self) -> Iterator[Breach]:
         if self._has_plain_timeout() or self._is_terminated() or self._is_asked_for_twice():

@@ -31,6 +31,7 @@ from celeriac._core.wire.arguments import restore_result
 from celeriac._core.wire.headers import encode_mapping
 from celeriac._core.wire.protocol2 import decode_head
 from celeriac._core.wire.records import RecordHead, encode_success
+from celeriac._features.durable.journals.store import journals_of
 from celeriac._features.equal_calls.gate import CallGate, Postponed, SharedOutcome, Superseded
 from celeriac.worker.child.guards import UNAVAILABLE_DELAY_S, DeliveredCall, RunGuard
 from celeriac.worker.child.outcome import ACK, OutcomeBuilder
@@ -42,6 +43,7 @@ class EqualCallGuard(RunGuard):
     def __init__(self, delivery: DeliveredCall, task: TaskLike) -> None:
         self._delivery = delivery
         self._builder = delivery.builder
+        self._app = task.app
         self._gate = CallGate(task, delivery.builder.fields, delivery.builder.run)
 
     def admit(self, final_state: FinalState | None) -> JobResult | FinalState | None:
@@ -59,7 +61,7 @@ class EqualCallGuard(RunGuard):
 
         try:
             decision = self._gate.decide(is_redelivered=delivery.history > 0)
-            if isinstance(decision, SharedOutcome) and builder.policy.is_durable and decision.owner_id == message.id:
+            if isinstance(decision, SharedOutcome) and builder.policy.is_durable and self._has_own_run(decision):
                 return None  # the guard of durable tasks answers a second send, without sending its callbacks again
             if isinstance(decision, SharedOutcome):
                 return _answer_equal_call(delivery, decision)
@@ -79,6 +81,15 @@ class EqualCallGuard(RunGuard):
             # turn under them. The node publishes that copy only if it cannot keep the message.
             return _requeue(message, builder, Postponed(0.0), is_waiting=False)
         return None
+
+    def _has_own_run(self, shared: SharedOutcome) -> bool:
+        """Return whether a durable task with this id has begun, so that it keeps its outcome. Raises BackendUnavailable."""
+        message = self._delivery.message
+        if shared.owner_id == message.id:
+            return True
+
+        journals = (stored.journal for stored in journals_of(self._app, [message.id], unreadable=set()))
+        return any(journal.owner is not None and journal.task == message.task for journal in journals)
 
     def start(self) -> None:
         """Show equal calls that this one is running."""

@@ -203,6 +203,21 @@ def test_a_unique_task_that_is_sent_twice_sends_its_callback_once(app, shop, san
     assert did == ["mail"]
 
 
+def test_a_second_send_of_a_failed_unique_task_does_not_share_a_later_success(app, shop, sandbox):
+    @app.task(durable=True, unique_for=HOUR_S, unique_until="finished", shared=False)
+    def deliver():
+        durable.step("ship", shop.work, "ship")
+        durable.sleep("rest", 5)
+
+    first = deliver.s().set(task_id="order-7")
+    order = shop.fail(first)
+    deliver.apply_async(task_id="order-8")
+    sandbox.advance(1)
+    app.send_task(deliver.name, task_id="order-7")
+    sandbox.advance(HOUR_S)
+    assert (shop.state(order), shop.state(app.AsyncResult("order-8"))) == ("FAILURE", "SUCCESS")
+
+
 def test_the_failure_of_a_job_shows_the_task_in_which_it_has_begun(shop):
     job = shop.fail(shop.calls.s(shop.calls.s(group(shop.plain.s("pack"), shop.plain.s("ship")))))
     with pytest.raises(ChordError):

@@ -14,7 +14,7 @@ from celeriac import Celeriac, Task, chain, chord, group
 from celeriac._core.model.marks.ticks import TICK_HEADER
 from celeriac.cli import main
 from celeriac.exceptions import BackendUnavailable, ImproperlyConfigured, TaskRevokedError
-from celeriac.operations import FailureFilter
+from celeriac.operations import FailureFilter, WaitingFilter
 from celeriac.testing import Sandbox
 from support.ways import add_helper_tasks, clock_off_by, in_batch, in_chain, in_transaction
 
@@ -398,16 +398,22 @@ def test_at_most_once_calls_that_wait_for_a_rate_limit_all_run(app, sandbox):
     assert revisions_of(runs) == [*range(5)]
 
 
+def move_calls(app, source, target):
+    """Move the waiting calls of a queue. A test holds calls back in a paused queue, as a backlog in their own would."""
+    app.operations.queues.moving(source, WaitingFilter(), to=target).run()
+
+
 @pytest.mark.parametrize(("offset_s", "expected"), [(0, [0, 5, 10, 15]), (-60, [0, 15])])
 def test_an_endless_stream_runs_although_each_call_has_a_later_one_behind_it(app, sandbox, offset_s, expected):
     index, runs = define(app, sandbox)
     for revision in range(20):  # each call spends 24 seconds in the backlog
         app.operations.queues.pause(f"queue{revision}")
         with clock_off_by(sandbox, offset_s):
-            index.apply_async([revision], queue=f"queue{revision}")
+            index.delay(revision)
+        move_calls(app, "celery", f"queue{revision}")
         sandbox.advance(3)
         if revision >= 4:
-            app.operations.queues.resume(f"queue{revision - 4}")
+            move_calls(app, f"queue{revision - 4}", "celery")
         sandbox.advance(3)
     assert revisions_of(runs) == expected
 
@@ -419,9 +425,17 @@ def test_the_next_newest_call_runs_if_the_workflow_of_the_newest_never_does(app,
     index, runs = define(app, sandbox, ignore_result=ignore_result)
     app.operations.queues.pause("celery")
     send_bursts(sandbox, index, [PILING_SENDERS[sender]] * 4)
-    last = in_workflow(index, 4, queue="last", expires=30 if end == "expired" else None)
+    for queue in ("earlier", "last"):
+        app.operations.queues.pause(queue)
+    move_calls(app, "celery", "earlier")
+    app.operations.queues.resume("celery")
+
+    last = in_workflow(index, 4, expires=30 if end == "expired" else None)
     sandbox.drain()
-    app.operations.queues.pause("last")
+    app.operations.queues.pause("celery")
+    sandbox.advance(6)
+    move_calls(app, "celery", "last")
+    move_calls(app, "earlier", "celery")
     app.operations.queues.resume("celery")
     sandbox.advance(40)
     assert revisions_of(runs) == [0]
@@ -442,9 +456,10 @@ def test_a_workflow_goes_on_if_all_later_calls_are_lost(app, sandbox):
     index.delay(0)
     sandbox.advance(6)
     waiting = in_workflow(index, 1)
-    index.apply_async([2], queue="lost")
+    lost_ids = [index.delay(2).id]
     sandbox.advance(6)
-    index.apply_async([3], queue="lost")
+    lost_ids.append(index.delay(3).id)
+    assert app.operations.queues.moving("celery", lost_ids, to="lost").run().count == 2
     app._celeriac.producer.broker().admin.purge("lost")
     app.operations.queues.resume("celery")
     assert waiting.get(600) == 1
