@@ -41,7 +41,7 @@ class Evidence(Struct, frozen=True, kw_only=True):
     letter: DeadLetter | None = None
     last_run: TaskRun | None = None
     canvas_state: str | None = None
-    """The state that other tasks of its canvas give it: that of a failed step before it, or of a group's members."""
+    """The state that its canvas gives it: that of a failed step before it, or that of the whole canvas which it ends."""
     is_cancelled: bool = False
     """Whether its canvas has failed, and has been cancelled since."""
 
@@ -52,7 +52,7 @@ def state_of(evidence: Evidence, now: float) -> str:
     1. The journal of a durable task that goes on.
     2. A message of the task, or a worker that has it.
     3. The cancellation of its failed canvas.
-    4. A final result.
+    4. A final result. A stored failure gives way to a message that was set aside, which says more.
     5. A kept failure, unless the history has a later end.
     6. What is left: any other result, the end in its journal, its last run, and its canvas.
     """
@@ -68,8 +68,10 @@ def state_of(evidence: Evidence, now: float) -> str:
         return evidence.message_state
     if evidence.is_cancelled:
         return REVOKED
-    if record is not None and record.state in READY_STATES:
+    if record is not None and record.state in READY_STATES - {FAILURE}:
         return record.state
+    if record is not None and record.state == FAILURE:
+        return letter_state or FAILURE
 
     others = (
         letter_state,

@@ -29,6 +29,7 @@ from celeriac.exceptions import CeleriacError, DecodeError, ImproperlyConfigured
 from celeriac.operations import FailureFilter
 from celeriac.testing import Sandbox
 from support.signers import make_signer
+from support.workflow_states import rows_of
 
 pytestmark = pytest.mark.slow
 
@@ -337,8 +338,8 @@ def test_a_program_without_a_key_is_told_so_and_spoils_nothing(open_bank, kind, 
         with without_keys(bank.app):
             with pytest.raises(ImproperlyConfigured, match=advice):
                 bank.app.AsyncResult("ann").notify("approval", "account-of-eve")
-            assert len(bank.app.operations.durable.list(awaits="both").tasks) == (kind == "signed")
-        assert len(bank.app.operations.durable.list(awaits="both").tasks) == 1
+            assert len(rows_of(bank.app, awaits="both")) == (kind == "signed")
+        assert len(rows_of(bank.app, awaits="both")) == 1
         bank.finish()
         assert bank.seen == {(way, "ann", "ann") for way in WAYS}
 

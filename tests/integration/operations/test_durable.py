@@ -18,14 +18,15 @@ from celeriac.cli import main
 from celeriac.console import console_app
 from celeriac.exceptions import TaskRevokedError
 from celeriac.exceptions import TimeoutError as ResultTimeout
-from celeriac.operations import InvalidArgument, NotFound, WaitingFilter
-from celeriac.operations.tasks import durable as durable_operations
+from celeriac.operations import InvalidArgument, NotFound, WaitingFilter, WorkflowFilter
+from celeriac.operations.workflows import durable_tasks, listing
 from celeriac.result import diagnosis
 from celeriac.testing import Sandbox
 from support.console import serving
 from support.deploy import url_of
 from support.memory_app import drain, plain_environment
 from support.waiting import WAIT_S
+from support.workflow_states import pages_of, rows_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.one_store]
 
@@ -98,7 +99,7 @@ def test_the_steps_are_shown_and_the_event_is_sent_once(app, drain, capsys, capl
     ("then", "kind", "text"),
     [
         ("sleep", "suspended", 'it sleeps in the step "cooling off" until'),
-        ("call", "suspended", 'it waits for the tasks of the call "labels"'),
+        ("call", "step_waits", 'it waits for the tasks of the call "labels"'),
         ("retry", "not_due", "(retry 1)"),
     ],
 )
@@ -122,8 +123,9 @@ def test_why_and_task_lead_from_a_call_to_its_tasks(app, drain, capsys):
     result.notify("approval")
     drain(app)
     (child,) = app.operations.tasks.journal(result.id).wait.task_ids
-    text = app.operations.tasks.why(result.id).text
-    assert f"task {child}, which has to finish first, is waiting in queue 'other'" in text
+    reason = app.operations.tasks.why(result.id)
+    assert "the task plain, which has to finish first, is waiting in queue 'other'" in reason.text
+    assert reason.member_id == child
     assert main(["task", result.id], app=app) == 0
     assert f"waiting       plain() {child}" in capsys.readouterr().out
 
@@ -177,7 +179,7 @@ def add_expense(app):
 
 
 def listed(app, **filters):
-    return [(each.id, each.wait and each.wait.text) for each in app.operations.durable.list(**filters).tasks]
+    return [(each.id, each.waits_for) for each in rows_of(app, **filters).values()]
 
 
 def start(app, drain, task, *args, events=(), **options):
@@ -200,48 +202,57 @@ def test_each_unfinished_task_is_listed_once_with_its_wait(app, drain, capsys):
         start(app, drain, app.tasks["fulfil"], then, events=["approval"], task_id=then)
     start(app, drain, expense, task_id="woken").notify("manager")
     assert listed(app) == [
-        ("second", "event finance or rejected"),
-        ("first", "event manager"),
-        ("sleep", "sleep cooling off"),
-        ("call", "call labels"),
+        ("fail", ""),
+        ("woken", "a worker"),
         ("retry", "retry of the task"),
-        ("woken", None),
+        ("call", "call labels"),
+        ("sleep", "sleep cooling off"),
+        ("first", "event manager"),
+        ("second", "event finance or rejected"),
     ]
-    assert [task_id for task_id, _ in listed(app, task="expense")] == ["second", "first", "woken"]
+    assert [task_id for task_id, _ in listed(app, task="expense")] == ["woken", "first", "second"]
     assert listed(app, awaits="rejected") == [("second", "event finance or rejected")]
     assert listed(app, task="fulfil", awaits="labels") == [("call", "call labels")]
 
-    assert main(["durable", "--awaits", "manager"], app=app) == 0
+    assert main(["workflows", "--awaits", "manager"], app=app) == 0
     _, row = capsys.readouterr().out.splitlines()
-    assert row.split()[:5] == ["first", "expense", "suspended", "event", "manager"]
-    assert main(["durable", "--task", "expense", "--json"], app=app) == 0
+    assert re.match(r"first +expense\S* +suspended .*event manager", row)
+    assert main(["workflows", "--task", "expense", "--json"], app=app) == 0
     printed = json.loads(capsys.readouterr().out)
-    assert [each["state"] for each in printed["tasks"]] == ["waiting", "waiting", "ready"]
-    assert printed["tasks"][0]["started_at"] < printed["tasks"][0]["wait"]["since_at"]
+    assert [each["state"] for each in printed["workflows"]] == ["RUNNING", "SUSPENDED", "SUSPENDED"]
     with serving(console_app(app)) as client:
-        (found,) = client.get("/api/tasks?tab=suspended&search=finance").json()["tasks"]
-    assert (found["id"], found["detail"]) == ("second", "event finance or rejected")
+        (found,) = client.get("/api/workflows?search=finance").json()["workflows"]
+    assert (found["id"], found["waits_for"]) == ("second", "event finance or rejected")
 
 
 @pytest.mark.never_rerun
 @on_sqlite
 def test_the_pages_of_the_list_have_each_task_once(app, drain, monkeypatch):
-    monkeypatch.setattr(durable_operations, "STEP_SIZE", 2)
-    monkeypatch.setattr(durable_operations, "_EXAMINED_MAX", 3)
+    monkeypatch.setattr(durable_tasks, "_BATCH_SIZE", 2)
+    monkeypatch.setattr(listing, "EXAMINED_MAX", 3)
+    oldest = start(app, drain, add_expense(app))
     ids = [start(app, drain, app.tasks["fulfil"]).id for _ in range(5)]
-    twin = start(app, drain, add_expense(app), task_id=ids[0])
+    ids.reverse()
 
     def pages(**filters):
-        found = [app.operations.durable.list(limit=2, **filters)]
-        while found[-1].cursor:
-            found.append(app.operations.durable.list(limit=2, cursor=found[-1].cursor, **filters))
-        return [[each.id for each in page.tasks] for page in found]
+        return [[each.id for each in page.workflows] for page in pages_of(app, limit=2, **filters)]
 
-    assert pages() == [ids[:2], ids[2:4], [ids[4], twin.id]]
-    assert pages(task="expense") == [[], [twin.id]]
-    for field, value in [("cursor", "nonsense"), ("awaits", " "), ("limit", 0)]:
+    assert pages() == [ids[:2], ids[2:4], [ids[4], oldest.id]]
+    assert pages(task="expense") == [[], [oldest.id]]
+    for field, value in [("cursor", "nonsense"), ("limit", 0)]:
         with pytest.raises(InvalidArgument, match=f"^{field}"):
-            app.operations.durable.list(**{field: value})
+            app.operations.workflows.list(**{field: value})
+    with pytest.raises(InvalidArgument, match=r"^awaits"):
+        app.operations.workflows.list(WorkflowFilter(awaits=" "))
+
+
+@on_sqlite
+def test_two_tasks_with_one_id_are_found_by_the_wait_of_each(app, drain):
+    start(app, drain, app.tasks["fulfil"], task_id="twin")
+    start(app, drain, add_expense(app), task_id="twin")
+
+    assert listed(app, awaits="approval") == [("twin", "event approval")]
+    assert listed(app, awaits="manager") == [("twin", "event manager")]
 
 
 @on_sqlite
@@ -259,9 +270,8 @@ def test_the_list_prunes_tasks_that_have_ended_or_expired(app, drain):
 def test_a_state_store_without_sorted_keys_is_named(capsys, tmp_path):
     with Celeriac(broker="memory://") as app:
         app.conf.state_backend = f"file://{tmp_path}"
-        with pytest.raises(NotImplementedError, match="state store has no sorted keys; set state_backend"):
-            app.operations.durable.list()
-        assert main(["durable"], app=app) != 0
+        assert "state store has no sorted keys; set state_backend" in " ".join(app.operations.workflows.list().notes)
+        assert main(["workflows"], app=app) == 0
         assert "no sorted keys" in capsys.readouterr().err
 
 

@@ -60,7 +60,7 @@ def test_the_commands_show_how_many_members_have_ended(shop, capsys):
     with working(shop):
         eventually(lambda: {result.progress() for result in results} == {Progress(1, 2)}, WAIT_S)
     task_id = results[0].id
-    assert sorted(each.name for each in shop.operations.workflows.list().workflows) == ["add", "add"]
+    assert sorted(each.name for each in shop.operations.workflows.list().workflows) == ["add", "add", "calls"]
     for command in ("task", "result"):
         main([command, task_id], app=shop)
         assert "50%  1/2" in "".join(capsys.readouterr())
@@ -76,7 +76,7 @@ def test_internal_tasks_are_in_no_list_or_graph(shop):
     with working(shop):
         for result in (*results.values(), failed):
             result.get(WAIT_S, propagate=False)
-    assert listed(shop) == {}
+    assert listed(shop) == {failed.id: "FAILURE"}
     assert {run.name for run in shop.history.search(limit=100).runs} == {"add", "fail", "calls", "replaces"}
     assert shop.history.search(name="celery.accumulate").runs
     assert [step.name for step in shop.operations.workflows.graph(failed.id).failed] == ["fail", "fail", "calls"]
@@ -100,8 +100,8 @@ def test_a_cancellation_is_no_failure_but_an_expiry_is(shop):
     awaited = [*revoked, broken[1].id, expired.parent.id, expired_durable.parent.id]
     with working(shop):
         eventually(lambda: all(map(shop.history.runs, awaited)), WAIT_S)
-    failed = dict.fromkeys([broken.id, expired.id, expired_durable.id], "failed")
-    assert listed(shop) == {unfinished.id: "open", **failed}
+    failed = dict.fromkeys([broken.id, expired.id, expired_durable.id], "FAILURE")
+    assert listed(shop) == {unfinished.id: "RUNNING", **failed}
     graph = shop.operations.workflows.graph(steps.id)
     assert (graph.failed, "REVOKED" in graph.states) == ([], True)
     assert "of its workflow was cancelled" in shop.operations.tasks.why(body.id).text
@@ -117,4 +117,4 @@ def test_a_cancellation_that_no_worker_has_recorded_is_no_failure_either(shop):
         result.revoke()
     with working(shop, task_history=False, queues=["other"]):
         expired.get(WAIT_S, propagate=False)
-    assert listed(shop) == {expired.id: "failed"}
+    assert listed(shop) == {expired.id: "FAILURE"}

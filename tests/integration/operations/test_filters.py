@@ -13,7 +13,7 @@ from celeriac._core.model.calls.hidden import MASK
 from celeriac._core.model.message import Bury, Settlement
 from celeriac.cli import main
 from celeriac.console import console_app
-from celeriac.operations import FailureFilter, WaitingFilter
+from celeriac.operations import FailureFilter, WaitingFilter, WorkflowFilter
 from celeriac.operations.tasks.listing import TaskFilter
 from celeriac.operations.waiting.selection import UNREADABLE
 from support.apps.filter_jobs import Tenant, make_app
@@ -22,6 +22,7 @@ from support.memory_app import plain_environment
 from support.paths import APPS
 from support.waiting import WAIT_S, eventually
 from support.workers import Site
+from support.workflow_states import rows_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.clean_store("the tests count all failures")]
 
@@ -132,9 +133,10 @@ def test_suspended_calls_get_them_too(app, site):
     approve.delay("acme", Tenant.GLOBEX)
     approve.delay("x" * 5000, "acme")
     site.start_worker("-c", "1")
-    eventually(lambda: len(app.operations.durable.suspended().tasks) == 4, WAIT_S)
+    eventually(lambda: len(rows_of(app, state="suspended")) == 4, WAIT_S)
 
-    assert found_in(app, "suspended") == (selected, 1)
+    page = app.operations.workflows.list(WorkflowFilter(search=ACME))
+    assert ({row.id for row in page.workflows}, page.unreadable) == (selected, 1)
 
 
 @pytest.mark.parametrize(

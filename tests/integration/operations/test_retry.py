@@ -200,8 +200,9 @@ def test_an_id_that_cannot_be_retried_is_explained(tmp_path, capsys, monkeypatch
             "not kept": tasks["shop.unkept"].delay(),
         }
         last = (tasks["shop.charge"].s(1) | tasks["shop.refund"].s()).delay()
-        ended[f"the step {last.parent.id}"] = last
-        eventually(lambda: all(result.ready() for result in ended.values()), WAIT_S)
+        middle = (tasks["shop.charge"].s(2) | tasks["shop.refund"].s() | tasks["shop.refund"].s()).delay().parent
+        ended[f"retry that step, {middle.parent.id}"] = middle
+        eventually(lambda: all(result.ready() for result in (*ended.values(), last)), WAIT_S)
         others = {"it is running": tasks["shop.hold"].delay(), "the id is wrong": app.AsyncResult("no-such-id")}
         eventually((tmp_path / "holding").exists, WAIT_S)
         for why, result in (ended | others).items():

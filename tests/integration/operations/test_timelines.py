@@ -179,7 +179,7 @@ def test_a_job_shows_its_running_step_and_the_state_of_each_member(request, tmp_
             "upload='b.csv', chunk=1",
         ]
         assert "until" not in timeline.task.why.text
-        assert [task.wait.until_at for task in site.app.operations.durable.list().tasks] == [None]
+        assert [row.until_at for row in site.app.operations.workflows.list().workflows] == [None]
 
 
 def test_finished_calls_get_their_own_members_from_the_history(site):

@@ -53,29 +53,29 @@ def test_the_console_has_the_same_words_as_the_commands():
 
 
 @pytest.mark.never_rerun
-def test_a_durable_task_is_suspended_until_its_event_and_then_waiting(app, drain, capsys):
+def test_a_durable_task_is_suspended_until_its_event_and_then_running(app, drain, capsys):
     result = chain(app.tasks["approve"].s().set(task_id="first"), app.tasks["plain"].s()).delay()
     drain(app)
 
     def words() -> list[str]:
-        commands = (["durable"], ["workflows", result.id], ["queues", "peek", "celery"])
+        commands = (["workflows"], ["workflows", result.id], ["queues", "peek", "celery"])
         # A queue also lists the old timer, after the message that wakes the task.
         return [re.findall(r"first +approve\S* +(\w+)", printed(app, capsys, *command))[0] for command in commands]
 
     assert words() == ["suspended"] * 3
     app.AsyncResult("first").notify("approval")
-    assert words() == ["waiting"] * 3
+    assert words() == ["running"] * 3
 
 
 @pytest.mark.never_rerun
-def test_a_durable_task_is_suspended_until_its_retry(app, drain):
+def test_a_durable_task_that_waits_for_its_retry_is_running(app, drain):
     result = app.tasks["approve"].delay()
     drain(app)
     result.notify("approval", "later")
     drain(app)
 
-    assert app.operations.workflows.graph(result.id).states == {"SUSPENDED": 1}
-    assert app.operations.tasks.why(result.id).text.startswith("it is suspended until 2")
+    assert app.operations.workflows.graph(result.id).states == {"RUNNING": 1}
+    assert app.operations.tasks.why(result.id).text.startswith("it is delayed until 2")
 
 
 @pytest.mark.never_rerun

@@ -11,12 +11,14 @@ import pytest
 from celeriac import Celeriac, chain, chord, group
 from celeriac.cli import main
 from celeriac.console import console_app
-from celeriac.operations import InvalidArgument, WaitingFilter, WorkflowSummary
+from celeriac.operations import InvalidArgument, WaitingFilter, WorkflowFilter, WorkflowSummary
+from celeriac.result import Progress
 from celeriac.testing.worker import start_worker
 from support.apps.shop_jobs import make_app
 from support.console import serving, shop_on
 from support.databases import new_url
 from support.waiting import WAIT_S, eventually
+from support.workflow_states import rows_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("_generous_wait"), pytest.mark.one_store]
 
@@ -44,7 +46,7 @@ def shop(url, tmp_path) -> Iterator[Celeriac]:
 
 
 def listed(app: Celeriac, state=None) -> dict[str, WorkflowSummary]:
-    return {each.id: each for each in app.operations.workflows.list(state).workflows}
+    return rows_of(app, state=state)
 
 
 def shapes(app: Celeriac, step) -> dict[str, tuple]:
@@ -85,24 +87,25 @@ def test_a_failed_workflow_is_listed_and_explained_until_its_step_is_retried(sho
     def seen():
         found = listed(shop)
         rows = {label: found.pop(task_id, None) for label, task_id in sent.items()}
-        return {label: row and (row.state, row.succeeded, row.total) for label, row in rows.items()} | found
+        return {label: row and (row.state, row.progress) for label, row in rows.items()} | found
 
-    expected = {label: ("failed", succeeded, total) for label, (_, succeeded, total) in cases.items()}
+    expected = {label: ("FAILURE", Progress(succeeded, total)) for label, (_, succeeded, total) in cases.items()}
     with pytest.MonkeyPatch.context() as patch:  # the events alone must close the others
-        patch.setattr("celeriac.operations.workflows.listing._awaited_ids", lambda _: [])
+        patch.setattr("celeriac.operations.workflows.canvases._awaited_ids", lambda _: [])
         becomes(seen, expected)
 
     steps = []
     for label, task_id in sent.items():
-        (step,) = listed(shop, "failed")[task_id].failed
-        assert (step.name, step.can_retry, "FileNotFoundError" in step.error) == ("reviewed", True, True), label
+        row = listed(shop, "failed")[task_id]
         graph, details = operations.workflows.graph(task_id), operations.tasks.describe(task_id)
-        assert graph.failed == [step], label
+        (step,) = graph.failed
+        assert (step.name, step.can_retry, "FileNotFoundError" in step.error) == ("reviewed", True, True), label
+        assert (row.error.task_id, row.can_retry, "FileNotFoundError" in row.error.text) == (step.id, True, True), label
         assert (graph.total, graph.is_group) == (cases[label][2], "group" in label), label
         assert step.id in {node.id for node in graph.nodes}, label
         assert (graph.name, graph.is_group) == (details.name, details.is_group), label
         assert graph.name in {"add", "reviewed"}, label
-        assert step.id == task_id or (details.why.failed_id == step.id and step.id in details.why.text), label
+        assert step.id == task_id or (details.why.failed_id == step.id and step.name in details.why.text), label
         for node in graph.nodes[:3]:
             assert operations.workflows.graph(node.id).failed == [step], label
         steps.append(step.id)
@@ -120,7 +123,7 @@ def becomes(read, expected) -> None:
     """Wait until `read()` equals `expected`, and show the difference if it never does."""
     try:
         eventually(lambda: read() == expected, WAIT_S)
-    except (AssertionError, TimeoutError):
+    except pytest.fail.Exception:
         assert read() == expected
 
 
@@ -130,7 +133,7 @@ def test_an_open_workflow_is_listed_from_its_first_step_and_why_knows_when_waiti
     hanging = chain(hold, add).delay()
     becomes(
         lambda: {key: (each.state, each.name) for key, each in listed(shop).items()},
-        {hanging.id: ("open", "hold → add")},
+        {hanging.id: ("RUNNING", "hold → add")},
     )
 
     late = shop.signature("add", (1, 1), queue="nowhere")
@@ -147,7 +150,7 @@ def test_an_open_workflow_is_listed_from_its_first_step_and_why_knows_when_waiti
 
     stock.write_text("1")
     shop.operations.dead_letters.revive(reason.failed_id)
-    assert set(listed(shop, "open")) == {hanging.id, body.id, members.id}
+    assert set(listed(shop, "running")) == {hanging.id, body.id, members.id}
     assert shop.operations.tasks.why(body.id).kind == "earlier_step"
     gate.touch()
     becomes(lambda: set(listed(shop)), {body.id, members.id})
@@ -171,12 +174,12 @@ def test_the_commands_and_the_console_show_the_same_workflows_and_runs(tmp_path,
             app.signature("total"),
         ]
         ends = [chain(*(step.clone() for step in steps)).delay() for _ in range(3)]
-        becomes(lambda: [each.succeeded for each in listed(app, "failed").values()], [1, 1, 1])
+        becomes(lambda: [each.progress for each in listed(app, "failed").values()], [Progress(1, 3)] * 3)
         last, step = ends[0].id, ends[0].parent.id
 
         page = json.loads(run("workflows", "--json", "-n", "2")[0])
         assert page == client.get("/api/workflows", params={"limit": 2}).json()
-        rest = json.loads(run("workflows", "--json", "--before", str(page["next_before_at"]))[0])
+        rest = json.loads(run("workflows", "--json", "--cursor", page["cursor"])[0])
         assert sorted(each["id"] for each in page["workflows"] + rest["workflows"]) == sorted(end.id for end in ends)
         assert f"{last}  failed  add → total  1 of 3 succeeded" in run("workflows")[0]
         assert run("workflows", "--state", "open")[0] == "No open workflows.\n"
@@ -200,7 +203,7 @@ def test_the_commands_and_the_console_show_the_same_workflows_and_runs(tmp_path,
         assert "--since" in run("history", "--since", "soon", code=2)[1]
         assert client.get("/api/workflows", params={"state": "stuck"}).status_code == 400
         with pytest.raises(InvalidArgument, match="state"):
-            app.operations.workflows.list("stuck")
+            app.operations.workflows.list(WorkflowFilter(state="stuck"))
 
 
 def test_without_the_history_the_id_of_a_workflow_still_leads_to_its_kept_step(url):
@@ -210,7 +213,7 @@ def test_without_the_history_the_id_of_a_workflow_still_leads_to_its_kept_step(u
             eventually(lambda: app.operations.tasks.why(last.id).failed_id == last.parent.id, WAIT_S)
         graph = app.operations.workflows.graph(last.id)
         assert (graph.name, [step.name for step in graph.failed], graph.has_history) == ("total", ["fail"], False)
-        assert not app.operations.workflows.list().has_history
+        assert "--task-history" in app.operations.workflows.list().notes[0]
 
 
 @pytest.mark.parametrize("url", ["sqlite"], indirect=True)
@@ -219,15 +222,15 @@ def test_the_lists_go_on_over_pages_and_0_means_all(shop, tmp_path, capsys, monk
     for _ in range(5):
         chain(shop.signature("reviewed", (str(tmp_path / "stock"),)), shop.signature("add", (1,))).delay()
     eventually(lambda: len(listed(shop, "failed")) == len(shop.history.search().runs) == 5, WAIT_S)
-    for command, key in (("history", "runs"), ("workflows", "workflows")):
+    for command, key, cursor in (("history", "runs", "next_before_at"), ("workflows", "workflows", "cursor")):
         for limit, expected in (("0", (5, True)), ("3", (3, False))):
             assert main([command, "-n", limit, "--json"], app=shop) == 0
             page = json.loads(capsys.readouterr().out)
-            assert (len({each["id"] for each in page[key]}), page["next_before_at"] is None) == expected
+            assert (len({each["id"] for each in page[key]}), page[cursor] is None) == expected
 
 
 @pytest.mark.parametrize("broker", ["sqlite", pytest.param("rabbit", marks=pytest.mark.proof)])
-def test_a_dismissed_workflow_leaves_the_list_and_can_still_be_retried(request, tmp_path, broker):
+def test_a_dismissed_workflow_leaves_the_list_unless_its_failure_is_kept(request, tmp_path, broker):
     store = f"sqlite:///{tmp_path}/celeriac.db"
     settings = {"state_backend": store, "result_backend": store, "task_acks_on_failure": False}
     with shop_on(tmp_path, store if broker == "sqlite" else request.getfixturevalue("rabbit_url"), **settings) as (
@@ -237,10 +240,12 @@ def test_a_dismissed_workflow_leaves_the_list_and_can_still_be_retried(request, 
         steps = app.signature("reviewed", (str(tmp_path / "stock"),)), app.signature("add", (1, 1), immutable=True)
         first, second = (chain(*(step.clone() for step in steps)).delay() for _ in range(2))
         eventually(lambda: len(listed(app, "failed")) == len(app.operations.dead_letters.list()) == 2, WAIT_S)
-        assert listed(app)[first.id].failed[0].can_retry
+        expired = chain(steps[1].clone().set(expires=-1), steps[1].clone()).delay()
+        eventually(lambda: expired.id in listed(app, "failed"), WAIT_S)
+        assert [listed(app)[each.id].can_retry for each in (first, expired)] == [True, False]
         assert app.operations.workflows.graph(first.id).failed[0].can_retry
-        assert [main(["workflows", first.id, "--dismiss"], app=app) == 0 for _ in range(2)] == [True, False]
-        assert [*listed(app)] == [second.id]
+        assert [main(["workflows", expired.id, "--dismiss"], app=app) == 0 for _ in range(2)] == [True, False]
+        assert set(listed(app)) == {first.id, second.id}
         (tmp_path / "stock").write_text("1")
         assert app.operations.failures.retry([first.parent.id, second.parent.id]).count == 2
         assert [first.get(WAIT_S), second.get(WAIT_S)] == [2, 2]
@@ -266,16 +271,16 @@ def test_a_workflow_whose_last_runs_were_not_recorded_leaves_the_list_or_fails(t
         results = [chain(first, other).delay(), group(first, other).delay(), chord([first, other], other).delay()]
         broken = chain(first, app.signature("fail", queue="other"), other).delay()
         with start_worker(app, perform_ping_check=False):
-            becomes(lambda: set(listed(app, "open")), {result.id for result in (*results, broken)})
+            becomes(lambda: set(listed(app, "running")), {result.id for result in (*results, broken)})
         with start_worker(app, perform_ping_check=False, task_history=False, queues=["other"]):
             for result in results:
                 result.get(timeout=WAIT_S)
             broken.get(timeout=WAIT_S, propagate=False)
-        assert {key: each.state for key, each in listed(app).items()} == {broken.id: "failed"}
+        assert {key: each.state for key, each in listed(app).items()} == {broken.id: "FAILURE"}
         assert app.operations.tasks.why(broken.id).failed_id == broken.parent.id
         assert app.history.workflow_index().newest("open", None, 10) == []
         app.operations.failures.retrying(broken.parent.id).run()
-        assert {key: each.state for key, each in listed(app).items()} == {broken.id: "open"}
+        assert {key: each.state for key, each in listed(app).items()} == {broken.id: "RUNNING"}
 
 
 def test_a_revoked_delayed_task_keeps_its_name_and_is_marked_in_its_queue(url):
@@ -297,5 +302,5 @@ def test_a_workflow_whose_messages_the_node_cannot_decode_is_listed_under_one_of
         fine, last = chain(add, chord([add, add], add)).delay(), chain(add, app.signature("fail"), add).delay()
         with start_worker(app, perform_ping_check=False):
             fine.get(timeout=WAIT_S)
-            becomes(lambda: {key: each.state for key, each in listed(app).items()}, {last.parent.id: "failed"})
+            becomes(lambda: {key: each.state for key, each in listed(app).items()}, {last.parent.id: "FAILURE"})
             assert app.operations.tasks.why(last.id).failed_id == last.parent.id

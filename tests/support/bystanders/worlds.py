@@ -212,10 +212,11 @@ class World(ABC):
     def _leftovers(self) -> list[str]:
         operations = self.app.operations
         (counts,) = operations.queues.list(QUEUE, exact=True)
+        workflows = operations.workflows.list(limit=None).workflows
         found = {
             "messages and timers": counts.waiting + counts.running + counts.parked,
             "places": operations.limits.use("place").running,
-            "durable tasks": [task.id for task in operations.durable.list().tasks],
+            "durable tasks": [each.id for each in workflows if each.kind == "durable" and not each.can_retry],
         }
         return [f"{name}: {value}" for name, value in found.items() if value]
 

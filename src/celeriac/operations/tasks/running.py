@@ -104,7 +104,7 @@ def terminate_and_keep(connections: Connections, task: ActiveTask, timeout_s: fl
             raise NotImplementedError(f"the worker {task.worker} cannot keep a terminated task: {_UNSUPPORTED}")
         raise NotImplementedError(error)
     if not_terminated([task.id], [answer]):
-        raise NotFound("task_id", f"task {task.id} has just ended")
+        raise NotFound("task_id", "the task has just ended")
 
 
 def not_terminated(ids: Iterable[str], answers: Iterable[object]) -> list[str]:

@@ -10,5 +10,6 @@ Read `model.py` first, and then `reading.py`, which uses the others:
 - `rows.py` turns journal entries and runs into rows and marks, and folds long timelines. It has no I/O.
 - `members.py` finds the tasks of a call, and the failed steps of a workflow.
 - `causes.py` follows a failure through calls to the task that has raised it.
+- `retries.py` finds the task whose retry a workflow waits for.
 - `frames.py` finds the application's frames in a traceback.
 """

@@ -63,7 +63,7 @@ class TimelineOperations:
         self._failures = failures
         self._members = MemberReader(connections, workers)
         self._causes = CauseFinder(connections.app, self._members, self._arguments_of)
-        self._retries = RetryFinder(connections, self._arguments_of)
+        self._retries = RetryFinder(connections, tasks, canvases, self._arguments_of)
 
     def read(
         self, task_id: str, *, fold: bool = True, rows_from: int | None = None, members_max: int = MEMBERS_DEFAULT
@@ -238,7 +238,7 @@ class TimelineOperations:
 
         journal = task.journal
         if journal is None:
-            return "terminate" if task.state == RUNNING else "cancel"
+            return "terminate" if task.why.kind == "running" else "cancel"
         waits_for_event = journal.wait is not None and bool(journal.wait.events)
         return "send_event" if waits_for_event else "cancel"
 

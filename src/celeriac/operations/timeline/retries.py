@@ -15,29 +15,57 @@ from celeriac._core.model.states import RETRY
 from celeriac._features.durable.options import retries_of
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import describe_message, head_of
-from celeriac.operations.task_state import Evidence, read_evidence
-from celeriac.operations.tasks.details import TaskDetails, result_text
+from celeriac.operations.state_words import MESSAGE_STATES, RUNNING
+from celeriac.operations.task_state import Evidence, begun_journals, read_evidence
+from celeriac.operations.tasks.details import TaskDetails, TaskOperations, result_text
 from celeriac.operations.timeline.frames import application_frames
 from celeriac.operations.timeline.members import MemberTask
 from celeriac.operations.timeline.model import Failure
 from celeriac.operations.workflows.calls import find_retried_member
+from celeriac.operations.workflows.canvases import Canvases
 
+_STEPS_MAX = 3
+"""How many unfinished steps of a canvas are examined. Each costs a search."""
 _UNKNOWN_ERROR = "The error is not known, because the result is not stored and the task history does not have it."
 
 
 class RetryFinder:
     """Finds one retry. `arguments_of` returns the arguments of a task as text, or None if they are not known."""
 
-    def __init__(self, connections: Connections, arguments_of: Callable[[MemberTask], str | None]) -> None:
+    def __init__(
+        self,
+        connections: Connections,
+        tasks: TaskOperations,
+        canvases: Canvases,
+        arguments_of: Callable[[MemberTask], str | None],
+    ) -> None:
         self._connections = connections
+        self._tasks = tasks
+        self._canvases = canvases
         self._arguments_of = arguments_of
 
     def retry_for(self, task: TaskDetails) -> Failure | None:
         """Return the last error of an unfinished task, of a member that it waits for, or of an earlier step, if any."""
+        if task.why.kind not in {"group", "earlier_step"}:
+            return self._own_retry(task)
+
+        steps = (self._tasks.describe(step_id) for step_id in self._unfinished_steps(task)[:_STEPS_MAX])
+        return next(filter(None, map(self._own_retry, steps)), None)
+
+    def _unfinished_steps(self, task: TaskDetails) -> list[str]:
+        """Return the tasks that may keep a later step or a group waiting for a retry, the likeliest first."""
+        nodes = self._canvases.graph(task.id).nodes
+        delayed_ids = [node.id for node in nodes if node.state in {RETRY, MESSAGE_STATES["delayed"]}]
+        durable_ids = begun_journals(self._connections.app, [node.id for node in nodes if node.state == RUNNING])
+        found_ids = [] if task.why.message is None else [task.why.message.id]
+        return [*dict.fromkeys([*delayed_ids, *found_ids, *durable_ids])]
+
+    def _own_retry(self, task: TaskDetails) -> Failure | None:
+        """Return the last error of a task that has been sent, or of a member that it waits for."""
         why = task.why
         if why.member_id is None:
-            message = why.message
-            return self._retry_of(task.id if message is None else message.id, message)
+            is_own = why.message is not None and why.message.id == task.id
+            return self._retry_of(task.id, why.message if is_own else None)
 
         journal = read_evidence(self._connections, task.id).journal
         member = None if journal is None else find_retried_member(self._connections, journal)

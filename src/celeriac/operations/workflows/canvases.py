@@ -34,7 +34,7 @@ from celeriac._core.wire.saferepr import saferepr
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import canvas_place_of, head_of
 from celeriac.operations.monitoring.workers import WorkerOperations
-from celeriac.operations.state_words import count_states
+from celeriac.operations.state_words import RUNNING, count_states
 from celeriac.operations.task_state import cancelled_steps
 from celeriac.operations.workflows.failed_steps import FailedMessage, find_failed_messages
 from celeriac.operations.workflows.graph import FailedStep, WorkflowGraph, build_graph
@@ -142,14 +142,18 @@ class Canvases:
         if reason.kind == "finished" or not self._may_be_in_workflow(task_id, record):
             return Explanation(reason, name)
 
+        # The id that the sender has got stands for the whole canvas, as it does in the list of workflows.
+        is_open = record is not None and record.end_id == task_id and record.state == "open"
+        state = RUNNING if is_open else None
+
         if reason.message is None or is_known_group:
             graph = self.graph(task_id)
             if graph.is_group:
-                return _explain_group(graph, reason.paused_tasks)
+                return _explain_group(graph, reason.paused_tasks, state)
 
         if reason.kind == "not_found" and (found := self._why_not_found(task_id, record)):
             reason = found.with_pause_hint(reason.paused_tasks, "it or an earlier step")
-        return Explanation(reason, name)
+        return Explanation(reason, name, state)
 
     def _explain_by_step(
         self, task_id: str, reason: Reason, step: FailedStep, name: str | None, *, is_group: bool
@@ -363,10 +367,11 @@ def record_retries(connections: Connections, messages: Iterable[Message], at: fl
             connections.history().workflow_index().add(events)
 
 
-def _explain_group(graph: WorkflowGraph, paused: Sequence[str]) -> Explanation:
+def _explain_group(graph: WorkflowGraph, paused: Sequence[str], state: str | None) -> Explanation:
     reason = Reason("group", f"it is a group, whose workflow has these tasks: {count_states(graph.states)}")
-    state = SUCCESS if set(graph.states) == {SUCCESS} else None
-    if state is None:
+    if set(graph.states) == {SUCCESS}:
+        state = SUCCESS
+    else:
         reason = reason.with_pause_hint(paused, "one of them")
     return Explanation(reason, graph.name, state=state, is_group=True)
 

@@ -26,7 +26,7 @@ from celeriac._features.durable.journals.messages import without_spent_timers
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import head_of
 from celeriac.operations.monitoring.workers import WorkerOperations
-from celeriac.operations.task_state import states_of_messages
+from celeriac.operations.task_state import FAILED_STATES, evidence_of_letters, state_of, states_of_messages
 from celeriac.result.diagnosis import steps_after
 
 _MESSAGES_MAX = 500
@@ -311,14 +311,25 @@ class _Collector:
         """Mark the failed steps that can be retried, and add the later steps that only their messages name."""
         failed = [task for task in self._tasks.values() if task.failure or task.state in {FAILURE, "DEAD"}]
         letters = {**known, **self._connections.letters([task.id for task in failed[:_TASKS_MAX]], may_scan=True)}
+        self._decide_states([letters[task.id] for task in failed if task.id in letters and task.state in FAILED_STATES])
+
         for number, task in enumerate(failed):
             letter = letters.get(task.id)
             if task.state not in {*PROPAGATE_STATES, "DEAD"}:  # it was retried, and is waiting or running
                 task.failure = None
-            elif letter is not None and not letter.parked:
+            elif letter is not None and task.state in FAILED_STATES:
                 task.failure = replace(task.failure, can_retry=True) if task.failure else letter_step(letter)
                 if number < _SIBLINGS_MAX:
                     self._add_steps(steps_after(self._connections.app, letter.message))
+
+    def _decide_states(self, letters: Sequence[DeadLetter]) -> None:
+        """Correct the states of the tasks with these letters, which may have been cancelled or have succeeded since."""
+        now = self._connections.app._celeriac.times.wall()
+        for letter, evidence in zip(letters, evidence_of_letters(self._connections, letters), strict=True):
+            task = self._tasks[letter.message.id]
+            task.state = state_of(evidence, now)
+            if task.state not in FAILED_STATES:
+                task.failure = None
 
     def _messages(self) -> Iterator[_FoundMessage]:
         try:

@@ -56,8 +56,7 @@ class FailedWorkflows:
     def _examine(self, letters: Sequence[DeadLetter]) -> Iterator[Candidate]:
         app = self._connections.app
         durable_ids = begun_journals(app, [letter.message.id for letter in letters]).keys()
-        steps = (letter.message for letter in letters if letter.message.id not in durable_ids)
-        places = {message.id: place for message in steps if (place := canvas_place_of(app, message))}
+        places = {each.message.id: place for each in letters if (place := canvas_place_of(app, each.message))}
 
         in_workflows = [each for each in letters if each.message.id in durable_ids or each.message.id in places]
         evidence = dict(zip(map(id, in_workflows), evidence_of_letters(self._connections, in_workflows), strict=True))
@@ -69,30 +68,38 @@ class FailedWorkflows:
             own_evidence = evidence.get(id(letter))
             if own_evidence is None or state_of(own_evidence, self._now) not in FAILED_STATES:
                 yield candidate
-            elif own_evidence.journal is not None:
+                continue
+
+            # A durable task is listed under its canvas, unless the id of the canvas is its own or is not known.
+            place = places.get(letter.message.id)
+            if place is None or (own_evidence.journal is not None and place.end_id in {"", letter.message.id}):
                 yield self._with_row(candidate, letter, self._durable_row(letter, own_evidence), ())
             else:
-                place = places[letter.message.id]
                 row = self._canvas_row(letter, place, end_records, max(0, step_counts[place.end_id] - 1))
+                if row.id == letter.message.id:
+                    row = replace(row, state=state_of(own_evidence, self._now))
                 yield self._with_row(candidate, letter, row, [place.end_name])
+
+    def _error_of(self, letter: DeadLetter, call: str) -> WorkflowError:
+        """Return the error of a letter. `call` stands for the letter's own task, unless a called task has raised it."""
+        error = WorkflowError(text=letter_step(letter).error, task_id=letter.message.id, call=call)
+        origin = None if letter.error is None else letter.error.origin
+        if origin is None:
+            return error
+
+        arguments = self._query.arguments_of(ShownCall(origin.task, origin.args, origin.kwargs))
+        return replace(error, task_id=origin.id, call=f"{origin.task}({arguments})")
 
     def _durable_row(self, letter: DeadLetter, evidence: Evidence) -> WorkflowSummary:
         assert evidence.journal is not None
         message = letter.message
-        error = WorkflowError(text=letter_step(letter).error, task_id=message.id, call="")
-
-        origin = None if letter.error is None else letter.error.origin
-        if origin is not None:
-            arguments = self._query.arguments_of(ShownCall(origin.task, origin.args, origin.kwargs))
-            error = replace(error, task_id=origin.id, call=f"{origin.task}({arguments})")
-
         return WorkflowSummary(
             id=message.id,
             kind="durable",
             name=message.task,
             state=state_of(evidence, self._now),
             started_at=evidence.journal.started_at,
-            error=error,
+            error=self._error_of(letter, call=""),
         )
 
     def _canvas_row(
@@ -108,7 +115,7 @@ class FailedWorkflows:
             name=name_of_canvas(name, place.end_name),
             state=state_of(Evidence(record=end_records.get(workflow_id), canvas_state=FAILURE), self._now),
             started_at=created_at(message.id),
-            error=WorkflowError(text=letter_step(letter).error, task_id=message.id, call=name, other_count=other_count),
+            error=replace(self._error_of(letter, call=name), other_count=other_count),
         )
 
     def _with_row(

@@ -55,7 +55,8 @@ class RecordedWorkflows:
             for record in records:
                 candidate = Candidate(state, encode_cursor(record.started_at), record.started_at)
                 is_kept = any(step.id in letters for step in record.failed)
-                if record.state == state and not is_kept:
+                # Reading may have moved a record to the other state, whose source has perhaps been read already.
+                if record.state in {"open", "failed"} and not is_kept:
                     tasks = [record.first_name, record.end_name, *(step.name for step in record.failed)]
                     candidate = self._with_row(candidate, _row_of(record), tasks, runs.get(_shown_task_id(record)))
                 yield candidate

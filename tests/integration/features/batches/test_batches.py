@@ -147,7 +147,7 @@ def test_of_racing_debounced_calls_only_the_last_runs_and_nothing_is_reported(jo
     worker = jobs.start()
     assert last.get(WAIT_S) == "last"
     assert {type(value) for value in values(racing)} == {TaskRevokedError}
-    assert "superseded by the later call" in jobs.app.operations.tasks.why(racing[0].id).text
+    assert "superseded (debounce) by the later call" in jobs.app.operations.tasks.why(racing[0].id).text
     assert not re.findall("WARNING|ERROR", worker.output().partition(" ready.")[2])
 
 

@@ -20,6 +20,7 @@ from support.paths import celery_python
 from support.reruns import never_rerun
 from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import Worker, lines
+from support.workflow_states import rows_of
 
 from .cluster import cluster, waits_at
 
@@ -105,11 +106,11 @@ def test_the_list_has_the_running_tasks_that_have_never_waited(cluster, tmp_path
     waits_at(jobs, waiting, "go")
 
     def listed(**filters):
-        return [(each.id, each.state) for each in jobs.app.operations.durable.list(**filters).tasks]
+        return [(each.id, each.state) for each in rows_of(jobs.app, **filters).values()]
 
-    eventually(lambda: listed() == [(running.id, "running"), (waiting.id, "waiting")], WAIT_S)
-    eventually(lambda: listed(task=jobs.gated.name) == [(running.id, "running")], WAIT_S)
-    assert listed(awaits="go") == [(waiting.id, "waiting")]
+    eventually(lambda: listed() == [(waiting.id, "SUSPENDED"), (running.id, "RUNNING")], WAIT_S)
+    eventually(lambda: listed(task=jobs.gated.name) == [(running.id, "RUNNING")], WAIT_S)
+    assert listed(awaits="go") == [(waiting.id, "SUSPENDED")]
 
 
 def test_waiting_holds_no_permit_and_counts_against_no_time_limit(cluster, tmp_path):

@@ -253,7 +253,7 @@ def test_the_retry_of_a_member_names_its_job(shop, sandbox, name):
     member_id = shop.failures.find(job.id).error.origin.id
 
     report = shop.retry(member_id)
-    reason = f"its error belongs to the durable task {job.id}, which has called it; retry that task"
+    reason = f"its error belongs to the workflow that has called it; retry that workflow: {job.id}"
     assert (report.count, report.skipped, shop.state(job)) == (0, {member_id: reason}, "FAILURE")
 
 

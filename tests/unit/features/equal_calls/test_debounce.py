@@ -196,7 +196,7 @@ def test_a_later_equal_call_supersedes_a_retry(app, sandbox, is_async, later_cal
     if expected[-1] == 2:
         with pytest.raises(TaskRevokedError, match="superseded by a later call"):
             first.get()
-        assert "superseded by the later call" in app.operations.tasks.why(first.id).text
+        assert "superseded (debounce) by the later call" in app.operations.tasks.why(first.id).text
 
 
 @pytest.mark.parametrize(
@@ -346,7 +346,7 @@ def test_the_calls_of_a_backlog_give_way_to_the_newest(app, sandbox, sender, opt
         assert [result.result for result in results] == [0, 5, 5, 5, 5, 5]
     else:
         assert [result.state for result in results] == ["SUCCESS", *["REVOKED"] * 4, "SUCCESS"]
-        assert f"superseded by the later call {results[5].id}" in app.operations.tasks.why(results[1].id).text
+        assert f"superseded (debounce) by the later call {results[5].id}" in app.operations.tasks.why(results[1].id).text
 
 
 def test_the_calls_of_a_backlog_do_not_give_way_to_a_later_burst_in_another_queue(app, sandbox):
@@ -569,7 +569,7 @@ def test_why_reports_the_debounce_wait_and_the_superseding_call(app, sandbox):
     assert "waits for its debounce time (5 s)" in why(last.id).text
     assert why(first.id).kind == "superseded"
     sandbox.advance(5)
-    assert f"superseded by the later call {last.id}" in why(first.id).text
+    assert f"superseded (debounce) by the later call {last.id}" in why(first.id).text
 
 
 class Killed(BaseException):
