@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -14,9 +14,7 @@ from celeriac.cli.params import SINCE
 if TYPE_CHECKING:
     from celeriac._core.monitoring.history import RunPage
     from celeriac.app.base import Celeriac
-    from celeriac.operations import Operations, WorkflowPage
-
-P = TypeVar("P", bound="RunPage | WorkflowPage")
+    from celeriac.operations import Operations
 
 _PAGE_SIZE = 1000
 
@@ -76,7 +74,7 @@ def paging_options(before_help: str) -> Callable[[Callable[..., Any]], Callable[
     return lambda command: before(limit(command))
 
 
-def read_pages(read: Callable[[int, float | None], P], limit: int, before_at: float | None) -> list[P]:
+def read_pages(read: Callable[[int, float | None], RunPage], limit: int, before_at: float | None) -> list[RunPage]:
     """Return the pages for `paging_options`: one, or as many as a `limit` of 0 or above the size of a page needs."""
     pages = [read(min(limit or _PAGE_SIZE, _PAGE_SIZE), before_at)]
     while pages[-1].next_before_at is not None:

@@ -38,6 +38,7 @@ class BulkWords(Struct, frozen=True):
     verb: str
     done: str
     noun: str
+    """What is counted, apart from workflows."""
 
 
 class BulkOptions(Struct, frozen=True):
@@ -54,21 +55,21 @@ def bulk_options(command: Callable[..., Any]) -> Callable[..., Any]:
     for option in (
         click.option("--json", "wants_json", is_flag=True, help="Print JSON."),
         click.option("-y", "--yes", "-f", "--force", "yes", is_flag=True, help="Do not ask for confirmation."),
-        click.option("--dry-run", is_flag=True, help="Only count the tasks."),
+        click.option("--dry-run", is_flag=True, help="Only count; change nothing."),
     ):
         command = option(command)
     return command
 
 
-def warn_of_unreadable(count: int) -> None:
-    """Say how many tasks a search could not read, if any."""
+def warn_of_unreadable(count: int, noun: str = "task") -> None:
+    """Say how many tasks or workflows a search could not read, if any."""
     if count:
         text = (
             "may match, but could not be searched: their arguments are too long, hidden, encrypted or not shown as "
             "plain values, the app cannot name them, or they are chunks of which only some items match. "
             "Behind a decorator, pass arguments by keyword."
         )
-        click.echo(f"{click.style('Warning:', fg='yellow')} {counted(count, 'task')} {text}", err=True)
+        click.echo(f"{click.style('Warning:', fg='yellow')} {counted(count, noun)} {text}", err=True)
 
 
 def read_selection(ids: Sequence[str], wanted: F, options: str, *, everything: bool) -> list[str] | F:
@@ -114,9 +115,9 @@ def run_bulk(action: BulkAction, words: BulkWords, bulk: BulkOptions, *, must_co
 
     if preview.count and not bulk.dry_run:
         if not bulk.yes and (must_confirm or (preview.warnings and sys.stdin.isatty())):
-            confirm(f"{words.verb} {counted(preview.count, words.noun)}?", "--yes or -f")
+            confirm(f"{words.verb} {_count_of(preview, words)}?", "--yes or -f")
         elif preview.count > 1:
-            click.echo(f"Selected {counted(preview.count, words.noun)}.", err=True)
+            click.echo(f"Selected {_count_of(preview, words)}.", err=True)
         report = _run(action, preview, words)
 
     # A task may have changed between the preview and the run, so the run can add warnings. Only those are new.
@@ -126,10 +127,14 @@ def run_bulk(action: BulkAction, words: BulkWords, bulk: BulkOptions, *, must_co
 
     if bulk.wants_json:
         counts = {"dry_run": bulk.dry_run, "selected": preview.count, "count": report.count}
-        click.echo(as_data.dump({**counts, "warnings": warnings, "skipped": report.skipped}))
+        click.echo(
+            as_data.dump(
+                {**counts, "workflow_count": report.workflow_count, "warnings": warnings, "skipped": report.skipped}
+            )
+        )
     else:
         done = f"Would {words.verb.lower()}" if bulk.dry_run else words.done
-        click.echo(f"{done} {counted(report.count, words.noun)}.")
+        click.echo(f"{done} {_count_of(report, words)}.")
 
     if report.count < preview.count and not (report.skipped or late_warnings):
         click.echo(f"The other {preview.count - report.count:,} were no longer there.", err=True)
@@ -138,6 +143,17 @@ def run_bulk(action: BulkAction, words: BulkWords, bulk: BulkOptions, *, must_co
         hint = "--json lists them all." if len(report.skipped) > len(lines) else ""
         raise CommandError(f"Skipped {counted(len(report.skipped), 'id')}.", hint, EXIT_FAILED, "\n".join(lines))
     return 0
+
+
+def _count_of(report: BulkReport, words: BulkWords) -> str:
+    """Return a text such as ``3 tasks``, ``1 workflow`` or ``2 workflows and 3 tasks``."""
+    other_count = report.count - report.workflow_count
+    parts = []
+    if report.workflow_count:
+        parts.append(counted(report.workflow_count, "workflow"))
+    if other_count or not parts:
+        parts.append(counted(other_count, words.noun))
+    return " and ".join(parts)
 
 
 def _warn(warnings: Mapping[str, int]) -> None:
@@ -156,7 +172,9 @@ def _run(action: BulkAction, preview: BulkReport, words: BulkWords) -> BulkRepor
     def after_step(count: int) -> None:
         nonlocal shown_at
         if stop_signals:
-            text = f"Interrupted after {count:,} of {counted(preview.count, words.noun)}."
+            is_mixed = 0 < preview.workflow_count < preview.count
+            total = f"{preview.count:,} workflows and {words.noun}s" if is_mixed else _count_of(preview, words)
+            text = f"Interrupted after {count:,} of {total}."
             raise CommandError(text, "Run the command again for the rest.", EXIT_INTERRUPTED)
         if time.monotonic() - shown_at >= PROGRESS_S:
             shown_at = time.monotonic()

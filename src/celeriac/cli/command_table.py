@@ -15,7 +15,7 @@ _GROUPS = {
     "Run workers": ("worker", "beat"),
     "Send tasks": ("call", "result", "notify", "schedule", "gateway"),
     "Watch": ("console", "status", "top", "history", "inspect"),
-    "Find and fix problems": ("failures", "retry", "task", "why", "workflows", "durable", "control"),
+    "Find and fix problems": ("failures", "workflows", "task", "why", "retry", "cancel", "control"),
     "Manage queues and stores": ("queues", "limits", "purge", "migrate", "schema", "serve"),
     "Develop and check": ("doctor", "report", "shell"),
 }
@@ -45,6 +45,11 @@ UNSUPPORTED = {
     "amqp": "Use `celeriac queues`, `celeriac purge` and `celeriac list bindings`, or RabbitMQ's rabbitmqadmin.",
 }
 """Celery commands that Celeriac does not provide, with the alternative."""
+
+REPLACED = {
+    "durable": "`celeriac workflows` lists durable tasks, with chains, groups and chords.",
+}
+"""Commands that Celeriac once had, with their successor."""
 
 
 def module_of(name: str) -> str:

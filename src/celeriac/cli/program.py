@@ -31,6 +31,7 @@ from celeriac.cli.command_table import (
     COMMANDS,
     CONFORMANCE_COMMANDS,
     HELP_GROUPS,
+    REPLACED,
     UNSUPPORTED,
     CommandTable,
     module_of,
@@ -54,7 +55,8 @@ Examples:
   celeriac -A proj status                 list the workers that are online
   celeriac -A proj queues                 count the messages in each queue
   celeriac -A proj failures               group the failed tasks by their errors
-  celeriac -A proj retry ID               run a failed task or a dead letter again
+  celeriac -A proj workflows              list the open and failed workflows
+  celeriac -A proj retry ID               run a failed task or workflow again
 
 Every option can be set in the environment: CELERY_APP=proj, CELERY_WORKER_CONCURRENCY=4.
 Global options go before the command. For a command's own options, see celeriac COMMAND --help.
@@ -113,6 +115,8 @@ class _LazyGroup(GlobalOptionHint, click.Group):
         name = args[0]
         if name in UNSUPPORTED:
             raise CommandError(f"`celeriac {name}` is not supported.", UNSUPPORTED[name], EXIT_USAGE)
+        if name in REPLACED and name not in _commands:
+            raise CommandError(f"There is no command `celeriac {name}`.", REPLACED[name], EXIT_USAGE)
         if name in CONFORMANCE_COMMANDS and name not in _commands:
             raise MissingDependency(
                 f"`celeriac {name}` needs the package celeriac-conformance",

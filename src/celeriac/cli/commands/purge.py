@@ -27,7 +27,7 @@ from celeriac.operations.waiting.durable_messages import may_have_waiting_tasks
 _LISTED_MAX = 20
 _NO_CLEAN_UP = (
     "A durable task that is suspended in these queues does not clean up, even if it has been cancelled. "
-    "To let it, cancel it (`control revoke`) and wait until a worker has ended it."
+    "To let it, cancel it (`celeriac cancel`) and wait until a worker has ended it."
 )
 _EPILOG = """
 \b

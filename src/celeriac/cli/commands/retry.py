@@ -1,4 +1,4 @@
-"""Run failed tasks and dead letters again."""
+"""Run failed tasks, workflows and dead letters again."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ Examples:
   celeriac -A proj retry --match 'timeout tenant=acme' --yes
   celeriac -A proj retry ID --from charge    a durable task, from this step on
 
-A task keeps its id, and its workflow resumes. After an interruption, run the same command again for the rest.
+A task keeps its id, and its workflow resumes. The id of a chain, group or chord retries all its failed steps. After an
+interruption, run the same command again for the rest.
 
 A filter or --all skips a failure if a later call with its id has succeeded. An id retries it all the same.
 """
@@ -47,7 +48,7 @@ def retry(
     from_step: str | None,
     bulk: BulkOptions,
 ) -> int:
-    """Run failed tasks and dead letters again. Use - to read ids from standard input."""
+    """Run failed tasks, workflows and dead letters again. Use - to read ids from standard input."""
     selection = selected_failures(ids, wanted, everything=everything)
     words = BulkWords("Retry", "Retried", "task")
     operations = open_operations(load_app(invocation))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from contextlib import closing
 
 import click
@@ -11,16 +10,7 @@ from celeriac.cli.command import CliCommand
 from celeriac.cli.failure import EXIT_FAILED
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app, load_tasks
-from celeriac.cli.output import as_data
-from celeriac.cli.output.task import (
-    echo_lines,
-    suggest_action,
-    suggest_stack,
-    suggest_workflow,
-    task_lines,
-    task_to_dict,
-)
-from celeriac.operations import Timeline
+from celeriac.cli.output.task import show_task
 from celeriac.operations.timeline.reading import MEMBERS_DEFAULT, MEMBERS_MAX
 
 _EPILOG = """
@@ -38,40 +28,22 @@ Exit code: 0 the task was found, 1 nothing is known about it.
 @click.command(cls=CliCommand, epilog=_EPILOG)
 @click.argument("task_id", metavar="ID")
 @click.option("--all", "wants_all", is_flag=True, help="Print every row, and up to 1,000 members of each call.")
-@click.option("--traceback", "wants_traceback", is_flag=True, help="Print the whole traceback of the failure too.")
+@click.option("--traceback", "wants_traceback", is_flag=True, help="Print the whole traceback of the error too.")
 @click.option("--json", "wants_json", is_flag=True, help="Print the task as a JSON object.")
 @click.pass_obj
 def task(invocation: Invocation, /, task_id: str, wants_all: bool, wants_traceback: bool, wants_json: bool) -> int:
     """Show all that is known about the task ID.
 
-    That is its call, its state, its result or what has failed, and its timeline: the steps, waits and calls of a
-    durable task, or the attempts of any other. Runs that have ended come from the task history.
+    That is its call, its state, its workflow, its result or what has failed or is being retried, and its timeline: the
+    steps, waits and calls of a durable task, or the attempts of any other. Runs that have ended come from the task history.
     """
     with closing(load_app(invocation)) as app, cwd_in_path():
         load_tasks(app)  # for their limits
         operations = app._celeriac.operations
         members_max = MEMBERS_MAX if wants_all else MEMBERS_DEFAULT
         timeline = operations.timelines.read(task_id, fold=not wants_all, members_max=members_max)
-        found = timeline.task
-        arguments = operations.tasks.named_arguments(found.name or "", found.args or "", found.kwargs or "")
+        show_task(operations, timeline, wants_json=wants_json, wants_traceback=wants_traceback)
 
-    if wants_json:
-        click.echo(as_data.dump(task_to_dict(timeline)))
-    else:
-        echo_lines(task_lines(timeline, arguments, time.time()))
-        if wants_traceback and timeline.failure is not None and timeline.failure.traceback:
-            echo_lines(["", timeline.failure.traceback.rstrip()])
-        _suggest_next_commands(timeline)
-
+    found = timeline.task
     is_unknown = found.why.kind in {"not_found", "not_searched"} and not found.attempts
     return EXIT_FAILED if is_unknown else 0
-
-
-def _suggest_next_commands(timeline: Timeline) -> None:
-    found = timeline.task
-    suggest_action(timeline)
-
-    if found.running is not None:
-        suggest_stack(found.id)
-    elif found.why.failed_id not in {None, found.id}:
-        suggest_workflow(found.id)

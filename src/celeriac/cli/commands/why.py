@@ -1,7 +1,7 @@
 """Explain why a task has not finished.
 
-The answer is a `Reason`, which has a kind and a sentence. For a task that is running or has ended, the command also
-reads its `Timeline`, the record of its runs, to show the current run or the failure.
+The answer is a `Reason`, which has a kind and a sentence. It is read with the task's `Timeline`, the record of its runs,
+which adds the state, the workflow, the current run, and the error with which the task has failed or is being retried.
 """
 
 from __future__ import annotations
@@ -20,13 +20,15 @@ from celeriac.cli.invocation import Invocation, load_app, load_tasks, suggest_co
 from celeriac.cli.output import as_data
 from celeriac.cli.output.task import (
     echo_lines,
-    failure_lines,
+    error_lines,
     running_lines,
     suggest_action,
+    suggest_member,
     suggest_stack,
     suggest_workflow,
+    workflow_lines,
 )
-from celeriac.operations import Reason, Timeline
+from celeriac.operations import Timeline
 
 _EPILOG = """
 \b
@@ -39,7 +41,6 @@ Exit code: 0 the task was found, 1 nothing is known about it.
 """
 
 _LOG_LINES_MAX = 5
-_KINDS_WITH_DETAILS = frozenset({"running", "finished", "dead_letter"})
 _REMEDIES = {
     "paused": ("Resume the queue with", "queues resume {queue}"),
     "task_paused": ("Resume it with", "queues resume --task {task}"),
@@ -60,58 +61,67 @@ def why(invocation: Invocation, /, task_id: str, wants_json: bool) -> int:
 
     It may be running, suspended, delayed, paused, held back by a limit, without a worker, unknown to the workers, a dead
     letter, behind earlier tasks with its key, or waiting for an earlier step of its workflow, which may have failed.
-    For a task that has failed, it names the step, the call and the error.
+    For a task that has failed or is being retried, it names the step, the call and the error.
     """
     with closing(load_app(invocation)) as app, cwd_in_path():
         load_tasks(app)  # for their limits
-        operations = app._celeriac.operations
-        reason = operations.tasks.why(task_id)
-        timeline = operations.timelines.read(task_id) if reason.kind in _KINDS_WITH_DETAILS else None
+        timeline = app._celeriac.operations.timelines.read(task_id)
 
     if wants_json:
-        click.echo(as_data.dump(_to_dict(task_id, reason, timeline)))
+        click.echo(as_data.dump(_to_dict(timeline)))
     else:
-        click.echo(reason.sentence)
-        if timeline is not None:
-            _echo_details(timeline)
-        _suggest_remedy(task_id, reason, timeline)
+        _echo_reason(timeline)
+        _suggest_remedy(timeline)
 
-    return EXIT_FAILED if reason.kind in {"not_found", "not_searched"} else 0
+    return EXIT_FAILED if timeline.task.why.kind in {"not_found", "not_searched"} else 0
 
 
-def _to_dict(task_id: str, reason: Reason, timeline: Timeline | None) -> dict[str, Any]:
-    data: dict[str, Any] = {"id": task_id, "kind": reason.kind, "reason": reason.sentence}
-    if reason.failed_id:
-        data["failed_step"] = reason.failed_id
-    if reason.first_id:
-        data["first_of_key"] = reason.first_id
+def _to_dict(timeline: Timeline) -> dict[str, Any]:
+    task = timeline.task
+    reason = task.why
+    data: dict[str, Any] = {"id": task.id, "state": task.state, "kind": reason.kind, "reason": reason.sentence}
 
-    if timeline is not None and timeline.failure is not None:
-        data["failure"] = to_builtins(timeline.failure)
-    if timeline is not None and timeline.task.running is not None:
-        data["sent_at"] = timeline.task.sent_at
-        data["running"] = timeline.task.running.as_dict()
+    where_known = {
+        "workflow_id": task.workflow_id,
+        "failed_step": reason.failed_id,
+        "first_of_key": reason.first_id,
+        "member_id": reason.member_id,
+        "failure": to_builtins(timeline.failure),
+        "retrying": to_builtins(timeline.retrying),
+    }
+    data.update({name: value for name, value in where_known.items() if value})
+
+    if task.running is not None:
+        data["sent_at"] = task.sent_at
+        data["running"] = task.running.as_dict()
     return data
 
 
-def _echo_details(timeline: Timeline) -> None:
+def _echo_reason(timeline: Timeline) -> None:
     task = timeline.task
+    echo_lines([task.why.sentence, *workflow_lines(timeline), *error_lines(timeline)])
     if task.running is not None:
         echo_lines(running_lines(task.running, task.sent_at, _LOG_LINES_MAX))
-    elif timeline.failure is not None:
-        echo_lines(failure_lines(timeline.failure))
 
 
-def _suggest_remedy(task_id: str, reason: Reason, timeline: Timeline | None) -> None:
+def _suggest_remedy(timeline: Timeline) -> None:
     """Print the command that would help the task on, or that tells more about it, if there is one."""
+    task_id = timeline.task.id
+    reason = timeline.task.why
     # This is the task's own message. For the kind ``earlier_step``, it is that of the step for which the task waits.
     message = reason.message
 
-    if timeline is not None and timeline.task.running is not None:
+    if timeline.task.running is not None:
         suggest_stack(task_id)
-    elif timeline is not None and task_id in timeline.kept_ids:
-        # The task has failed, and is kept for a retry.
+    elif reason.kind == "step_waits":
+        suggest_member(timeline)
+    elif timeline.action == "send_event" and reason.kind == "suspended":
         suggest_action(timeline)
+    elif timeline.kept_ids and timeline.failure is not None:
+        # The task or steps of its canvas have failed, and are kept for a retry.
+        suggest_action(timeline)
+        if task_id not in timeline.kept_ids:
+            suggest_workflow(task_id)
     elif reason.failed_id or reason.kind == "group":
         # `failed_id` is a failed step of the workflow, on which the task depends.
         suggest_workflow(task_id)

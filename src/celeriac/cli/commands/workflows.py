@@ -1,34 +1,49 @@
-"""List open and failed workflows, or show one."""
+"""List workflows, or show one."""
 
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from contextlib import closing
-from functools import partial
 
 import click
 import msgspec
 
 from celeriac._core.model.advice.shell import quote
-from celeriac._core.model.states import PENDING
-from celeriac._core.monitoring.history.workflows import WorkflowState
-from celeriac.cli.admin import paging_options, print_history_hint, print_next_page, read_pages
+from celeriac._core.model.states import PENDING, REVOKED
+from celeriac.cli.admin import print_history_hint
+from celeriac.cli.bulk import warn_of_unreadable
 from celeriac.cli.command import CliCommand
 from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.find_app import cwd_in_path
-from celeriac.cli.invocation import Invocation, load_app, suggest_command
+from celeriac.cli.invocation import Invocation, load_app, load_tasks, notice, suggest_command
 from celeriac.cli.output import as_data
 from celeriac.cli.output.text import counted, one_line
-from celeriac.operations import FailedStep, WorkflowGraph, WorkflowPage
+from celeriac.cli.workflow_options import FILTER_OPTIONS, filter_options
+from celeriac.operations import FailedStep, WorkflowFilter, WorkflowGraph, WorkflowPage, WorkflowSummary
 from celeriac.operations.state_words import count_states, state_word
+
+_ARGUMENTS_CHARS_MAX = 80
+"""``--json`` has the whole arguments."""
 
 _EPILOG = """
 \b
 Examples:
   celeriac -A proj workflows
   celeriac -A proj workflows --state failed --json
-  celeriac -A proj workflows --state open --before 1h    started over an hour ago
+  celeriac -A proj workflows --task proj.fulfil --awaits approved
+  celeriac -A proj workflows --match order=7 -n 0
   celeriac -A proj workflows ID
+
+\b
+failed     has failed, and is listed for as long as its failure is kept
+running    is run by a worker, or waits for a call, a limit, a retry or a worker
+suspended  waits for an event or a time
+succeeded  is listed only with --state succeeded
+
+Open chains, groups and chords, and workflows that have succeeded, need the task history.
+
+`celeriac retry ID` resumes a workflow, `celeriac cancel ID` cancels it, and `celeriac notify` sends it an event.
 
 \b
 Exit code: 0, or 1 if nothing is known about ID.
@@ -37,32 +52,44 @@ Exit code: 0, or 1 if nothing is known about ID.
 
 @click.command(cls=CliCommand, epilog=_EPILOG)
 @click.argument("task_id", metavar="[ID]", required=False)
-@click.option("--state", type=click.Choice(["open", "failed"]), help="List only these.")
-@paging_options("List those that started before this time.")
-@click.option("--dismiss", is_flag=True, help="Remove the workflow ID from the list. Its failures stay.")
+@filter_options("failed", "running", "suspended", "succeeded")
+@click.option(
+    "-n",
+    "--limit",
+    metavar="N",
+    type=click.IntRange(min=0),
+    default=50,
+    show_default=True,
+    help="Maximum number; 0 for all.",
+)
+@click.option("--cursor", metavar="CURSOR", help="Continue after an earlier page.")
+@click.option("--dismiss", is_flag=True, help="Remove the canvas ID from the list, if no failure of it is kept.")
 @click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
 @click.pass_obj
 def workflows(
     invocation: Invocation,
     /,
     task_id: str | None,
-    state: WorkflowState | None,
-    before_at: float | None,
+    wanted: WorkflowFilter,
     limit: int,
+    cursor: str | None,
     dismiss: bool,
     wants_json: bool,
 ) -> int:
-    """List open and failed workflows, the newest first. The list needs the task history.
+    """List the failed workflows and then the open ones, the newest first.
 
-    With the ID that sending a workflow returned, or that of any of its tasks, show its steps and those that have failed.
+    A workflow is a durable task with what it has called, or a canvas, which is a chain, group or chord.
+
+    With the ID of a durable task, show what `celeriac task ID` shows. With the ID that sending a canvas returned, or that
+    of any of its tasks, show its steps and those that have failed.
     """
     if task_id is None:
         if dismiss:
             raise CommandError("--dismiss needs an id.", "Pass the id of a listed workflow.", EXIT_USAGE)
-        _list_workflows(invocation, state, before_at, limit, wants_json=wants_json)
-    elif state or before_at is not None:
+        _list_workflows(invocation, wanted, limit, cursor, wants_json=wants_json)
+    elif wanted != WorkflowFilter() or cursor is not None:
         raise CommandError(
-            "An id and filters cannot be combined.", "Pass either an id, or --state and --before.", EXIT_USAGE
+            "An id and filters cannot be combined.", f"Pass either an id, or {FILTER_OPTIONS}, --cursor.", EXIT_USAGE
         )
     elif dismiss:
         _dismiss_workflow(invocation, task_id, wants_json=wants_json)
@@ -72,19 +99,113 @@ def workflows(
 
 
 def _list_workflows(
-    invocation: Invocation, state: WorkflowState | None, before_at: float | None, limit: int, *, wants_json: bool
+    invocation: Invocation, wanted: WorkflowFilter, limit: int, cursor: str | None, *, wants_json: bool
 ) -> None:
     with closing(load_app(invocation)) as app, cwd_in_path():
-        read = partial(app._celeriac.operations.workflows.list, state)
-        pages = read_pages(lambda size, at: read(limit=size, before_at=at), limit, before_at)
-    listed = [each for page in pages for each in page.workflows]
-    found = WorkflowPage(listed, pages[-1].next_before_at, pages[0].has_history)
+        page = app._celeriac.operations.workflows.list(wanted, limit=limit or None, cursor=cursor)
+
     if wants_json:
-        click.echo(as_data.dump(msgspec.to_builtins(found)))
-    if not found.has_history:
-        print_history_hint()
-    if not wants_json:
-        _show_list(invocation, found, state)
+        click.echo(as_data.dump(msgspec.to_builtins(page)))
+    elif page.workflows:
+        _show_rows(invocation, page.workflows)
+    elif page.cursor is None:
+        click.echo(_say_none(wanted, is_first_page=cursor is None))
+
+    _say_what_is_missing(invocation, page)
+
+
+def _say_none(wanted: WorkflowFilter, *, is_first_page: bool) -> str:
+    if not is_first_page:
+        return "No further workflows."
+    if wanted != WorkflowFilter(state=wanted.state):
+        return "No workflow matches."
+    return f"No {wanted.state or 'open or failed'} workflows."
+
+
+def _say_what_is_missing(invocation: Invocation, page: WorkflowPage) -> None:
+    for note in page.notes:
+        notice(invocation, note)
+    warn_of_unreadable(page.unreadable, "workflow")
+
+    if page.cursor is None:
+        return
+    if page.is_partial:
+        introduction = "The search has not looked at everything. To search all, add -n 0. To go on"
+    else:
+        introduction = "There are more. To list all, add -n 0. For the next page"
+    click.echo(f"{introduction}, add: --cursor {quote(page.cursor)}", err=True)
+
+
+def _show_rows(invocation: Invocation, listed: Sequence[WorkflowSummary]) -> None:
+    from rich.text import Text
+
+    from celeriac.cli.output.tables import format_duration, make_display, table
+
+    now = time.time()
+    rows = table(
+        ("id", False),
+        ("workflow", False),
+        ("state", False),
+        ("progress", True),
+        ("started", True),
+        ("waits for, or error", False),
+    )
+
+    for each in listed:
+        state = state_word(each.state)
+        rows.add_row(
+            Text(one_line(each.id), no_wrap=True),
+            Text(_title_of(each)),
+            f"{state}, {state_word(REVOKED)}" if each.is_cancelled else state,
+            _progress_of(each),
+            "-" if each.started_at is None else f"{format_duration(now - each.started_at)} ago",
+            Text("; ".join(filter(None, (_wait_of(each, now), _error_of(each)))) or "-", "red" if each.error else ""),
+        )
+    make_display(invocation, now).console.print(rows)
+
+
+def _title_of(workflow: WorkflowSummary) -> str:
+    """Return ``shop.fulfil(order=7)`` for a durable task, and ``shop.reserve → shop.ship with order=7`` for a canvas."""
+    name = one_line(workflow.name)
+    if workflow.arguments is None:
+        return name
+
+    arguments = one_line(workflow.arguments, _ARGUMENTS_CHARS_MAX)
+    if workflow.kind == "durable":
+        return f"{name}({arguments})"
+    return f"{name} with {arguments}" if arguments else name
+
+
+def _progress_of(workflow: WorkflowSummary) -> str:
+    progress = workflow.progress
+    if progress is None:
+        return "-"
+    if progress.total is None:
+        return f"{progress.done:,.12g}"
+    return f"{progress.done:,.12g} of {progress.total:,.12g}"
+
+
+def _wait_of(workflow: WorkflowSummary, now: float) -> str:
+    """Return a text such as ``event approved, 3 h left``, or an empty one."""
+    from celeriac.cli.output.tables import format_duration
+
+    parts = [one_line(workflow.waits_for)]
+    # An event has to be sent to the called task that waits for it.
+    if workflow.recipient_id not in {None, workflow.id}:
+        parts.append(one_line(f"in the task {workflow.recipient_id}"))
+    if workflow.until_at is not None and workflow.until_at > now:
+        parts.append(f"{format_duration(workflow.until_at - now)} left")
+    return ", ".join(filter(None, parts))
+
+
+def _error_of(workflow: WorkflowSummary) -> str:
+    """Return a text such as ``shop.charge(order=7): KeyError: 'card' (and 2 more)``, or an empty one."""
+    error = workflow.error
+    if error is None:
+        return ""
+
+    text = ": ".join(filter(None, (one_line(error.call, _ARGUMENTS_CHARS_MAX), one_line(error.text))))
+    return f"{text} (and {error.other_count:,} more)" if error.other_count else text
 
 
 def _dismiss_workflow(invocation: Invocation, task_id: str, *, wants_json: bool) -> None:
@@ -94,8 +215,17 @@ def _dismiss_workflow(invocation: Invocation, task_id: str, *, wants_json: bool)
 
 
 def _show_workflow(invocation: Invocation, task_id: str, *, wants_json: bool) -> None:
+    from celeriac.cli.output.task import show_task
+
     with closing(load_app(invocation)) as app, cwd_in_path():
-        found = app._celeriac.operations.workflows.graph(task_id)
+        load_tasks(app)  # for their limits
+        operations = app._celeriac.operations
+        timeline = operations.timelines.read(task_id)
+        if timeline.task.journal is not None:
+            show_task(operations, timeline, wants_json=wants_json)
+            return
+        found = operations.workflows.graph(task_id)
+
     if wants_json:
         click.echo(as_data.dump(msgspec.to_builtins(found)))
     if not found.has_history:
@@ -107,26 +237,6 @@ def _show_workflow(invocation: Invocation, task_id: str, *, wants_json: bool) ->
         )
     if not wants_json:
         _show_graph(invocation, found)
-
-
-def _show_list(invocation: Invocation, page: WorkflowPage, state: str | None) -> None:
-    from celeriac.cli.output.tables import format_duration
-
-    now = time.time()
-    for each in page.workflows:
-        progress = f"{each.succeeded:,}{f' of {each.total:,}' if each.total else ''} succeeded"
-        ages = f"started {format_duration(now - each.started_at)} ago, changed {format_duration(now - each.updated_at)} ago"
-        click.echo(
-            f"{click.style(each.id, bold=True)}  {each.state:6}  {each.name}  {progress}, {ages}",
-            color=invocation.color,
-        )
-        if each.failed:
-            more = f" (and {each.failed_count - 1} more)" if each.failed_count > 1 else ""
-            click.secho(f"    {_describe(each.failed[0])}{more}", fg="red", color=invocation.color)
-
-    if not page.workflows and page.next_before_at is None:
-        click.echo(f"No {state or 'open or failed'} workflows.")
-    print_next_page(page.next_before_at)
 
 
 def _show_graph(invocation: Invocation, graph: WorkflowGraph) -> None:

@@ -15,6 +15,7 @@ of a row are the numbers of the runs that have ended the row or left a mark on i
 from __future__ import annotations
 
 import textwrap
+import time
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
@@ -28,6 +29,7 @@ from celeriac._core.model.advice.shell import quote
 from celeriac._core.model.states import PENDING, READY_STATES
 from celeriac._core.model.times.iso import moment_at
 from celeriac.cli.invocation import suggest_command
+from celeriac.cli.output import as_data
 from celeriac.cli.output.outcome import format_progress
 from celeriac.cli.output.tables import format_duration
 from celeriac.cli.output.text import counted
@@ -39,6 +41,7 @@ if TYPE_CHECKING:
         CurrentRun,
         Failure,
         LogLine,
+        Operations,
         StackFrame,
         TaskAttempt,
         TaskRun,
@@ -53,6 +56,29 @@ _DETAIL_INDENT = " " * 6
 _EXACT_S_MAX = 600.0
 """A longer duration is rounded to minutes, hours or days."""
 _MARK_WORDS = {"retry": "Retried", "crash": "Crashed", "failure": "Failed"}
+
+
+def show_task(operations: Operations, timeline: Timeline, *, wants_json: bool, wants_traceback: bool = False) -> None:
+    """Print all that is known about a task, and on standard error the commands that may follow."""
+    if wants_json:
+        click.echo(as_data.dump(task_to_dict(timeline)))
+        return
+
+    task = timeline.task
+    arguments = operations.tasks.named_arguments(task.name or "", task.args or "", task.kwargs or "")
+    echo_lines(task_lines(timeline, arguments, time.time()))
+
+    error = timeline.failure or timeline.retrying
+    if wants_traceback and error is not None and error.traceback:
+        echo_lines(["", error.traceback.rstrip()])
+
+    suggest_action(timeline)
+    if task.running is not None:
+        suggest_stack(task.id)
+    elif task.why.kind == "step_waits":
+        suggest_member(timeline)
+    elif task.why.failed_id not in {None, task.id}:
+        suggest_workflow(task.id)
 
 
 def echo_lines(lines: Iterable[str]) -> None:
@@ -71,14 +97,22 @@ def suggest_workflow(task_id: str) -> None:
     click.echo(f"Show the workflow with: {suggest_command(f'workflows {quote(task_id)}')}", err=True)
 
 
+def suggest_member(timeline: Timeline) -> None:
+    """Print the command that explains the called task for which a durable task waits, if it waits for one."""
+    task = timeline.task
+    # The task that is being retried may have been called by the member in turn.
+    member_id = task.why.member_id if timeline.retrying is None else timeline.retrying.task_id
+    if member_id is not None and member_id != task.id:
+        click.echo(f"Ask about the called task with: {suggest_command(f'why {quote(member_id)}')}", err=True)
+
+
 def suggest_action(timeline: Timeline) -> None:
     """Print the command that retries a task or sends it its event, if that is what it needs."""
     task = timeline.task
     task_id = quote(task.id)
 
     if timeline.action == "retry":
-        ids = " ".join(map(quote, timeline.kept_ids))
-        click.echo(f"Retry it with: {suggest_command(f'retry {ids}')}", err=True)
+        click.echo(f"Retry it with: {suggest_command(f'retry {task_id}')}", err=True)
     elif timeline.action == "retry_from_step" and timeline.failure is not None:
         failure = timeline.failure
         command = suggest_command(f"retry {quote(failure.retry_task_id)} --from {quote(failure.retry_step)}")
@@ -102,6 +136,7 @@ def task_to_dict(timeline: Timeline) -> dict[str, Any]:
     task = timeline.task
     return {
         **{name: getattr(task, name) for name in ("id", "name", "state", "queue", "args", "kwargs", "parent_id")},
+        "workflow_id": task.workflow_id,
         "is_group": task.is_group,
         "kind": task.why.kind,
         "reason": task.why.sentence,
@@ -112,6 +147,7 @@ def task_to_dict(timeline: Timeline) -> dict[str, Any]:
         "progress": to_builtins(task.progress),
         "result": to_builtins(task.result),
         "failure": to_builtins(timeline.failure),
+        "retrying": to_builtins(timeline.retrying),
         "timeline": to_builtins(timeline.rows),
         "notes": timeline.notes,
         "journal": to_builtins(task.journal),
@@ -126,7 +162,7 @@ def _attempt_to_dict(attempt: TaskAttempt) -> dict[str, Any]:
 
 
 def task_lines(timeline: Timeline, arguments: str, now: float) -> Iterator[str]:
-    """Yield the head of a task, its failure, and the rows of its timeline.
+    """Yield the head of a task, its failure or the error that is being retried, and the rows of its timeline.
 
     Args:
         timeline: The task's timeline.
@@ -138,12 +174,14 @@ def task_lines(timeline: Timeline, arguments: str, now: float) -> Iterator[str]:
     # The reason is left out if the failure is shown below, or if it only repeats the state, as "it has succeeded" does.
     adds_reason = timeline.failure is None and task.why.text != END_TEXTS.get(task.state)
     # The error of a task is shown with its failure.
-    has_result = timeline.failure is None and task.result is not None and task.result.state != PENDING
+    has_error = timeline.failure is not None or timeline.retrying is not None
+    has_result = not has_error and task.result is not None and task.result.state != PENDING
     result = task.result if has_result else None
 
     yield from _facts(
         ("Group of" if task.is_group else "Task", task.name),
         ("Id", task.id),
+        ("Workflow", task.workflow_id),
         ("State", f"{state}. {task.why.sentence}" if adds_reason else state),
         ("Progress", task.progress and format_progress(task.progress)),
         ("Queue", task.queue),
@@ -157,9 +195,9 @@ def task_lines(timeline: Timeline, arguments: str, now: float) -> Iterator[str]:
         ("Result", result and result.text),
     )
 
-    if timeline.failure is not None:
+    if has_error:
         yield ""
-        yield from failure_lines(timeline.failure)
+        yield from error_lines(timeline)
 
     if timeline.rows:
         yield "\nTimeline:"
@@ -173,17 +211,50 @@ def task_lines(timeline: Timeline, arguments: str, now: float) -> Iterator[str]:
         yield f"\n{note}"
 
 
-def failure_lines(failure: Failure) -> Iterator[str]:
-    """Yield the step and the call that have failed, their error, and the application's frames."""
+def workflow_lines(timeline: Timeline) -> Iterator[str]:
+    """Yield the line that names the workflow of a task, if the task is part of one."""
+    yield from _facts(("Workflow", timeline.task.workflow_id))
+
+
+def error_lines(timeline: Timeline) -> Iterator[str]:
+    """Yield the step and the call that have failed or are being retried, their error, and the application's frames."""
+    failure = timeline.failure or timeline.retrying
+    if failure is None:
+        return
+
+    steps = " > ".join(failure.steps)
     call = failure.task if failure.arguments is None else f"{failure.task}({failure.arguments})"
-    yield from _facts(
-        ("Failed step", " > ".join(failure.steps)),
-        ("Failed task", f"{call} {failure.task_id}".strip()),
-        ("Failed too", failure.other_count and counted(failure.other_count, "other task")),
-        ("Failed at", _date_time(failure.at)),
-        ("Error", failure.error.replace("\n", "\n" + " " * _LABEL_CHARS)),
-    )
+    call = f"{call} {failure.task_id}".strip()
+    others = failure.other_count and counted(failure.other_count, "other task")
+    error = failure.error.replace("\n", "\n" + " " * _LABEL_CHARS)
+
+    if timeline.failure is not None:
+        yield from _facts(
+            ("Failed step", steps),
+            ("Failed task", call),
+            ("Failed too", others),
+            ("Failed at", _date_time(failure.at)),
+            ("Error", error),
+        )
+    else:
+        yield from _facts(
+            ("In step", steps),
+            ("Retrying", call),
+            ("Now at", _attempt_of(failure)),
+            ("Retried too", others),
+            ("Raised at", _date_time(failure.at)),
+            ("Last error", error),
+        )
     yield from _frame_lines(failure.frames)
+
+
+def _attempt_of(retrying: Failure) -> str | None:
+    """Return a text such as ``attempt 7 of 9``, or None if the attempt is not known."""
+    if retrying.attempt is None:
+        return None
+    if retrying.attempts_max is None:
+        return f"attempt {retrying.attempt:,}"
+    return f"attempt {retrying.attempt:,} of {retrying.attempts_max:,}"
 
 
 class _RowPrinter:
@@ -211,7 +282,7 @@ class _RowPrinter:
         duration = _duration_between(row.started_at, row.ended_at if is_over else self._now)
         yield f"  {start:25}  {duration:>9}  {state_word(row.state):11} {indent}{_title_of(row)}"
 
-        # The job's row has all runs and marks, but they are printed under the steps to which they belong.
+        # The workflow's row has all runs and marks, but they are printed under the steps to which they belong.
         if row.kind != "workflow":
             for line in self._details(row):
                 yield textwrap.indent(line, _DETAIL_INDENT + indent)
