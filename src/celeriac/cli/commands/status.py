@@ -16,8 +16,9 @@ from celeriac._core.monitoring.warning_channels import Announcement, warning_cha
 from celeriac.cli.command import CliCommand
 from celeriac.cli.failure import EXIT_FAILED, CommandError
 from celeriac.cli.find_app import cwd_in_path
-from celeriac.cli.invocation import Invocation, load_app
+from celeriac.cli.invocation import Invocation, load_app, suggest_command
 from celeriac.cli.output import as_data
+from celeriac.cli.output.text import counted
 from celeriac.cli.remote import (
     GivenRemoteOptions,
     NodeReplies,
@@ -72,7 +73,10 @@ def status(
     test_warning: bool,
     dismiss: Sequence[str],
 ) -> int:
-    """List the nodes that are online, with their pools and task counts. Warnings go to standard error."""
+    """List the nodes that are online, with their pools and task counts.
+
+    Warnings, and the number of failures that are kept, go to standard error.
+    """
     remote = merge_remote_options(given)
     app = load_app(invocation)
     if test_warning:
@@ -126,7 +130,7 @@ def _send_test_warning(app: Celeriac) -> int:
 
 
 def _warn(invocation: Invocation, app: Celeriac, remote: RemoteOptions) -> None:
-    """Print the warnings about the cluster to standard error.
+    """Print the warnings about the cluster, and the number of its kept failures, to standard error.
 
     They are left out with ``-q`` and with ``--destination``. A call that names its nodes is typically a health probe,
     which must stay fast.
@@ -138,6 +142,19 @@ def _warn(invocation: Invocation, app: Celeriac, remote: RemoteOptions) -> None:
         if servers.broker_facts().shared and servers.missing_database() is None:
             for warning in app._celeriac.operations.health.warnings(timeout_s=remote.timeout_s):
                 click.echo(f"Warning: {warning.text}", err=True)
+            _print_kept_failures(app)
+
+
+def _print_kept_failures(app: Celeriac) -> None:
+    """Print how many tasks `celeriac failures` would show, which includes the dead letters, unless there are none."""
+    operations = app._celeriac.operations
+    if not operations.servers.can_administer():
+        return
+
+    count = sum(queue.failed + queue.dead for queue in operations.queues.list(configured=True))
+    if count:
+        command = "queues dead" if operations.servers.why_no_failures() else "failures"
+        click.echo(f"Keeping {counted(count, 'failure')}. For details: {suggest_command(command)}", err=True)
 
 
 def _show_nodes(invocation: Invocation, app: Celeriac, remote: RemoteOptions) -> int:

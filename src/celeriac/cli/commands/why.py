@@ -28,7 +28,7 @@ from celeriac.cli.output.task import (
     suggest_workflow,
     workflow_lines,
 )
-from celeriac.operations import Timeline
+from celeriac.operations import Operations, Timeline
 
 _EPILOG = """
 \b
@@ -65,13 +65,14 @@ def why(invocation: Invocation, /, task_id: str, wants_json: bool) -> int:
     """
     with closing(load_app(invocation)) as app, cwd_in_path():
         load_tasks(app)  # for their limits
-        timeline = app._celeriac.operations.timelines.read(task_id)
+        operations = app._celeriac.operations
+        timeline = operations.timelines.read(task_id)
 
-    if wants_json:
-        click.echo(as_data.dump(_to_dict(timeline)))
-    else:
-        _echo_reason(timeline)
-        _suggest_remedy(timeline)
+        if wants_json:
+            click.echo(as_data.dump(_to_dict(timeline)))
+        else:
+            _echo_reason(timeline)
+            _suggest_remedy(operations, timeline)
 
     return EXIT_FAILED if timeline.task.why.kind in {"not_found", "not_searched"} else 0
 
@@ -104,7 +105,7 @@ def _echo_reason(timeline: Timeline) -> None:
         echo_lines(running_lines(task.running, task.sent_at, _LOG_LINES_MAX))
 
 
-def _suggest_remedy(timeline: Timeline) -> None:
+def _suggest_remedy(operations: Operations, timeline: Timeline) -> None:
     """Print the command that would help the task on, or that tells more about it, if there is one."""
     task_id = timeline.task.id
     reason = timeline.task.why
@@ -116,10 +117,10 @@ def _suggest_remedy(timeline: Timeline) -> None:
     elif reason.kind == "step_waits":
         suggest_member(timeline)
     elif timeline.action == "send_event" and reason.kind == "suspended":
-        suggest_action(timeline)
+        suggest_action(operations, timeline)
     elif timeline.kept_ids and timeline.failure is not None:
         # The task or steps of its canvas have failed, and are kept for a retry.
-        suggest_action(timeline)
+        suggest_action(operations, timeline)
         if task_id not in timeline.kept_ids:
             suggest_workflow(task_id)
     elif reason.failed_id or reason.kind == "group":

@@ -72,7 +72,7 @@ def show_task(operations: Operations, timeline: Timeline, *, wants_json: bool, w
     if wants_traceback and error is not None and error.traceback:
         echo_lines(["", error.traceback.rstrip()])
 
-    suggest_action(timeline)
+    suggest_action(operations, timeline)
     if task.running is not None:
         suggest_stack(task.id)
     elif task.why.kind == "step_waits":
@@ -106,13 +106,14 @@ def suggest_member(timeline: Timeline) -> None:
         click.echo(f"Ask about the called task with: {suggest_command(f'why {quote(member_id)}')}", err=True)
 
 
-def suggest_action(timeline: Timeline) -> None:
+def suggest_action(operations: Operations, timeline: Timeline) -> None:
     """Print the command that retries a task or sends it its event, if that is what it needs."""
     task = timeline.task
     task_id = quote(task.id)
 
     if timeline.action == "retry":
-        click.echo(f"Retry it with: {suggest_command(f'retry {task_id}')}", err=True)
+        ids = " ".join(map(quote, _ids_to_retry(operations, timeline)))
+        click.echo(f"Retry it with: {suggest_command(f'retry {ids}')}", err=True)
     elif timeline.action == "retry_from_step" and timeline.failure is not None:
         failure = timeline.failure
         command = suggest_command(f"retry {quote(failure.retry_task_id)} --from {quote(failure.retry_step)}")
@@ -122,6 +123,16 @@ def suggest_action(timeline: Timeline) -> None:
     elif timeline.action == "send_event" and task.journal is not None and task.journal.wait is not None:
         command = suggest_command(f"notify {task_id} {quote(task.journal.wait.events[0])}")
         click.echo(f"Send the event with: {command} [VALUE]", err=True)
+
+
+def _ids_to_retry(operations: Operations, timeline: Timeline) -> Sequence[str]:
+    """Return the task's own id if `retry` accepts it, and otherwise those of the failed steps on which it depends.
+
+    The id of a canvas stands for all its failed steps, but the id of a step in its middle does not.
+    """
+    task_id = timeline.task.id
+    is_accepted = task_id in timeline.kept_ids or operations.failures.retrying(task_id).preview().count > 0
+    return [task_id] if is_accepted else timeline.kept_ids
 
 
 def _advice_to_send_again(failure: Failure) -> str:
