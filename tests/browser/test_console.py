@@ -22,7 +22,7 @@ expect.set_options(timeout=WAIT_S * 1000)
 pytestmark = pytest.mark.proof
 
 PAGES = ("overview", "tasks", "workflows", "queues", "workers", "schedules")
-TABS = ("waiting", "delayed", "running", "suspended", "succeeded", "failed", "parked", "runs")
+TABS = ("waiting", "delayed", "running", "succeeded", "failed", "parked", "runs")
 MARKUP = "<b id=planted>bold</b>"
 
 

@@ -87,12 +87,12 @@ def row(page, name: str):
 def test_a_suspended_task_shows_its_steps_and_is_notified(shop, page, drain):
     result = shop.tasks["shop.fulfil"].delay(7)
     off_loop(drain, shop)
-    page.goto("#/tasks?tab=suspended")
+    page.goto("#/workflows?state=suspended")
     expect(page.locator("tbody tr")).to_contain_text(["event approval"])
     look(page, "durable")
     page.get_by_label("Search words").fill("payment")
     page.keyboard.press("Enter")
-    expect(page.get_by_text("No tasks match")).to_be_visible()
+    expect(page.get_by_text("No workflows match")).to_be_visible()
     page.go_back()
     page.get_by_role("link", name="shop.fulfil").click()
     expect(row(page, "charge")).to_contain_text("Succeeded")
@@ -153,7 +153,7 @@ def test_a_failed_task_is_retried_from_a_step(shop, page, drain):
     row(page, "price").get_by_role("button", name="Retry from here").click()
     expect(page.get_by_role("dialog")).to_contain_text("run again: 'price', 'share'")
     page.get_by_role("dialog").get_by_role("button", name="Retry").click()
-    expect(page.get_by_text("Retried 1 task.")).to_be_visible()
+    expect(page.get_by_text("Retried 1 workflow.")).to_be_visible()
     off_loop(drain, shop)
     assert result.get(timeout=WAIT_S) == [2, 0]
 

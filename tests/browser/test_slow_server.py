@@ -46,7 +46,7 @@ def test_the_overview_shows_no_counts_before_it_has_them(page):
     counts = page.locator(".stat b")
     with without_answers(page, "queues"):
         page.goto("#/overview")
-        expect(counts).to_have_text(["0", "0", "–", "–", "–", "–"])  # noqa: RUF001 - the dash of the page
+        expect(counts).to_have_text(["0", "–", "–", "–", "–", "–"])  # noqa: RUF001 - the dash of the page
         expect(page.locator(".card", has=page.get_by_role("heading", name="Queues", exact=True))).to_contain_text(
             "Loading…"
         )

@@ -19,7 +19,7 @@ expect.set_options(timeout=WAIT_S * 1000)
 
 pytestmark = pytest.mark.proof
 
-COUNTS = {"Waiting": 2, "Delayed": 1, "Running": 1, "Suspended": 1, "Succeeded": 1, "Failed": 3, "Parked": 1}
+COUNTS = {"Waiting": 2, "Delayed": 1, "Running": 1, "Succeeded": 1, "Failed": 3, "Parked": 1}
 
 
 @pytest.fixture
@@ -62,7 +62,7 @@ def test_a_tenant_is_followed_through_all_tabs_and_its_tasks_are_cancelled(page,
         assert SECRET not in page.content()
         look(page, f"{store}-{label}")
 
-    for label, verb in {"Waiting": "Delete", "Running": "Terminate", "Suspended": "Cancel", "Parked": "Delete"}.items():
+    for label, verb in {"Waiting": "Delete", "Running": "Terminate", "Parked": "Delete"}.items():
         if label in unlisted:
             continue
         tab = open_tab(page, label)
@@ -85,7 +85,6 @@ def test_the_question_about_all_matching_tasks_names_the_filter(page):
         ("Waiting", "Delete", "invoices", "billing.invoice"),
         ("Delayed", "Delete", "celery", "billing.invoice"),
         ("Running", "Terminate", "celery", "billing.export"),
-        ("Suspended", "Cancel", "celery", "billing.refund"),
         ("Failed", "Delete", "celery", "billing.deliver"),
         ("Parked", "Delete", "celery", "billing.unknown"),
     ):

@@ -1,4 +1,4 @@
-"""The page of a job: its head answers what has failed and what to do, and its timeline shows how it got there."""
+"""The page of a workflow: its head answers what has failed and what to do, and its timeline shows how it got there."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_the_first_screen_of_a_failed_import_has_the_cause_and_one_action(jobs, 
 
     failure = page.locator(".failure")
     expect(failure).to_contain_text("contacts.tasks.import_chunk(upload='contacts.csv', chunk=17)")
-    advice = "send the job again" if undo else "Fix the cause, and retry"
+    advice = "send the workflow again" if undo else "Fix the cause, and retry"
     for text in ("Failed in “chunks”", "JSONDecodeError", "in parse_row", advice):
         expect(failure).to_contain_text(text)
     action = page.get_by_role("button", name="Retry")

@@ -43,7 +43,7 @@ def test_a_failed_workflow_is_found_retried_and_leaves_the_list(page, shop, tmp_
     row = page.locator("tbody tr", has_text="add → hold")
     expect(row).to_contain_text("FileNotFoundError")
     expect(row).to_contain_text("3 of 6")
-    expect(page.locator("tbody tr", has_text="Open")).to_contain_text("1 of 2")
+    expect(page.locator("tbody tr", has_text="Running")).to_contain_text("1 of 2")
     check_widths(page, "workflows")
 
     row.get_by_role("link", name="add → hold").click()
@@ -57,7 +57,7 @@ def test_a_failed_workflow_is_found_retried_and_leaves_the_list(page, shop, tmp_
     expect(page.locator(".heading .badge")).to_have_text("Running")
     expect(page.locator(".failure")).to_have_count(0)
 
-    page.goto("#/workflows?state=open")
+    page.goto("#/workflows?state=running")
     expect(row).to_contain_text("5 of 6")
     gate.touch()
     expect(row).to_have_count(0)
@@ -94,8 +94,9 @@ def test_a_revoked_delayed_task_is_marked_in_its_queue_and_keeps_its_name(page, 
     expect(page.locator(".heading h2")).to_have_text("add")
 
 
-def test_a_failed_workflow_is_dismissed(page, shop, tmp_path):
-    chain(shop.signature("reviewed", (str(tmp_path / "stock"),)), shop.signature("add", (1,))).delay()
+def test_a_failed_workflow_without_a_kept_failure_is_dismissed(page, shop, tmp_path):
+    step = shop.signature("reviewed", (str(tmp_path / "stock"),))
+    chain(step, shop.signature("add", (1,))).delay()
     page.goto("#/workflows")
     page.get_by_role("button", name="Dismiss").click()
     expect(page.get_by_text("No open or failed workflows")).to_be_visible()

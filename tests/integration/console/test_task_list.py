@@ -51,6 +51,13 @@ def listed(client: httpx.Client, tab: str, **params) -> set[str]:
         params["cursor"] = page["cursor"]
 
 
+def listed_workflows(client: httpx.Client, **params) -> set[str]:
+    """Return the ids on all pages of the list of workflows."""
+    page = get(client, "workflows", **params)
+    ids = {row["id"] for row in page["workflows"]}
+    return ids if page["cursor"] is None else ids | listed_workflows(client, **params | {"cursor": page["cursor"]})
+
+
 @pytest.fixture
 def app(tmp_path) -> Iterator[Celeriac]:
     with Celeriac(broker=f"sqlite:///{tmp_path}/celeriac.db", set_as_current=False) as app:
@@ -67,6 +74,13 @@ def test_one_search_lists_counts_and_cancels_a_tenant_in_every_state(request, st
         tenants_on(tmp_path, broker=url, result_backend=url) as (app, acme, globex),
         serving(console_app(app)) as client,
     ):
+        # A suspended task is in no tab, but in the list of workflows.
+        suspended = acme.pop("suspended")
+        assert listed_workflows(client, **ACME) == suspended
+        assert listed_workflows(client, limit=1) == suspended | globex["suspended"]
+        assert not listed_workflows(client, search=SECRET)
+        assert SECRET not in str(get(client, "workflows"))
+
         for params, share in ((ACME, 1), ({}, 2)):
             counts = {tab: {"count": share * len(ids), "precision": "exact"} for tab, ids in acme.items()}
             assert get(client, "tasks/counts", **params) == counts
@@ -85,7 +99,7 @@ def test_one_search_lists_counts_and_cancels_a_tenant_in_every_state(request, st
         by_key = get(client, "tasks/values", tab="failed")
         assert {row["value"]: row["count"] for row in by_key["counts"]} == {"acme": 3, "globex": 3}
         assert get(client, "tasks/values", tab="failed", **ACME)["by"] == "endpoint"
-        for tab, command in (("failed", "failures list"), ("suspended", "durable"), ("succeeded", "history")):
+        for tab, command in (("failed", "failures list"), ("succeeded", "history")):
             assert main([*command.split(), "--match", "tenant=acme", "--json"], app=app) == 0
             printed = json.dumps(json.loads(capsys.readouterr().out))
             assert {task_id for task_id in acme[tab] | globex[tab] if task_id in printed} == acme[tab]
@@ -94,20 +108,22 @@ def test_one_search_lists_counts_and_cancels_a_tenant_in_every_state(request, st
             ("waiting", "queues/delete", {"match": {"state": "ready", **ACME}}),
             ("delayed", "queues/delete", {"match": {"state": "delayed", **ACME}}),
             ("running", "tasks/revoke", {"match": {"tab": "running", **ACME}, "terminate": True}),
-            ("suspended", "tasks/revoke", {"match": {"tab": "suspended", **ACME}}),
             ("parked", "failures/delete", {"match": {"parked": True, **ACME}}),
         ):
             assert post(client, path, **body) == {"count": len(acme[tab])}, tab
             eventually(lambda tab=tab: {app.AsyncResult(each).state for each in acme[tab]} == {"REVOKED"}, WAIT_S)
             eventually(lambda tab=tab: listed(client, tab) == globex[tab], WAIT_S)
-        assert app.operations.tasks.journal(*acme["suspended"]).steps[-1].name == "undo"
+        assert post(client, "workflows/cancel", match=ACME) == {"count": 1}
+        eventually(lambda: app.AsyncResult(*suspended).state == "REVOKED", WAIT_S)
+        eventually(lambda: listed_workflows(client) == globex["suspended"], WAIT_S)
+        assert app.operations.tasks.journal(*suspended).steps[-1].name == "undo"
         assert post(client, "failures/retry", match=ACME) == {"count": 3}
 
         # A task that is sent after the preview is left alone.
-        preview = post(client, "tasks/revoke", match={"tab": "suspended"}, step={"dry_run": True})
+        preview = post(client, "workflows/cancel", match={}, step={"dry_run": True})
         later = app.tasks["billing.refund"].delay("initech")
-        eventually(lambda: later.id in listed(client, "suspended"), WAIT_S)
-        assert post(client, "tasks/revoke", match={"tab": "suspended"}, step={"cursor": preview["start"]})["count"] == 1
+        eventually(lambda: later.id in listed_workflows(client), WAIT_S)
+        assert post(client, "workflows/cancel", match={}, step={"cursor": preview["start"]})["count"] == 1
         assert post(client, "tasks/revoke", ids=[later.id]) == {"count": 1}
         eventually(lambda: later.state == "REVOKED", WAIT_S)
 
@@ -115,6 +131,10 @@ def test_one_search_lists_counts_and_cancels_a_tenant_in_every_state(request, st
 def test_no_tab_shows_or_finds_encrypted_arguments_and_each_says_that_it_could_not_read_them(tmp_path):
     settings = {"broker": f"sqlite:///{tmp_path}/celeriac.db", **ENCRYPTED}
     with tenants_on(tmp_path, **settings) as (app, acme, _), serving(console_app(app)) as client:
+        assert "acme" not in str(get(client, "workflows"))
+        page = get(client, "workflows", search="acme")
+        assert (page["workflows"], page["unreadable"]) == ([], 2 * len(acme.pop("suspended")))
+
         for tab, ids in acme.items():
             shown = [get(client, "tasks", tab=tab), get(client, "tasks/values", tab=tab, by="tenant")]
             assert "acme" not in str(shown), tab

@@ -138,7 +138,7 @@ def _selected(
 
     # Selected by a filter, in one queue or in all.
     if match is not None:
-        # `DelayedFilter` leaves out the timers of durable tasks, which the console lists as suspended, not as delayed.
+        # `DelayedFilter` leaves out the timers of durable tasks, which the console lists as workflows, not as delayed.
         kind = DelayedFilter if match.state == "delayed" else WaitingFilter
         selection = kind(**asdict(match))
         if queue is not None:

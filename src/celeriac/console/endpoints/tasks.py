@@ -43,9 +43,9 @@ def task(
 
     arguments = cluster.operations.tasks.named_arguments(found.name or "", found.args or "", found.kwargs or "")
     why = found.why
-    # The task that the reason is about: a failed step of the workflow, a task ahead of this one with the same key, or
-    # else the task whose message was found, which is this task or the earlier step for which it waits.
-    other_id = why.failed_id or why.first_id or (why.message and why.message.id)
+    # The task that the reason is about: a member of its call, a failed step of the workflow, a task ahead of this one
+    # with the same key, or else the task whose message was found, which is this task or an earlier step.
+    other_id = why.member_id or why.failed_id or why.first_id or (why.message and why.message.id)
     shown_numbers = {number for row in timeline.rows for number in row.attempts}
 
     return {
@@ -54,6 +54,7 @@ def task(
         "queue": found.queue,
         "arguments": None if found.args is None else arguments[:TEXT_CHARS_MAX],
         "parent_id": found.parent_id,
+        "workflow_id": found.workflow_id,
         "is_group": found.is_group,
         "state": found.state,
         "why": {"kind": why.kind, "text": why.sentence, "task_id": other_id},
@@ -65,6 +66,7 @@ def task(
         "running": found.running and found.running.as_dict(),
         "durable": _durable_to_dict(found),
         "failure": timeline.failure,
+        "retrying": timeline.retrying,
         "action": timeline.action,
         "kept_ids": timeline.kept_ids,
         "notes": timeline.notes,

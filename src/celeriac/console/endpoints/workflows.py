@@ -1,28 +1,89 @@
-"""Open and failed workflows, and the workflow of a task."""
+"""The list of workflows with its actions, and the graph of a canvas."""
 
 from __future__ import annotations
 
-from celeriac._core.monitoring.history.workflows import WorkflowState
+from typing import Annotated, Any
+
+from msgspec import Meta, Struct
+from msgspec.structs import asdict, replace
+
+from celeriac.console.as_data import LISTED_CHARS_MAX, progress_to_dict
+from celeriac.console.bulk import BulkStep, answer_bulk
 from celeriac.console.cluster import Cluster
-from celeriac.console.endpoint import Limit, Name, Time, action, query
-from celeriac.operations import WorkflowGraph, WorkflowPage
+from celeriac.console.endpoint import Limit, Name, action, query
+from celeriac.operations import InvalidArgument, WorkflowFilter, WorkflowGraph, WorkflowSummary
+from celeriac.operations.workflows.model import WorkflowTab
+
+_Cursor = Annotated[str, Meta(min_length=1, max_length=16_000)]
+"""Longer than a `Name`, because it has a position in each source of the list, and digests of the latest rows."""
+
+
+class _Match(Struct, frozen=True, forbid_unknown_fields=True):
+    """The fields of a `WorkflowFilter`, as a request gives them."""
+
+    state: WorkflowTab | None = None
+    task: Name | None = None
+    awaits: Name | None = None
+    search: Name | None = None
 
 
 @query("workflows")
 def workflows(
-    cluster: Cluster, state: WorkflowState | None = None, before_at: Time | None = None, limit: Limit = 50
-) -> WorkflowPage:
-    """Return a page of the open and failed workflows."""
-    return cluster.operations.workflows.list(state, limit=limit, before_at=before_at)
+    cluster: Cluster,
+    state: WorkflowTab | None = None,
+    task: Name | None = None,
+    awaits: Name | None = None,
+    search: Name | None = None,
+    cursor: _Cursor | None = None,
+    limit: Limit = 50,
+) -> dict[str, Any]:
+    """Return a page of the workflows that match. Without a `state`, those are the failed and the open ones."""
+    selection = WorkflowFilter(state=state, task=task, awaits=awaits, search=search)
+    page = cluster.operations.workflows.list(selection, limit=limit, cursor=cursor)
+    return {**asdict(page), "workflows": [_workflow_to_dict(each) for each in page.workflows]}
+
+
+def _workflow_to_dict(workflow: WorkflowSummary) -> dict[str, Any]:
+    error = workflow.error
+    if error is not None:
+        error = replace(error, text=error.text[:LISTED_CHARS_MAX], call=error.call[:LISTED_CHARS_MAX])
+
+    return asdict(workflow) | {
+        "arguments": workflow.arguments and workflow.arguments[:LISTED_CHARS_MAX],
+        "progress": progress_to_dict(workflow.progress),
+        "error": error,
+    }
 
 
 @query("workflow")
 def workflow(cluster: Cluster, id: Name) -> WorkflowGraph:  # noqa: A002 - a key of the request
-    """Return the workflow that a task or a group belongs to."""
+    """Return the canvas that a task or a group belongs to."""
     return cluster.operations.workflows.graph(id)
+
+
+@action("workflows/retry")
+def retry(
+    cluster: Cluster, ids: tuple[Name, ...] = (), match: _Match | None = None, step: BulkStep | None = None
+) -> dict[str, Any]:
+    """Retry the workflows with these ids, or the failed ones that `match`."""
+    return answer_bulk(cluster.operations.workflows.retrying(_selection(ids, match)), step)
+
+
+@action("workflows/cancel")
+def cancel(
+    cluster: Cluster, ids: tuple[Name, ...] = (), match: _Match | None = None, step: BulkStep | None = None
+) -> dict[str, Any]:
+    """Cancel the workflows with these ids, or all that `match`."""
+    return answer_bulk(cluster.operations.workflows.cancelling(_selection(ids, match)), step)
 
 
 @action("workflows/dismiss")
 def dismiss(cluster: Cluster, id: Name) -> None:  # noqa: A002 - a key of the request
-    """Remove a workflow from the list."""
+    """Remove a failed canvas from the list that has no kept failure."""
     cluster.operations.workflows.dismiss(id)
+
+
+def _selection(ids: tuple[str, ...], match: _Match | None) -> tuple[str, ...] | WorkflowFilter:
+    if bool(ids) == (match is not None):
+        raise InvalidArgument("ids", "give either a list of workflow ids, or `match`, which may be {} for all")
+    return ids if match is None else WorkflowFilter(**asdict(match))

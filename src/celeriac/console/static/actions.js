@@ -1,16 +1,20 @@
-// The buttons that change tasks. Each takes the body of its request, and words such as " 3 selected" for its label.
+// The buttons that change tasks and workflows. Most take the body of its request, and words such as " 3 selected" for its label.
 
 import { bulkAction } from "./bulk.js";
 import { h } from "./dom.js";
-import { scopeOf } from "./scope.js";
+import { scopeOf, workflowScopeOf } from "./scope.js";
+import { parseJson } from "./send.js";
+import { formAction } from "./widgets.js";
 
 const button = (page, label, options) =>
-  bulkAction(page, label, { ...options, scope: scopeOf(page, options.body), onDone: () => page.state.selected?.clear() });
+  bulkAction(page, label, { scope: scopeOf(page, options.body), ...options, onDone: () => page.state.selected?.clear() });
+
+const workflowButton = (page, label, options) => button(page, label, { ...options, noun: "workflow", scope: workflowScopeOf(options.body) });
 
 export const retryButton = (page, body, which = "") =>
   button(page, `Retry${which}`, {
     path: "failures/retry", body, verb: "Retry", done: "Retried", isHarmless: true,
-    consequence: "Each task goes back to its queue and runs again. Its workflow resumes.",
+    consequence: "Each task goes back to its queue and runs again. A workflow goes on from where it has failed.",
   });
 
 export const deleteButton = (page, body, which = "") =>
@@ -51,4 +55,35 @@ export const retryFromButton = (page, id, step, label) =>
   bulkAction(page, label, {
     path: "durable/retry", body: { id, from_step: step }, verb: "Retry", done: "Retried", isQuiet: true,
     consequence: "The task forgets this step and the later ones. What they have done is not undone.",
+  });
+
+export const retryWorkflowsButton = (page, body, which = "") =>
+  workflowButton(page, `Retry${which}`, {
+    path: "workflows/retry", body, verb: "Retry", done: "Retried", isHarmless: true,
+    consequence: "A workflow goes on from where it has failed. The steps and tasks that have succeeded are not repeated.",
+  });
+
+export const cancelWorkflowsButton = (page, body, which = "") =>
+  workflowButton(page, `Cancel${which}`, {
+    path: "workflows/cancel", body, verb: "Cancel", done: "Cancelled",
+    consequence: "A durable task stops after its current step, and runs its clean-up. A chain, group or chord does not finish. A cancelled workflow cannot be retried.",
+  });
+
+// `crypto.randomUUID` is missing on pages that are served without TLS.
+const randomKey = () => crypto.getRandomValues(new Uint32Array(4)).join("-");
+
+/** The form for an event, which proposes the first of `events`. Each opening has its own key, so it sends one event however often it is submitted. */
+export const sendEventButton = (page, id, events) =>
+  formAction(page, "Send event", {
+    title: "Send an event",
+    fields: () => [
+      ["Name", [h("input", { name: "name", required: true, value: events[0] ?? "" }), h("input", { name: "key", type: "hidden", value: randomKey() })]],
+      ["Value, as JSON", h("input", { name: "value", placeholder: '{"by": "ann"}' })],
+    ],
+    path: "task/notify",
+    body: ({ name, value, key }) => ({ id, name, key, value: parseJson(value, "the value is", null) }),
+    done({ accepted }) {
+      if (!accepted) throw new Error("this event has already been sent, or the task is over");
+      return "The event was sent.";
+    },
   });

@@ -1,7 +1,7 @@
 // The time axis of a timeline.
 //
 // On a linear axis, a wait of two days would leave a step of two seconds less than a pixel. A stretch of time in which
-// the job only waits is therefore shortened, if it is long both in itself and beside the rest.
+// the workflow only waits is therefore shortened, if it is long both in itself and beside the rest.
 
 import { sum } from "./format.js";
 

@@ -10,11 +10,12 @@ const SKIPPED_SHOWN_MAX = 5;
 
 /** Request steps from `cursor` until the last one, or until `onStep` returns false. Return their sum. */
 async function steps({ path, body }, cursor, isDryRun, onStep) {
-  const total = { count: 0, warnings: {}, skipped: {} };
+  const total = { count: 0, workflowCount: 0, warnings: {}, skipped: {} };
   do {
     const step = await post(path, { ...body, step: { cursor, dry_run: isDryRun } });
     total.start ??= step.start;
     total.count += step.count;
+    total.workflowCount += step.workflow_count;
     for (const [text, tasks] of Object.entries(step.warnings)) total.warnings[text] = (total.warnings[text] ?? 0) + tasks;
     Object.assign(total.skipped, step.skipped);
     total.cursor = cursor = step.cursor;
@@ -22,9 +23,16 @@ async function steps({ path, body }, cursor, isDryRun, onStep) {
   return total;
 }
 
-/** The notice about the tasks that a search could not read, or false if there are none. */
-export const unreadableNotice = (tasks) =>
-  tasks > 0 && h("div.notice.warn", `${count(tasks, "task")} may match, but could not be searched: their arguments are too long, hidden, encrypted or not shown as plain values, the app cannot name them, or they are chunks of which only some items match. Behind a decorator, pass arguments by keyword.`);
+/** What a sum of steps has counted, such as "2 workflows and 3 tasks". `noun` names whatever is not known to be a workflow. */
+function counted({ count: all, workflowCount }, noun) {
+  if (!workflowCount || noun === "workflow") return count(all, noun);
+  const workflows = count(workflowCount, "workflow");
+  return all > workflowCount ? `${workflows} and ${count(all - workflowCount, noun)}` : workflows;
+}
+
+/** The notice about the rows that a search could not read, or false if there are none. */
+export const unreadableNotice = (rows, noun = "task") =>
+  rows > 0 && h("div.notice.warn", `${count(rows, noun)} may match, but could not be searched: their arguments are too long, hidden, encrypted or not shown as plain values, the app cannot name them, or they are chunks of which only some items match. Behind a decorator, pass arguments by keyword.`);
 
 const warningLine = ([text, tasks]) => h("p.warning", h("b", `${count(tasks, "task")}: `), text);
 
@@ -62,16 +70,16 @@ async function run(options) {
   document.body.append(dialog);
   show("Counting…", null, "Back");
   dialog.showModal();
-  let changed = 0;
+  let changed = { count: 0 };
   try {
-    const preview = await steps(options, null, true, (total) => show("Counting…", h("p", `${count(total.count, noun)} so far`), "Back"));
+    const preview = await steps(options, null, true, (total) => show("Counting…", h("p", `${counted(total, noun)} so far`), "Back"));
     if (!dialog.open) return;
     const warnings = Object.entries(preview.warnings).map(warningLine);
     if (!preview.count) {
       show(`There is nothing to ${verb.toLowerCase()}`, [warnings, skippedLines(preview)], "Back");
       return await closed;
     }
-    const what = count(preview.count, noun);
+    const what = counted(preview, noun);
     if (!(isHarmless && body.ids && preview.count === 1 && !skippedLines(preview).length && !warnings.length)) {
       const accepted = new Promise((onclick) => {
         const button = h("button.filled", { onclick, class: !isHarmless && "danger" }, `${verb} ${what}`);
@@ -80,17 +88,17 @@ async function run(options) {
       if (!(await Promise.race([accepted, closed]))) return;
     }
     const onStep = (total) => {
-      changed = total.count;
-      const progress = { done: changed, total: preview.count, percent: (100 * changed) / preview.count, message: done };
+      changed = total;
+      const progress = { done: total.count, total: preview.count, percent: (100 * total.count) / preview.count, message: done };
       return show(`${verb} ${what}`, [progressBar(progress), h("p", "Keep this page open. If you stop, the action is listed as unfinished.")], "Stop");
     };
     onStep({ count: 0 });
     const total = await steps(options, preview.start, false, onStep);
     const lateWarnings = Object.entries(total.warnings).filter(([text, tasks]) => tasks > (preview.warnings[text] ?? 0));
-    toast(total.cursor ? `Stopped after ${number(changed)} of ${what}.` : [`${done} ${count(changed, noun)}.`, lateWarnings.map(warningLine), skippedLines(total)]);
+    toast(total.cursor ? `Stopped after ${number(total.count)} of ${what}.` : [`${done} ${counted(total, noun)}.`, lateWarnings.map(warningLine), skippedLines(total)]);
     options.onDone?.();
   } catch (error) {
-    toast([sentence(error.message), changed > 0 && ` ${done} at least ${count(changed, noun)}. Repeat the action for the rest.`], "bad");
+    toast([sentence(error.message), changed.count > 0 && ` ${done} at least ${counted(changed, noun)}. Repeat the action for the rest.`], "bad");
   }
   dialog.close();
 }
@@ -112,7 +120,7 @@ export function bulkAction(page, label, options) {
   return h("button", { onclick, class: !options.isHarmless && !options.isQuiet && "danger" }, label);
 }
 
-const WORDS = { move: ["Move", "Moved"], "run-now": ["Run", "Ran"], retry: ["Retry", "Retried"], delete: ["Delete", "Deleted"], revoke: ["Cancel", "Cancelled"] };
+const WORDS = { move: ["Move", "Moved"], "run-now": ["Run", "Ran"], retry: ["Retry", "Retried"], delete: ["Delete", "Deleted"], revoke: ["Cancel", "Cancelled"], cancel: ["Cancel", "Cancelled"] };
 const SUBJECTS = { queues: "waiting tasks", failures: "failures" };
 
 /** The actions that were stopped before their last step, each with a button that repeats it. */
@@ -120,17 +128,18 @@ export const unfinishedNotices = (page) =>
   (page.data.unfinished?.actions ?? []).map(({ id, path, body, user, count: changed, at }) => {
     const [subject, name] = path.split("/");
     const [verb, done] = WORDS[name] ?? [name, "Changed"];
+    const noun = subject === "workflows" ? "workflow" : "task";
     const { match, ids, ...rest } = body;
     const filter = Object.entries({ ...rest, ...match }).filter(([, value]) => value !== null).map(([key, value]) => `${key}: ${value}`);
     const what = `${verb.toLowerCase()} ${SUBJECTS[subject] ?? subject}${filter.length ? ` (${filter.join(", ")})` : ""}`;
-    const consequence = `This repeats the action: ${what}. It includes matching tasks that have arrived since.`;
+    const consequence = `This repeats the action: ${what}. It includes matching ${noun}s that have arrived since.`;
     return h(
       "div.notice.warn.heading",
       { "data-key": id },
-      h("span", h("b", "Unfinished: "), `${what}. Started by ${user}, and stopped ${relative(at)} after ${count(changed, "task")}.`),
+      h("span", h("b", "Unfinished: "), `${what}. Started by ${user}, and stopped ${relative(at)} after ${count(changed, noun)}.`),
       h(
         "div.toolbar",
-        bulkAction(page, `${verb} the rest`, { path, body, verb, done, consequence }),
+        bulkAction(page, `${verb} the rest`, { path, body, verb, done, noun, consequence }),
         action(page, "Dismiss", { path: "unfinished/dismiss", body: { id }, done: () => "The notice was dismissed." }),
       ),
     );

@@ -30,13 +30,23 @@ function present(children) {
 export function update(parent, content) {
   const wanted = present(content).map((child) => (child instanceof Node ? child : new Text(child)));
   wanted.forEach((next, index) => {
+    if (next.dataset?.key) alignKeyed(parent, index, next);
     const old = parent.childNodes[index];
+    if (old === next) return;
     if (!old) parent.append(next);
     else if (old.nodeName !== next.nodeName || old.dataset?.key !== next.dataset?.key) old.replaceWith(next);
     else if (!(old instanceof Text)) updateElement(old, next);
     else if (old.data !== next.data) old.data = next.data;
   });
   while (parent.childNodes.length > wanted.length) parent.lastChild.remove();
+}
+
+/** Bring the child with the key of `next` to `index`, or else insert `next` there. A row so keeps its focus when others come or go. */
+function alignKeyed(parent, index, next) {
+  let kept = parent.childNodes[index];
+  while (kept && kept.dataset?.key !== next.dataset.key) kept = kept.nextSibling;
+  if (!kept) parent.insertBefore(next, parent.childNodes[index] ?? null);
+  else while (parent.childNodes[index] !== kept) parent.childNodes[index].remove();
 }
 
 function updateElement(old, next) {

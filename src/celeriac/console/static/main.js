@@ -115,7 +115,7 @@ function sidebar() {
       Object.entries(SECTIONS).map(([name, label]) =>
         h(
           "a",
-          { href: url(name), "aria-current": page.view.section === name && "page" },
+          { href: url(name), "aria-current": page.view.section(page) === name && "page" },
           icon(name),
           label,
           counts[name] > 0 && h("span.count", name === "tasks" ? { class: "alarm", title: "Failed tasks" } : { title: "Tasks that wait for a worker" }, compact(counts[name])),

@@ -1,4 +1,4 @@
-// What an action on all matching tasks applies to. It is read from the request, because the page's fields may have changed since.
+// What an action on all matching tasks or workflows applies to. It is read from the request, because the page's fields may have changed since.
 
 import { h } from "./dom.js";
 import { dateTime } from "./format.js";
@@ -8,8 +8,12 @@ const CHANGING_TABS = {
   ready: { label: "Waiting", entering: "becomes due" },
   delayed: { label: "Delayed", entering: "is delayed" },
   running: { label: "Running", entering: "starts" },
-  suspended: { label: "Suspended", entering: "is suspended" },
 };
+
+/** The labels of the tabs of workflows, by the state in their filter. */
+export const WORKFLOW_TABS = { "": "Open and failed", failed: "Failed", running: "Running", suspended: "Suspended", succeeded: "Succeeded" };
+
+const facts = (fields) => h("dl.facts", Object.entries(fields).map(([name, value]) => value && h("div", h("dt", name), h("dd", value))));
 
 function groupName(page, id) {
   const group = page.data.groups?.groups.find((each) => each.id === id);
@@ -32,7 +36,14 @@ export function scopeOf(page, { queue, match }) {
     Before: match.until && dateTime(match.until),
   };
   return [
-    h("dl.facts", Object.entries(fields).map(([name, value]) => value && h("div", h("dt", name), h("dd", value)))),
+    facts(fields),
     changing && h("p", `The number can still change: a matching task that ${changing.entering} before the action ends may be included.`),
   ];
 }
+
+/** Like `scopeOf`, for a request about workflows. */
+export const workflowScopeOf = ({ match }) =>
+  match && [
+    facts({ Tab: WORKFLOW_TABS[match.state ?? ""], Name: match.task ?? "All names", "Awaited event": match.awaits, Search: match.search }),
+    match.state !== "failed" && h("p", "The number can still change: an open workflow that comes to match before the action ends may be included."),
+  ];

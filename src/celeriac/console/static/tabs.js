@@ -68,12 +68,6 @@ export const TABS = {
     columns: [{ title: "Progress", cell: (task) => [task.progress && progressBar(task.progress), onWorker(task)] }, timeColumn("Started")],
     actions: actionsOf([cancelButton, terminateButton], { tab: "running" }),
   },
-  suspended: {
-    label: "Suspended",
-    about: "A durable task is listed here while it sleeps, or waits for an event, a call, a limit or a retry.",
-    columns: [detailColumn("Waits for"), timeColumn("Since"), timeColumn("Until", "due_at")],
-    actions: actionsOf([cancelButton], { tab: "suspended" }),
-  },
   succeeded: {
     label: "Succeeded",
     about: "A task is listed here for as long as the task history keeps its run.",

@@ -10,7 +10,7 @@ import { count, dateTime, duration, growth, number, relative, sum } from "./form
 import { frames, logLines } from "./runs.js";
 import { card, idLink, stateBadge, stateStyle } from "./widgets.js";
 
-const KINDS = { job: "Job", step: "Step", loop: "Loop", sleep: "Sleep", wait_for: "Wait", call: "Call", event: "Event", task: "Task" };
+const KINDS = { workflow: "Workflow", step: "Step", loop: "Loop", sleep: "Sleep", wait_for: "Wait", call: "Call", event: "Event", task: "Task" };
 const WAIT_KINDS = ["sleep", "wait_for"];
 const STEP_KINDS = ["step", "loop", "sleep", "wait_for", "call"];
 const MARKS = { retry: "Retried", crash: "Crashed", failure: "Failed, and was retried" };
@@ -56,7 +56,7 @@ function axisLabels({ segments }) {
   return h("div.track.segments", segments.map(label));
 }
 
-/** One image for all shortened segments, since a job may have many of them and many rows. */
+/** One image for all shortened segments, since a workflow may have many of them and many rows. */
 function shortenedBands({ segments }) {
   const band = ({ left, width }) => `transparent ${percent(left)}, var(--band) 0 ${percent(left + width)}, transparent 0`;
   const bands = segments.filter((each) => each.isShortened).map(band);
@@ -68,7 +68,7 @@ function bar(row, { place }) {
   if (from === null) return null;
   const to = hasSpan(row) ? endOf(row) : from;
   const isIdle = WAIT_KINDS.includes(row.kind) || row.state === "SUSPENDED";
-  const classes = [row.state ? stateStyle(row.state)[1] : "muted", isIdle && "idle", row.kind === "job" && "thin"];
+  const classes = [row.state ? stateStyle(row.state)[1] : "muted", isIdle && "idle", row.kind === "workflow" && "thin"];
   const style = { left: `min(${percent(place(from))}, 100% - 4px)`, width: percent(place(to) - place(from)) };
   return h("span.span", { class: classes.filter(Boolean).join(" "), style });
 }

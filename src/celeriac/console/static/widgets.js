@@ -128,11 +128,12 @@ export function filterBox(label, value, onChange) {
 export const meter = (share, tone = "busy") =>
   h("div.meter", { class: tone }, h("div", { style: { width: `${Math.min(100, share * 100)}%` } }));
 
-export function progressBar({ done, total, percent, message }) {
+/** `label` stands in for the message if the task has reported none. */
+export function progressBar({ done, total, percent, message }, label = "Progress") {
   const amounts = total === null ? number(done) : `${number(done)} of ${number(total)}`;
   return h(
     "div.progress",
-    h("div.row", h("span.clip", { title: message }, message || "Progress"), h("span.faint", amounts)),
+    h("div.row", (message || label) && h("span.clip", { title: message }, message || label), h("span.faint", amounts)),
     percent !== null && meter(percent / 100),
   );
 }

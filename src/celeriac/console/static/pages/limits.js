@@ -67,7 +67,7 @@ function limitCard(page, limit) {
 }
 
 export default {
-  section: "limits",
+  section: () => "limits",
   title: () => "Limits",
   sources: () => ({ limits: ["limits"] }),
   render(page) {

@@ -1,6 +1,7 @@
 import { chart, legend } from "../charts.js";
 import { h } from "../dom.js";
 import { count, duration, number, sentence, sum } from "../format.js";
+import { WORKFLOW_TABS } from "../scope.js";
 import { amount, awaited, badge, card, empty, go, historyHint, periodTabs, table, url, warnings } from "../widgets.js";
 import { outliers } from "./performance.js";
 
@@ -20,22 +21,31 @@ function stat(label, href, value, note, tone) {
   return h("a.card.stat", { href }, h("span.key", { class: tone }, label), h("b", shown), h("span.faint.clip", note || "\u00a0"));
 }
 
-function stats({ data: { activity, workers }, depths, hasDepths }) {
+function stats({ data: { activity, workers }, depths, hasDepths, info }) {
   const runs = (series) => activity && sum(activity.points.map(series.value));
   const all = activity && sum(activity.points.map((point) => total(point.runs)));
   // The rate counts from the first run, so that it is right soon after a start.
   const first = activity?.points.find((point) => total(point.runs));
   const rate = first && all / Math.max(activity.step_s, activity.now - first.at);
   const of = (...fields) => (hasDepths ? sum(depths.flatMap((depth) => fields.map((field) => depth[field]))) : undefined);
+  // Like its tab, the tile has the failures that are kept, however old they are. A broker that keeps none leaves only the runs.
+  const failed = info.keeps_failures
+    ? stat("Failed", url("tasks", { tab: "failed" }), of("failed", "dead"), all ? `kept; ${number(runs(FAILED))} in this period` : "kept for a retry", "bad")
+    : stat("Failed", url("tasks", { tab: "failed" }), runs(FAILED), all && `${number((runs(FAILED) / all) * 100)}% of all runs`, "bad");
   return h(
     "div.stats",
     stat("Succeeded", url("tasks", { tab: "succeeded" }), runs(SUCCEEDED), first && (rate < 1 ? `${count(rate * 60, "run")} a minute` : `${count(rate, "run")} a second`), "good"),
-    stat("Failed", url("tasks", { tab: "failed" }), runs(FAILED), all && `${number((runs(FAILED) / all) * 100)}% of all runs`, "bad"),
+    failed,
     stat("Running", url("tasks", { tab: "running" }), of("running"), workers && count(workers.workers.length, "worker"), "busy"),
     stat("Waiting", url("tasks", { tab: "waiting" }), of("ready", "blocked"), of("blocked") ? `${number(of("blocked"))} of them blocked` : "for a worker", "wait"),
-    stat("Delayed", url("tasks", { tab: "delayed" }), of("delayed"), "or suspended", "muted"),
+    stat("Delayed", url("tasks", { tab: "delayed" }), of("delayed"), "or waiting workflows", "muted"),
     stat("Dead letters", url("tasks", { tab: of("parked") && !of("dead") ? "parked" : "failed" }), of("dead", "parked"), hasDepths && `${number(of("parked"))} parked`, "warn"),
   );
+}
+
+function workflowLinks() {
+  const link = (state) => h("a.button", { href: url("workflows", { state }) }, WORKFLOW_TABS[state]);
+  return h("nav.toolbar", { "aria-label": "Workflows" }, h("span.faint", "Workflows"), ["failed", "running", "suspended"].map(link));
 }
 
 function charts({ points, step_s: step }, info) {
@@ -82,7 +92,7 @@ function queueTotals({ depths, hasDepths, errors }) {
 }
 
 export default {
-  section: "overview",
+  section: () => "overview",
   showsErrors: true,
   title: () => "Overview",
   sources: ({ params }) => ({ activity: ["activity", { period: params.period }], workers: ["workers"], warnings: ["warnings"], outliers: ["stats/outliers"] }),
@@ -92,7 +102,7 @@ export default {
     return [
       warnings(page, page.data.warnings?.warnings),
       outliers(page.data.outliers?.outliers),
-      h("div.toolbar", periodTabs(page, period)),
+      h("div.toolbar.spread", periodTabs(page, period), workflowLinks()),
       !activity && h("div.notice.warn", h("b", "There are no charts. "), sentence(page.errors.activity.message)),
       activity?.has_history === false && h("div.notice.busy", h("b", "No runs have been recorded. "), historyHint()),
       stats(page),

@@ -49,7 +49,7 @@ const discarded = (tasks) =>
   });
 
 export const performance = {
-  section: "performance",
+  section: () => "performance",
   hasMovingRows: true,
   title: () => "Performance",
   sources: ({ params: { period, sort } }) => ({ stats: ["stats", { period, sort }], outliers: ["stats/outliers", { period }] }),
@@ -100,7 +100,7 @@ function values(page, { total, values: rows, other_values: other }) {
 }
 
 export const taskStats = {
-  section: "performance",
+  section: () => "performance",
   hasMovingRows: true,
   title: ({ params }) => params.name ?? "Task",
   sources: ({ params: { name, period, value, sort } }) => ({ stats: ["stats/task", { name, period, value, sort }] }),

@@ -26,7 +26,7 @@ function actions(page, { queue, paused, ready, blocked, delayed }) {
       path: "queues/purge",
       body: { queue },
       disabled: !queued,
-      confirm: [`Purge queue ${queue}?`, `Its waiting, delayed and suspended tasks, now ${number(queued)}, are deleted for good. Claimed tasks stay.`],
+      confirm: [`Purge queue ${queue}?`, `Its waiting and delayed tasks, including durable ones, now ${number(queued)}, are deleted for good. Claimed tasks stay.`],
       done: (answer) => `Deleted ${count(answer.count, "message")}.`,
     }),
   );
@@ -75,7 +75,7 @@ function pausedTasks(page) {
 }
 
 export const queues = {
-  section: "queues",
+  section: () => "queues",
   title: () => "Queues",
   sources: () => ({ queues: ["queues"], stats: ["queues/stats"], workers: ["workers"], paused: ["queues/paused-tasks"] }),
   render(page) {
@@ -90,7 +90,7 @@ export const queues = {
     ];
     return [
       card(null, h("div.dense", table(columns, page.depths, (depth) => depth.queue))),
-      h("p.faint", "There are two kinds of waiting: ready tasks wait only for a worker, and blocked ones for a limit, their turn or the end of a pause. Delayed tasks wait for their ETA or a retry, and their number includes the suspended ones. Running tasks include those that a worker has claimed for its next free slot."),
+      h("p.faint", "There are two kinds of waiting: ready tasks wait only for a worker, and blocked ones for a limit, their turn or the end of a pause. Delayed tasks wait for their ETA or a retry, and their number includes the durable tasks that wait. Running tasks include those that a worker has claimed for its next free slot."),
       pausedTasks(page),
     ];
   },
@@ -176,7 +176,7 @@ function largestKeys(page, rows) {
 }
 
 export const queue = {
-  section: "queues",
+  section: () => "queues",
   hasMovingRows: true,
   title: () => "Queue",
   sources: ({ params: { queue, by, period } }) => ({

@@ -38,7 +38,7 @@ function actions(page, { name, paused, task }) {
 }
 
 export default {
-  section: "schedules",
+  section: () => "schedules",
   showsErrors: true,
   title: () => "Schedules",
   sources: ({ params: { search, after } }) => ({ schedules: ["schedules", { search, after }] }),

@@ -1,14 +1,13 @@
-// The page of a task. Its head says how the whole job stands and what to do about it, and its timeline how it got there.
+// The page of a task. Its head says how it stands and what to do about it, and its timeline how it got there.
 
-import { deleteButton, retryButton, retryFromButton, runNowButton } from "../actions.js";
+import { deleteButton, retryButton, retryFromButton, runNowButton, sendEventButton } from "../actions.js";
 import { get, now } from "../api.js";
 import { h } from "../dom.js";
 import { count, dateTime, duration, number, relative, sentence } from "../format.js";
 import { graph } from "../graph.js";
 import { frames, logLines } from "../runs.js";
-import { parseJson } from "../send.js";
 import { timeline } from "../timeline.js";
-import { action, card, formAction, historyHint, idLink, progressBar, queueLink, stateBadge, stateStyle, url } from "../widgets.js";
+import { action, card, historyHint, idLink, progressBar, queueLink, stateBadge, stateStyle, url } from "../widgets.js";
 
 /** The heading and the colour for each kind of reason. */
 const REASONS = {
@@ -23,6 +22,7 @@ const REASONS = {
   unknown_task: ["Unknown task name", "warn"],
   unfit_call: ["Arguments do not fit", "warn"],
   suspended: ["Suspended", "wait"],
+  step_waits: ["Waiting to go on", "busy"],
   in_order: ["Waiting for earlier tasks with its key", "wait"],
   earlier_step: ["Waiting for an earlier step", "wait"],
   step_failed: ["A step of its workflow has failed", "bad"],
@@ -36,39 +36,36 @@ const REASONS = {
 const ISO_TIME = /\d{4}-\d\d-\d\dT[\d:]{8}\+00:00/g;
 const localTime = (iso) => `${dateTime(Date.parse(iso) / 1000)}, ${relative(Date.parse(iso) / 1000)}`;
 
-// The actions
+/** Whether the page is that of a whole workflow: a durable task that nobody has called, a group, or the last task of a canvas. */
+function isWorkflow({ data: { task, workflow: flow } }) {
+  if (!task || task.workflow_id) return false;
+  if (task.durable || task.is_group) return true;
+  if (!flow) return task.why.kind === "earlier_step" || hasFailedStep(task);
 
-// `crypto.randomUUID` is missing on pages that are served without TLS.
-const randomKey = () => crypto.getRandomValues(new Uint32Array(4)).join("-");
-
-/** Each opening of the form has its own key, so it sends one event however often it is submitted. */
-const sendEventButton = (page, { id, durable }) =>
-  formAction(page, "Send event", {
-    title: "Send an event to this task",
-    fields: () => [
-      ["Name", [h("input", { name: "name", required: true, value: durable.awaited_events[0] ?? "" }), h("input", { name: "key", type: "hidden", value: randomKey() })]],
-      ["Value, as JSON", h("input", { name: "value", placeholder: '{"by": "ann"}' })],
-    ],
-    path: "task/notify",
-    body: ({ name, value, key }) => ({ id, name, key, value: parseJson(value, "the value is", null) }),
-    done({ accepted }) {
-      if (!accepted) throw new Error("this event has already been sent, or the task is over");
-      return "The event was sent.";
-    },
-  });
-
-function effectOfCancelling(durable) {
-  if (durable?.end === "FAILURE") return "It runs its clean-up, and can then no longer be retried.";
-  return durable?.has_begun ? "It stops after its current step, and runs its clean-up." : "It will not run.";
+  const lastColumn = Math.max(...flow.nodes.map((node) => node.column));
+  return flow.total > 1 && flow.nodes.every((node) => (node.column === lastColumn) === (node.id === task.id));
 }
 
-const cancelButton = (page, { id, durable }) =>
-  action(page, "Cancel", {
+/** Whether the kept failures are those of other tasks of its canvas. */
+const hasFailedStep = ({ id, kept_ids: keptIds }) => keptIds.length > 0 && !keptIds.includes(id);
+
+// The actions
+
+function effectOfCancelling({ durable, kept_ids: keptIds }) {
+  if (durable?.end === "FAILURE") return "It runs its clean-up, and can then no longer be retried.";
+  if (durable?.has_begun) return "It stops after its current step, and runs its clean-up.";
+  return keptIds.length ? "It will not finish, and can no longer be retried." : "It will not run.";
+}
+
+function cancelButton(page, task) {
+  const noun = isWorkflow(page) ? "workflow" : "task";
+  return action(page, "Cancel", {
     path: "task/revoke",
-    body: { id },
-    confirm: ["Cancel this task?", effectOfCancelling(durable)],
-    done: () => "The task was cancelled.",
+    body: { id: task.id },
+    confirm: [`Cancel this ${noun}?`, effectOfCancelling(task)],
+    done: () => `The ${noun} was cancelled.`,
   });
+}
 
 const terminateButton = (page, { id }) =>
   action(page, "Terminate", {
@@ -90,26 +87,30 @@ const terminateAndKeepButton = (page, { id }) =>
   });
 
 const BUTTONS = {
-  send_event: sendEventButton,
+  send_event: (page, { id, durable }) => sendEventButton(page, id, durable.awaited_events),
   cancel: cancelButton,
   terminate: terminateButton,
   terminate_and_keep: terminateAndKeepButton,
-  retry: (page, { kept_ids: ids }) => retryButton(page, { ids }),
+  retry: (page, { id, kept_ids: ids }) => retryButton(page, { ids: isWorkflow(page) ? [id] : ids }),
   retry_from_step: (page, { failure }) => retryFromButton(page, failure.retry_task_id, failure.retry_step, `Retry from ${failure.retry_step}`),
   delete: (page, { kept_ids: ids }) => deleteButton(page, { ids }),
   run_now: (page, { id, queue }) => runNowButton(page, { queue, ids: [id] }),
 };
 
 /** The names of all actions that are possible, besides the one that the server proposes. */
-function otherActions({ id, action: proposed, state, why, queue, durable, kept_ids: keptIds }) {
+function otherActions(page, task) {
+  const { id, action: proposed, state, why, queue, durable, running, kept_ids: keptIds } = task;
+  // A durable task is also RUNNING while it waits for a call, a limit or a retry. There is then no run to terminate.
+  const isOnWorker = state === "RUNNING" && (durable === null || running !== null);
+  const isFailedCanvas = state !== "REVOKED" && (hasFailedStep(task) || (keptIds.length > 0 && isWorkflow(page)));
   const isUnfinished = proposed !== null && !keptIds.length;
   const possible = {
     retry: keptIds.length > 0,
     send_event: durable !== null && !["SUCCESS", "REVOKED"].includes(durable.end),
     run_now: why.kind === "not_due" && Boolean(queue),
-    cancel: (isUnfinished && (state !== "RUNNING" || durable !== null)) || (state === "PENDING" && keptIds.length > 0) || durable?.end === "FAILURE",
-    terminate: state === "RUNNING",
-    terminate_and_keep: state === "RUNNING",
+    cancel: (isUnfinished && (state !== "RUNNING" || durable !== null)) || isFailedCanvas || durable?.end === "FAILURE",
+    terminate: isOnWorker,
+    terminate_and_keep: isOnWorker,
     delete: keptIds.includes(id),
   };
   return Object.keys(possible).filter((name) => possible[name] && name !== proposed);
@@ -118,7 +119,7 @@ function otherActions({ id, action: proposed, state, why, queue, durable, kept_i
 function actions(page, task) {
   const proposed = task.action && BUTTONS[task.action](page, task);
   proposed?.classList.add("filled");
-  const others = otherActions(task).map((name) => BUTTONS[name](page, task)).filter(Boolean);
+  const others = otherActions(page, task).map((name) => BUTTONS[name](page, task)).filter(Boolean);
   const close = ({ target, currentTarget: menu }) => {
     if (target.closest("button")) menu.open = false;
   };
@@ -139,7 +140,8 @@ function facts(task) {
     ["Queue", task.queue && queueLink(task.queue)],
     ["Worker", running?.worker],
     ["Process", running?.pid],
-    ["Sent by", task.parent_id && task.parent_id !== task.id && idLink(task.parent_id)],
+    ["Workflow", task.workflow_id && idLink(task.workflow_id)],
+    ["Sent by", task.parent_id && ![task.id, task.workflow_id].includes(task.parent_id) && idLink(task.parent_id)],
   ];
   const shown = rows.filter(([, value]) => value);
   return shown.length > 0 && h("dl.facts", shown.map(([label, value]) => h("div", h("dt", label), h("dd", value))));
@@ -154,12 +156,11 @@ function resultOf({ state, result, attempts }) {
 
 function values(task) {
   // A failure names the call that has failed, with its arguments.
-  const isInFailure = task.failure?.task_id === task.id;
+  const isInFailure = (task.failure ?? task.retrying)?.task_id === task.id;
   const isCustomState = task.result && !task.progress && !["SUCCESS", "FAILURE", "REVOKED", "RETRY", "STARTED", "PENDING"].includes(task.result.state);
   const rows = [
     ["Arguments", !isInFailure && task.arguments],
     ["Result", resultOf(task)],
-    ["Last error", task.result?.state === "RETRY" && !task.attempts.length && task.result.text],
     ["Cause", task.result?.state === "REVOKED" && task.result.text],
     [`State ${task.result?.state}`, isCustomState && task.result.text],
   ];
@@ -172,29 +173,41 @@ const quoted = (names) => names.map((name) => `“${name}”`).join(", ");
 function advice({ id, action: proposed, failure, durable, kept_ids: keptIds }) {
   if (failure.later_steps.length) {
     const steps = quoted(failure.later_steps.slice(0, 3));
-    return `The job caught the error and ran ${steps}, which may have undone earlier steps. No retry repeats those, so fix the cause and send the job again, with a new id.`;
+    return `The workflow caught the error and ran ${steps}, which may have undone earlier steps. No retry repeats those, so fix the cause and send the workflow again, with a new id.`;
   }
   if (proposed === "retry_from_step") return `The error is recorded, so a plain retry would fail again. Fix the cause, and retry from ${quoted([failure.retry_step])}.`;
-  if (failure.remedy !== "retry") return "Another task has recorded the error, so a retry here would fail again. Fix the cause, and send the job again.";
+  if (failure.remedy !== "retry") return "Another task has recorded the error, so a retry here would fail again. Fix the cause, and send the workflow again.";
   if (proposed !== "retry") return "It is not kept, so it cannot be retried here. Send it again once the cause is fixed.";
   if (!keptIds.includes(id)) return "Fix the cause, and retry. The workflow then goes on.";
   return durable ? "Fix the cause, and retry. The steps and tasks that have succeeded are not repeated." : "Fix the cause, and retry.";
 }
 
-function failure(task) {
-  const { error, at, task_id: failedId, task: name, arguments: args, steps, other_count: others } = task.failure;
-  const isOwn = failedId === task.id;
-  const call = h("span.mono.call", isOwn ? name : h("a", { href: url("task", { id: failedId }) }, name || failedId), args !== null && `(${args})`);
-  const place = steps.length ? ` in ${steps.map((step) => `“${step}”`).join(" › ")}` : "";
-  const title = isOwn || task.durable ? `Failed${place}` : `A task of its workflow has failed${place}`;
+const placeOf = ({ steps }) => (steps.length ? ` in ${steps.map((step) => `“${step}”`).join(" › ")}` : "");
+
+/** The box of an error, with the call that has raised it. */
+function errorBox(task, raised, { title, tone, advice: text }) {
+  const { error, at, task_id: raisedId, task: name, arguments: args, other_count: others } = raised;
+  const subject = raisedId === task.id ? name : h("a", { href: url("task", { id: raisedId }) }, name || raisedId);
   return h(
-    "div.status.failure.bad",
-    h("p", h("b", title), at && h("span.faint", ` ${relative(at)}, ${dateTime(at)}`)),
-    h("p", call, others > 0 && h("span.faint", ` and ${count(others, "other task")}`)),
+    "div.status.failure",
+    { class: tone },
+    h("p", h("b", title), at && h("span.faint", ` ${raised === task.retrying ? "Last error " : ""}${relative(at)}, ${dateTime(at)}`)),
+    h("p", h("span.mono.call", subject, args !== null && `(${args})`), others > 0 && h("span.faint", ` and ${count(others, "other task")}`)),
     h("pre.error", error),
-    frames(task.failure),
-    h("p.advice", advice(task)),
+    frames(raised),
+    text && h("p.advice", text),
   );
+}
+
+function failure(task) {
+  const what = task.failure.task_id === task.id || task.durable ? "Failed" : "A task of its workflow has failed";
+  return errorBox(task, task.failure, { title: what + placeOf(task.failure), tone: "bad", advice: advice(task) });
+}
+
+function retrying(task) {
+  const { attempt, attempts_max: attemptsMax } = task.retrying;
+  const which = attempt === null ? "" : `, attempt ${attempt}${attemptsMax === null ? "" : ` of ${attemptsMax}`}`;
+  return errorBox(task, task.retrying, { title: `Retrying${placeOf(task.retrying)}${which}`, tone: "warn" });
 }
 
 function reason({ id, why, progress }) {
@@ -209,7 +222,8 @@ function head(page, task) {
   const title = h("div", h("div.inline", h("h2.whole", name), stateBadge(task.state)), h("div.mono.faint", task.id));
   // A task that is tried again, or that others of its group hold up, has both a failure and a reason.
   const hasReason = !task.failure || !["step_failed", "dead_letter"].includes(task.why.kind);
-  return h("section.card.head", h("div.heading", title, actions(page, task)), facts(task), values(task), task.failure && failure(task), hasReason && reason(task));
+  const boxes = [task.failure && failure(task), task.retrying && retrying(task), hasReason && reason(task)];
+  return h("section.card.head", h("div.heading", title, actions(page, task)), facts(task), values(task), boxes);
 }
 
 // The cards below the timeline
@@ -274,9 +288,9 @@ function currentRun(page, task) {
 const mayHaveGraph = (task) => Boolean(task) && (task.durable === null || task.durable.is_in_workflow);
 
 export default {
-  section: "tasks",
+  section: (page) => (isWorkflow(page) ? "workflows" : "tasks"),
   isCostly: true,
-  title: () => "Task",
+  title: (page) => (isWorkflow(page) ? "Workflow" : "Task"),
   sources({ params: { id }, data, state }) {
     // A finished workflow does not change, and a large one takes long to read. The history may be a moment behind.
     const isOver = data.task?.attempts.length && data.workflow?.total > 20 && Object.keys(data.workflow.states).every((each) => each === "SUCCESS");

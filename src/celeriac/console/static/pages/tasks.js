@@ -1,24 +1,21 @@
 // The list of tasks: one search, and a tab for each state. `../tabs.js` has what differs between the tabs.
 
-import { get, now } from "../api.js";
+import { now } from "../api.js";
 import { unreadableNotice } from "../bulk.js";
 import { h } from "../dom.js";
 import { count, dateTime, number, searchWord, sentence } from "../format.js";
 import { failureGroups } from "../groups.js";
+import { filter, given, listCard, options, PAGE_SIZE, pager, searchFields } from "../list.js";
 import { sendButton } from "../send.js";
 import { TABS } from "../tabs.js";
-import { AGES, card, empty, filterBox, historyHint, queueLink, searchBox, select, stateBadge, stateStyle, table, tabs, taskCell, toast, url } from "../widgets.js";
+import { AGES, card, empty, filterBox, historyHint, queueLink, select, stateBadge, stateStyle, tabs, taskCell, url } from "../widgets.js";
 
-const PAGE_SIZE = 50;
 const OUTCOMES = ["SUCCESS", "FAILURE", "RETRY", "INTERRUPTED", "REVOKED"];
 
 /** The latest counts and their search, so that they stay in view when the tab changes. */
 let known = {};
 
 const tabOf = ({ params: { tab } }) => (Object.hasOwn(TABS, tab) ? tab : "succeeded");
-const options = (label, values) => [["", label], ...values.map((value) => [value, value])];
-const filter = (page, changes) => page.change({ ...changes, cursor: null });
-const given = (fields) => Object.fromEntries(Object.entries(fields).filter(([, value]) => value));
 
 /** The part of the filter that holds for all tabs. */
 const sharedMatch = ({ params: { task, queue, search } }) => given({ task, queue, search });
@@ -34,11 +31,10 @@ function matchOf(page) {
 const isFiltered = (page) => Object.keys(matchOf(page)).length > 0;
 
 function searchBar(page) {
-  const { params, info, depths } = page;
+  const { params, depths } = page;
   return h(
     "div.toolbar.filters",
-    searchBox("Search words, or tenant=acme", params.search, (search) => filter(page, { search })),
-    select("Task", params.task, options("All tasks", info.task_names), (task) => filter(page, { task })),
+    searchFields(page, "Task", "All tasks"),
     select("Queue", params.queue, options("All queues", depths.map((depth) => depth.queue)), (queue) => filter(page, { queue })),
     isFiltered(page) && h("a", { href: url("tasks", { tab: params.tab }) }, "Clear"),
     h("div.end", sendButton(page)),
@@ -119,28 +115,6 @@ function valueCounts(page) {
   ];
 }
 
-function checkbox(page, label, tasks) {
-  const { selected } = page.state;
-  const onchange = ({ target }) => {
-    for (const { id } of tasks) target.checked ? selected.add(id) : selected.delete(id);
-    page.draw();
-  };
-  return h("input", { type: "checkbox", "aria-label": label, checked: tasks.every(({ id }) => selected.has(id)), onchange });
-}
-
-function buttons(page, tab, tasks) {
-  const { selected } = page.state;
-  if (!selected.size) return tab.actions(page, null, matchOf(page), isFiltered(page) ? " all that match" : " all");
-  // When the checked tasks leave the list, a button for all tasks must not take the place of theirs.
-  const rows = tasks.filter(({ id }) => selected.has(id));
-  if (rows.length) return tab.actions(page, rows, matchOf(page), ` ${rows.length} selected`);
-  const onclick = () => {
-    selected.clear();
-    page.draw();
-  };
-  return [h("span.faint", "The selected tasks have left this page."), h("button", { onclick }, "Clear the selection")];
-}
-
 function nothingFound(page, tab) {
   const { cursor, is_cut_off: isCutOff, has_history: hasHistory } = page.data.list;
   if (cursor || isCutOff) return empty("Nothing found so far");
@@ -149,63 +123,37 @@ function nothingFound(page, tab) {
   return isFiltered(page) ? empty("No tasks match") : empty("No tasks", tab.about);
 }
 
+function howFar({ examined, reached_at: reachedAt }) {
+  if (reachedAt) return `The search has gone back to ${dateTime(reachedAt)}.`;
+  return examined ? `Only ${count(examined, "task")} were searched.` : "Only a part of the tasks was searched.";
+}
+
 function list(page, tab) {
   const { tasks, cursor, is_cut_off: isCutOff } = page.data.list;
-  const canAct = tab.actions?.(page, tasks, {}, "").some(Boolean);
   const columns = [
-    canAct && { title: checkbox(page, "Select all", tasks), class: "check", width: 40, cell: (task) => checkbox(page, "Select", [task]) },
     { title: "State", width: 124, cell: (task) => stateBadge(task.state) },
     { title: "Task", cell: taskCell },
     ...tab.columns.filter((column) => !column.width),
     { title: "Queue", width: 116, cell: (task) => queueLink(task.queue) },
     ...tab.columns.filter((column) => column.width),
   ];
-  const content = tasks.length ? table(columns, tasks, (task) => task.id) : nothingFound(page, tab);
-  const hasButtons = canAct && (tasks.length > 0 || cursor || isCutOff);
-  return card(hasButtons && `${tab.label} tasks`, content, hasButtons && h("div.actions", buttons(page, tab, tasks)));
-}
-
-/** Read on until a page has a match or is the last, and open that one. Leaving the page stops it. */
-async function searchFurther(page) {
-  const address = location.hash;
-  let found = page.data.list;
-  let cursor;
-  try {
-    do {
-      page.state.further = { ...found, examined: (page.state.further?.examined ?? 0) + found.examined };
-      page.draw();
-      cursor = found.cursor;
-      found = await get("tasks", { tab: tabOf(page), ...matchOf(page), cursor });
-      if (location.hash !== address) return;
-    } while (found.cursor && !found.tasks.length && !found.unreadable);
-    page.change({ cursor });
-  } catch (error) {
-    toast(sentence(error.message), "bad");
-    page.state.further = null;
-    page.draw();
-  }
-}
-
-function howFar({ examined, reached_at: reachedAt }) {
-  if (reachedAt) return `The search has gone back to ${dateTime(reachedAt)}.`;
-  return examined ? `Only ${count(examined, "task")} were searched.` : "Only a part of the tasks was searched.";
-}
-
-function pager(page) {
-  const { tasks, cursor, is_cut_off: isCutOff } = page.data.list;
-  const { further } = page.state;
-  const isPartial = cursor && tasks.length < PAGE_SIZE;
-  return h(
-    "div.actions",
-    (isPartial || isCutOff) && h("span.faint", howFar(further ?? page.data.list)),
-    page.params.cursor && h("a.button", { href: page.url({ cursor: null }) }, "First page"),
-    isPartial && h("button", { onclick: () => searchFurther(page), disabled: Boolean(further) }, "Search further"),
-    cursor && !isPartial && h("a.button", { href: page.url({ cursor }) }, "Next page"),
-  );
+  return [
+    listCard(page, {
+      title: `${tab.label} tasks`,
+      noun: "task",
+      columns,
+      rows: tasks,
+      whenEmpty: nothingFound(page, tab),
+      actions: (rows, which) => tab.actions?.(page, rows, matchOf(page), which) ?? [],
+      isFiltered: isFiltered(page),
+      mayHaveMore: Boolean(cursor || isCutOff),
+    }),
+    pager(page, cursor ? tasks.length < PAGE_SIZE : isCutOff, howFar),
+  ];
 }
 
 export default {
-  section: "tasks",
+  section: () => "tasks",
   hasMovingRows: true,
   showsErrors: true,
   isCostly: true,
@@ -222,14 +170,13 @@ export default {
   render(page) {
     const tab = TABS[tabOf(page)];
     const found = page.data.list;
-    page.state.selected ??= new Set();
     return [
       searchBar(page),
       stateTabs(page),
       h("div.toolbar.filters", tab.fields?.map((name) => FIELDS[name](page))),
       h("div.toolbar", valueCounts(page)),
       h("div.stack", unreadableNotice(found?.unreadable), tab === TABS.failed && failureGroups(page, matchOf(page))),
-      found ? [list(page, tab), pager(page)] : card(null, empty("These tasks cannot be listed", sentence(page.errors.list.message))),
+      found ? list(page, tab) : card(null, empty("These tasks cannot be listed", sentence(page.errors.list.message))),
     ];
   },
 };

@@ -76,7 +76,7 @@ function worker(page, { name, release, pid, uptime_s: uptime, pool, pools, busy,
 }
 
 export default {
-  section: "workers",
+  section: () => "workers",
   title: () => "Workers",
   sources: () => ({ workers: ["workers"] }),
   render(page) {

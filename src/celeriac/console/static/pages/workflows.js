@@ -1,55 +1,127 @@
+// The list of workflows: durable tasks with what they have called, and chains, groups and chords.
+
+import { cancelWorkflowsButton, retryWorkflowsButton, sendEventButton } from "../actions.js";
+import { unreadableNotice } from "../bulk.js";
 import { h } from "../dom.js";
-import { number } from "../format.js";
-import { action, badge, card, empty, historyHint, meter, table, tabs, time, url } from "../widgets.js";
+import { count, sentence } from "../format.js";
+import { filter, given, listCard, PAGE_SIZE, pager, searchFields } from "../list.js";
+import { WORKFLOW_TABS } from "../scope.js";
+import { action, card, empty, filterBox, progressBar, stateBadge, tabs, taskCell, time, url } from "../widgets.js";
 
-const stepCell = (step) => [
-  h("a.name.clip", { href: url("task", { id: step.id }), title: step.id }, step.name || "Unknown step"),
-  h("div.mono.clip.toned.bad", { title: step.error }, step.error),
+const FAILED_STATES = ["FAILURE", "DEAD"];
+
+/** The state of the open tab, or "" for the tab of all open and failed workflows. */
+const stateOf = ({ params: { state } }) => (Object.hasOwn(WORKFLOW_TABS, state) ? state : "");
+const canWait = (state) => !["failed", "succeeded"].includes(state);
+
+/** The filter of the tab with a state, as the endpoints take it. */
+const matchOf = ({ params: { task, search, awaits } }, state) => given({ state, task, search, awaits: canWait(state) && awaits });
+const isFiltered = (page) => Object.keys(matchOf(page, stateOf(page))).some((name) => name !== "state");
+
+function searchBar(page) {
+  const state = stateOf(page);
+  return h(
+    "div.toolbar.filters",
+    searchFields(page, "Name", "All names"),
+    canWait(state) && filterBox("Awaited event", page.params.awaits, (awaits) => filter(page, { awaits })),
+    isFiltered(page) && h("a", { href: url("workflows", { state }) }, "Clear"),
+  );
+}
+
+function stateTabs(page) {
+  const link = ([state, label]) => [label, url("workflows", matchOf(page, state)), state === stateOf(page)];
+  return h("div.toolbar", tabs(Object.entries(WORKFLOW_TABS).map(link)));
+}
+
+function errorLines({ state, error: { text, task_id: id, call, other_count: others } }) {
+  const hasFailed = FAILED_STATES.includes(state);
+  return [
+    h("div.mono.two-lines.toned", { class: hasFailed ? "bad" : "warn", title: text }, text),
+    call && h("div.faint.two-lines", hasFailed ? "in " : "retrying ", h("a.mono", { href: url("task", { id }), title: call }, call), others > 0 && ` and ${count(others, "other task")}`),
+  ];
+}
+
+const statusCell = (workflow) => [
+  workflow.is_cancelled && h("div", "Cancelled, and cleaning up"),
+  workflow.waits_for && h("div.two-lines", `Waits for ${workflow.waits_for}`, workflow.until_at && h("span.faint", workflow.events.length ? ", times out " : ", ends ", time(workflow.until_at))),
+  workflow.error && errorLines(workflow),
 ];
 
-const COLUMNS = [
-  { title: "State", width: 104, cell: ({ state }) => (state === "failed" ? badge("Failed", "bad") : badge("Open", "busy")) },
-  { title: "Workflow", cell: ({ id, name }) => h("a.name.two-lines", { href: url("task", { id }), title: id }, name || id) },
-  {
-    title: "Failed step",
-    cell: ({ failed, failed_count: count }) => count > 0 && [stepCell(failed[0]), count > 1 && h("div.faint", `and ${number(count - 1)} more`)],
-  },
-  {
-    title: "Succeeded",
-    width: 120,
-    cell: ({ succeeded, total }) => [h("span", total ? `${number(succeeded)} of ${number(total)}` : number(succeeded)), total && meter(succeeded / total, "good")],
-  },
-  { title: "Started", class: "number", width: 112, cell: (each) => time(each.started_at) },
-  { title: "Changed", class: "number", width: 124, cell: (each) => time(each.updated_at) },
+function rowButtons(page, { id, kind, state, events, recipient_id: recipientId, can_retry: canRetry, is_cancelled: isCancelled }) {
+  const canDismiss = kind === "canvas" && FAILED_STATES.includes(state) && !canRetry;
+  const found = [
+    recipientId && sendEventButton(page, recipientId, events),
+    canRetry && retryWorkflowsButton(page, { ids: [id] }),
+    canDismiss && action(page, "Dismiss", { path: "workflows/dismiss", body: { id }, done: () => "The workflow was dismissed." }),
+    state !== "SUCCESS" && !isCancelled && !canDismiss && cancelWorkflowsButton(page, { ids: [id] }),
+  ];
+  return found.some(Boolean) && h("div.actions", found);
+}
+
+/** The columns. Those that would be empty in every row leave their room to the others. */
+const columns = (page, rows) => [
+  { title: "State", width: 116, cell: ({ state }) => stateBadge(state) },
+  { title: "Workflow", cell: (workflow) => [taskCell(workflow), h("div.id.mono.faint.clip", workflow.id)] },
+  stateOf(page) !== "succeeded" && { title: "Wait or error", cell: statusCell },
+  rows.some(({ progress }) => progress) && { title: "Progress", width: 112, cell: ({ progress }) => progress && progressBar(progress, "") },
+  { title: "Started", class: "number", width: 108, cell: (workflow) => time(workflow.started_at) },
+  stateOf(page) === "succeeded" && { title: "Ended", class: "number", width: 116, cell: (workflow) => time(workflow.ended_at) },
+  rows.some((row) => rowButtons(page, row)) && { title: "", width: 196, cell: (workflow) => rowButtons(page, workflow) },
 ];
 
-const dismissColumn = (page) => ({
-  title: "",
-  width: 110,
-  cell: ({ id, state }) =>
-    state === "failed" && h("div.actions", action(page, "Dismiss", { path: "workflows/dismiss", body: { id }, done: () => "The workflow was dismissed." })),
-});
+/** The buttons for the checked `rows`, or for all that match if that is null. Retry leaves out those that have not failed. */
+function listButtons(page, rows, which) {
+  const state = stateOf(page);
+  if (state === "succeeded") return [];
+
+  if (rows) {
+    const idsOf = (some) => ({ ids: some.map(({ id }) => id) });
+    const kept = rows.filter((row) => row.can_retry);
+    return [kept.length > 0 && retryWorkflowsButton(page, idsOf(kept), ` ${kept.length} selected`), cancelWorkflowsButton(page, idsOf(rows), which)];
+  }
+
+  const match = matchOf(page, state);
+  const hasFailed = state === "failed" || page.data.list.workflows.some((row) => row.can_retry);
+  const failedOnes = state === "failed" ? which : which.replace("all", "all failed");
+  return [hasFailed && retryWorkflowsButton(page, { match: { ...match, state: "failed" } }, failedOnes), cancelWorkflowsButton(page, { match }, which)];
+}
+
+function nothingFound(page) {
+  if (page.data.list.cursor) return empty("Nothing found so far");
+  if (page.params.cursor) return empty("No further workflows");
+  if (isFiltered(page)) return empty("No workflows match");
+  return empty(`No ${stateOf(page) || "open or failed"} workflows`, "A workflow is a durable task with the tasks that it has called, or a chain, group or chord.");
+}
+
+function list(page) {
+  const { workflows: rows, cursor, is_partial: isPartial, unreadable, notes } = page.data.list;
+  return [
+    h("div.stack", unreadableNotice(unreadable, "workflow")),
+    listCard(page, {
+      title: `${WORKFLOW_TABS[stateOf(page)]} workflows`,
+      noun: "workflow",
+      columns: columns(page, rows),
+      rows,
+      whenEmpty: nothingFound(page),
+      actions: (checked, which) => listButtons(page, checked, which),
+      isFiltered: isFiltered(page),
+      mayHaveMore: Boolean(cursor),
+    }),
+    pager(page, isPartial, () => "Only a part of the workflows was searched."),
+    h("div.footnotes.faint", notes.map((note) => h("p", note))),
+  ];
+}
 
 export default {
-  section: "workflows",
+  section: () => "workflows",
   hasMovingRows: true,
+  showsErrors: true,
+  isCostly: true,
   title: () => "Workflows",
-  sources: ({ params: { state, before_at } }) => ({ workflows: ["workflows", { state, before_at }] }),
-  render(page) {
-    const { workflows, next_before_at: next, has_history: hasHistory } = page.data.workflows;
-    const { state, before_at: before } = page.params;
-    const tab = (label, each) => [label, page.url({ state: each, before_at: null }), state === each];
-    const none = hasHistory
-      ? empty(`No ${state ?? "open or failed"} workflows${next ? " on this page" : ""}`, "A workflow is listed once a worker has received one of its tasks.")
-      : empty("No runs have been recorded", historyHint());
-    return [
-      h("div.toolbar", tabs([tab("All", undefined), tab("Open", "open"), tab("Failed", "failed")])),
-      card(null, workflows.length ? table([...COLUMNS, dismissColumn(page)], workflows, (each) => each.id) : none),
-      h(
-        "div.actions",
-        before && h("a.button", { href: page.url({ before_at: null }) }, "Newest"),
-        next && h("a.button", { href: page.url({ before_at: next }) }, "Older"),
-      ),
-    ];
-  },
+  sources: (page) => ({ list: ["workflows", { ...matchOf(page, stateOf(page)), cursor: page.params.cursor, limit: PAGE_SIZE }] }),
+  render: (page) => [
+    searchBar(page),
+    stateTabs(page),
+    page.data.list ? list(page) : card(null, empty("These workflows cannot be listed", sentence(page.errors.list.message))),
+  ],
 };

@@ -1,0 +1,96 @@
+// What the lists of tasks and of workflows share: filters in the address, checked rows, and pages.
+//
+// Such a page has the answer of its endpoint in `page.data.list`, and the ids of the checked rows in `page.state.selected`.
+
+import { get } from "./api.js";
+import { h } from "./dom.js";
+import { sentence } from "./format.js";
+import { card, searchBox, select, table, toast } from "./widgets.js";
+
+export const PAGE_SIZE = 50;
+
+export const options = (label, values) => [["", label], ...values.map((value) => [value, value])];
+export const filter = (page, changes) => page.change({ ...changes, cursor: null });
+export const given = (fields) => Object.fromEntries(Object.entries(fields).filter(([, value]) => value));
+
+/** The search, and the choice of a task's name, which is labelled `nameLabel` and begins with the option `allNames`. */
+export const searchFields = (page, nameLabel, allNames) => [
+  searchBox("Search words, or tenant=acme", page.params.search, (search) => filter(page, { search })),
+  select(nameLabel, page.params.task, options(allNames, page.info.task_names), (task) => filter(page, { task })),
+];
+
+function checkbox(page, label, rows) {
+  const { selected } = page.state;
+  const onchange = ({ target }) => {
+    for (const { id } of rows) target.checked ? selected.add(id) : selected.delete(id);
+    page.draw();
+  };
+  return h("input", { type: "checkbox", "aria-label": label, checked: rows.every(({ id }) => selected.has(id)), onchange });
+}
+
+function buttons(page, { rows, noun, isFiltered, actions }) {
+  const { selected } = page.state;
+  if (!selected.size) return actions(null, isFiltered ? " all that match" : " all");
+
+  // When the checked rows leave the list, a button for all rows must not take the place of theirs.
+  const checked = rows.filter(({ id }) => selected.has(id));
+  if (checked.length) return actions(checked, ` ${checked.length} selected`);
+
+  const onclick = () => {
+    selected.clear();
+    page.draw();
+  };
+  return [h("span.faint", `The selected ${noun}s have left this page.`), h("button", { onclick }, "Clear the selection")];
+}
+
+/**
+ * The card of a list, whose rows can be checked if the user may act on them.
+ * `list` has its `title`, the `noun` for a row, its `columns` and `rows`, and what it shows `whenEmpty`.
+ * `actions(rows, which)` returns the buttons for the checked rows, or for all that match if `rows` is null, and `which` ends their labels.
+ * `isFiltered` says whether a filter is set, and `mayHaveMore` whether there can be matches beyond this page.
+ */
+export function listCard(page, list) {
+  const { title, columns, rows, whenEmpty, actions, mayHaveMore } = list;
+  page.state.selected ??= new Set();
+
+  const canAct = actions(rows, "").some(Boolean);
+  const checkColumn = canAct && { title: checkbox(page, "Select all", rows), class: "check", width: 40, cell: (row) => checkbox(page, "Select", [row]) };
+  const content = rows.length ? table([checkColumn, ...columns], rows, (row) => row.id) : whenEmpty;
+  const hasButtons = canAct && (rows.length > 0 || mayHaveMore);
+  return card(hasButtons && title, content, hasButtons && h("div.actions", buttons(page, list)));
+}
+
+/** Read on until a page has a match or is the last, and open that one. Leaving the page stops it. */
+async function searchFurther(page) {
+  const address = location.hash;
+  const [path, params] = page.view.sources(page).list;
+  let found = page.data.list;
+  let cursor;
+  try {
+    do {
+      page.state.further = { ...found, examined: (page.state.further?.examined ?? 0) + (found.examined ?? 0) };
+      page.draw();
+      cursor = found.cursor;
+      found = await get(path, { ...params, cursor });
+      if (location.hash !== address) return;
+    } while (found.cursor && !found[path].length && !found.unreadable); // an answer has its rows under the name of its endpoint
+    page.change({ cursor });
+  } catch (error) {
+    toast(sentence(error.message), "bad");
+    page.state.further = null;
+    page.draw();
+  }
+}
+
+/** The links to other pages. If the search `isPartial`, it has left a part of the list, and `howFar` describes an answer. */
+export function pager(page, isPartial, howFar) {
+  const { cursor } = page.data.list;
+  const { further } = page.state;
+  return h(
+    "div.actions",
+    isPartial && h("span.faint", howFar(further ?? page.data.list)),
+    page.params.cursor && h("a.button", { href: page.url({ cursor: null }) }, "First page"),
+    cursor && isPartial && h("button", { onclick: () => searchFurther(page), disabled: Boolean(further) }, "Search further"),
+    cursor && !isPartial && h("a.button", { href: page.url({ cursor }) }, "Next page"),
+  );
+}
