@@ -2,6 +2,10 @@
 
 It counts SQLite's steps, Redis's commands or PostgreSQL's pages. An operation is measured with no count at hand, as a
 command runs it, and then again, as in a console. The cost of a process is for one second, and covers its periodic jobs.
+
+With --pages, it times the first page of each list instead, beside 100,000 waiting workflows, 10,000 failed ones and a
+million waiting tasks, while a worker answers. Each page should take under a second. It is read three times, always with
+no count at hand, and the fastest is shown. On a busy machine, judge by the CPU times and the requests.
 """
 
 from __future__ import annotations
@@ -12,18 +16,37 @@ import subprocess
 import sys
 import tempfile
 import time
+from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
+from typing import NamedTuple, get_args
 
+import redis
+
+from bench import large_store_tasks
+from bench.copies import Copier
+from bench.large_store_tasks import QUEUE
+from bench.processes import tree_cpu_s
+from celeriac._core.model.ids import new_id
+from celeriac._core.runtime.batches import batched
 from celeriac.console.cluster import Cluster
 from celeriac.console.metrics import ClusterMetrics
+from celeriac.operations import Operations, WorkflowFilter
+from celeriac.operations.tasks.listing import Tab, TaskFilter
 from support.apps.counted_jobs import make_app
 from support.large_stores import STORES, WEEK_S
 from support.paths import APPS, ROOT
 from support.servers.ports import free_port
+from support.servers.sql import sql
 from support.waiting import eventually
+from support.workers import Worker
 
 SMALL = 1000
 START_S = 6
+ROUNDS = 3
+RUNNING_COUNT = 20
+"""Fewer than a page, so that the list of running workflows also examines as many others as it may."""
+SUCCEEDED_COUNT = 60
 MAIN = """
 import pathlib, sys
 from celeriac.cli import main
@@ -78,8 +101,8 @@ def operations_of(app):
         "failures.list": ops.failures.list,
         "failures.retry": lambda: ops.failures.retry(["unknown"]),
         "dead_letters.list": ops.dead_letters.list,
-        "durable.list": ops.durable.list,
         "workflows.list": ops.workflows.list,
+        "cancel, unknown": lambda: ops.workflows.cancelling("unknown").preview(),
         "workflows.graph": lambda: ops.workflows.graph(delayed.id),
         "limits.list": ops.limits.list,
         "stats.list": ops.stats.list,
@@ -120,21 +143,183 @@ def measure(store, app, folder, idle_s):
     return costs
 
 
+def report_costs(store, folder, options):
+    with make_app(store.url) as app:
+        store.add_tasks(app, SMALL)
+        small = measure(store, app, folder, options.idle)
+        store.add_tasks(app, options.tasks - SMALL)
+        large = measure(store, app, folder, options.idle)
+
+    print(f"{options.store:22}{SMALL:>10,}{options.tasks:>12,}{'ratio':>8}{'again':>10}")
+    for name in small:
+        pairs = zip(small[name], large[name], strict=True)
+        print(f"{name:22}" + "".join(f"{few:>10,}{many:>12,}{many / max(few, 1):>8.1f}" for few, many in pairs))
+
+
+class Reading(NamedTuple):
+    """What one reading of a page has cost, and what it has shown."""
+
+    time_s: float
+    cpu_s: float
+    other_cpu_s: float
+    """That of the server and the worker."""
+    requests: int
+    shown: str
+
+
+def workflow_page(operations, **fields):
+    page = operations.workflows.list(WorkflowFilter(**fields))
+    return f"{len(page.workflows)} rows" + (", partial" if page.is_partial else "")
+
+
+def task_page(operations, tab, **fields):
+    page = operations.task_list.page(tab, TaskFilter(**fields))
+    return f"{len(page.tasks)} rows" + ("" if page.is_last else ", more")
+
+
+def tab_counts(operations):
+    counts = (operations.task_list.count(tab, TaskFilter()) for tab in get_args(Tab) if tab != "runs")
+    return " ".join(str(each.count) for each in counts)
+
+
+def cancel_unknown(operations):
+    report = operations.workflows.cancelling(new_id()).run()
+    return "refused" if report.skipped else "recorded"
+
+
+WORKFLOW_PAGES = {
+    "Workflows": workflow_page,
+    "Workflows, failed": partial(workflow_page, state="failed"),
+    "Workflows, running": partial(workflow_page, state="running"),
+    "Workflows, suspended": partial(workflow_page, state="suspended"),
+    "Workflows, succeeded": partial(workflow_page, state="succeeded"),
+    "Workflows, by name": partial(workflow_page, task="shop.review"),
+    "Workflows, by name, no match": partial(workflow_page, task="shop.nothing"),
+    "Workflows, by event": partial(workflow_page, awaits="approved"),
+    "Workflows, by event, no match": partial(workflow_page, awaits="nothing"),
+    "Workflows, by argument, no match": partial(workflow_page, search="tenant=nobody"),
+}
+TASK_PAGES = {
+    **{f"Tasks, {tab}": partial(task_page, tab=tab) for tab in get_args(Tab)},
+    "Tasks, delayed, among timers": partial(task_page, tab="delayed", queue=QUEUE),
+    "Tasks, counts of the tabs": tab_counts,
+}
+BEHIND_ORDINARY_FAILURES = ("Workflows", "Workflows, failed", "Workflows, by argument, no match")
+
+
+def count_requests(url):
+    """Return the requests that a server has had: Redis's reads from sockets, or PostgreSQL's statements."""
+    if url.startswith("redis"):
+        with redis.Redis.from_url(url) as client:
+            return client.info("stats")["total_reads_processed"]
+    return int(sql(url, "SELECT sum(calls) FROM pg_stat_statements")[0][0])
+
+
+def read_page(app, url, page):
+    with closing(Operations(app, app._celeriac.make_broker)) as operations:
+        operations.queues.check_name(QUEUE)  # connects
+        idle_requests = count_requests(url)
+        requests = count_requests(url)
+        counting_requests = requests - idle_requests
+
+        other_cpu_s = tree_cpu_s(os.getpid()) - time.process_time()
+        cpu_s = time.process_time()
+        began = time.perf_counter()
+        shown = page(operations)
+
+        return Reading(
+            time_s=time.perf_counter() - began,
+            cpu_s=time.process_time() - cpu_s,
+            other_cpu_s=max(0, tree_cpu_s(os.getpid()) - time.process_time() - other_cpu_s),
+            requests=count_requests(url) - requests - counting_requests,
+            shown=shown,
+        )
+
+
+def report_readings(app, url, pages):
+    for name, page in pages.items():
+        best = min(read_page(app, url, page) for _ in range(ROUNDS))
+        times = "".join(f"{each * 1000:>12,.0f}" for each in (best.time_s, best.cpu_s, best.other_cpu_s))
+        print(f"{name:36}{times}{best.requests:>10,}  {best.shown}", flush=True)
+
+
+@contextmanager
+def answering_worker(folder, url):
+    environment = {"PAGES_BROKER": url, "PYTHONPATH": f"{ROOT}{os.pathsep}{ROOT / 'tests'}"}
+    arguments = ("-Q", QUEUE, "-c", "1", "--task-history")
+    worker = Worker(folder, *arguments, app=large_store_tasks.__name__, environment=environment, new_interpreter=True)
+    try:
+        yield worker.ready(60)
+    finally:
+        worker.kill_all()
+
+
+def add_workflows(app, waiting_count, failed_count):
+    """Let the worker run a workflow of each kind, and copy the waiting and the failed ones. Return a waiting one's id."""
+    tasks = app.tasks
+    charge = tasks["shop.charge"]
+    failures = app._celeriac.producer.broker().failures
+
+    waiting = tasks["shop.review"].delay(7, "acme")
+    failed = tasks["shop.checkout"].delay(7, "acme", fails=True)
+    chain = (charge.si(7, "acme", fails=True) | charge.si(8, "acme")).delay()
+    eventually(lambda: len(failures.find([failed.id, chain.parent.id])) == 2, 60)
+    eventually(lambda: app.operations.tasks.describe(waiting.id).state == "SUSPENDED", 60)
+    Copier(app, waiting.id).add_waiting(QUEUE, range(1, waiting_count))
+
+    # Failed chains and failed durable tasks alternate, so that a search meets both.
+    copiers = [Copier(app, chain.parent.id), Copier(app, failed.id)]
+    for numbers in batched(range(1, failed_count // 2), 20):
+        for copier in copiers:
+            copier.add_failed(numbers)
+
+    for order in range(RUNNING_COUNT):
+        tasks["shop.report"].delay(order)
+    for result in [tasks["shop.checkout"].delay(order, "acme") for order in range(SUCCEEDED_COUNT)]:
+        result.get(timeout=600)
+    return waiting.id
+
+
+def add_ordinary_failures(app, count):
+    failed = app.tasks["shop.charge"].delay(7, "acme", fails=True)
+    eventually(lambda: app._celeriac.producer.broker().failures.find([failed.id]), 60)
+    Copier(app, failed.id).add_failed(range(1, count))
+
+
+def report_pages(store, folder, options):
+    with large_store_tasks.make_app(store.url) as app, answering_worker(folder, store.url):
+        waiting_id = add_workflows(app, options.workflows, options.failures)
+        store.add_tasks(app, options.tasks)  # comes last, because it also updates PostgreSQL's statistics
+        for each in app.operations.queues.list(exact=True):
+            print(f"{each.queue}: {each.ready:,} ready, {each.delayed:,} delayed, {each.failed:,} failed")
+
+        single_pages = {
+            "One waiting workflow": lambda operations: operations.timelines.read(waiting_id).task.state,
+            "Cancel an unknown id": cancel_unknown,
+        }
+        print(f"{options.store:36}{'ms':>12}{'own CPU':>12}{'other CPU':>12}{'requests':>10}")
+        report_readings(app, store.url, {**WORKFLOW_PAGES, **TASK_PAGES, **single_pages})
+
+        print(f"With {options.failures // 2:,} ordinary failures in front:")
+        add_ordinary_failures(app, options.failures // 2)
+        report_readings(app, store.url, {name: WORKFLOW_PAGES[name] for name in BEHIND_ORDINARY_FAILURES})
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("store", choices=STORES)
     parser.add_argument("--tasks", type=int, default=1_000_000)
     parser.add_argument("--idle", type=float, default=120, help="seconds to watch each process; 0 leaves them out")
+    parser.add_argument("--pages", action="store_true", help="time the first page of each list; not on SQLite")
+    parser.add_argument("--workflows", type=int, default=100_000, help="waiting workflows, with --pages")
+    parser.add_argument("--failures", type=int, default=10_000, help="failed workflows, with --pages")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as path, STORES[options.store](Path(path)) as store, make_app(store.url) as app:
-        store.add_tasks(app, SMALL)
-        small = measure(store, app, Path(path), options.idle)
-        store.add_tasks(app, options.tasks - SMALL)
-        large = measure(store, app, Path(path), options.idle)
-    print(f"{options.store:22}{SMALL:>10,}{options.tasks:>12,}{'ratio':>8}{'again':>10}")
-    for name in small:
-        pairs = zip(small[name], large[name], strict=True)
-        print(f"{name:22}" + "".join(f"{few:>10,}{many:>12,}{many / max(few, 1):>8.1f}" for few, many in pairs))
+    if options.pages and options.store == "sqlite":
+        parser.error("--pages: SQLite has no server that counts requests; use redis or postgres")
+
+    report = report_pages if options.pages else report_costs
+    with tempfile.TemporaryDirectory() as path, STORES[options.store](Path(path)) as store:
+        report(store, Path(path), options)
 
 
 if __name__ == "__main__":
