@@ -10,6 +10,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
+from math import inf
 from operator import attrgetter
 
 from msgspec import Struct
@@ -47,6 +48,8 @@ from celeriac.operations.workflows.model import (
 OPEN_AND_FAILED = WorkflowFilter()
 EXAMINED_MAX = 3000
 """How many candidates of one part a page examines."""
+SEARCHED_MAX = 1000
+"""How many workflows of one part a page compares with search words, which costs several times as much as examining."""
 _MEMBERS_MAX = 5000
 """For how many members of calls a page reads whether they have ended. Rows beyond that show no progress."""
 _SEEN_MAX = 40
@@ -72,9 +75,10 @@ class _Cursor(Struct, array_like=True):
 class _PageReader:
     """Fills one page from the parts of the list."""
 
-    def __init__(self, limit: int | None, cursor: _Cursor) -> None:
+    def __init__(self, limit: int | None, cursor: _Cursor, *, has_search: bool) -> None:
         self._limit = listing_limit(limit)
-        self._examined_max = None if limit is None else max(limit, EXAMINED_MAX)
+        self._examined_max = inf if limit is None else max(limit, EXAMINED_MAX)
+        self._searched_max = max(limit, SEARCHED_MAX) if has_search and limit is not None else inf
         self._positions = cursor.positions
         self._seen = dict.fromkeys(cursor.seen)
         self.found: list[Candidate] = []
@@ -87,6 +91,7 @@ class _PageReader:
         """Add the matches of a part."""
         streams = [source(self._positions.get(name)) for name, source in part.items()]
         previous_at = None
+        searched = 0
 
         for examined, candidate in enumerate(heapq.merge(*streams, key=attrgetter("at"), reverse=True)):
             digest = "" if candidate.workflow is None else digest_of(candidate.workflow.id)
@@ -94,13 +99,14 @@ class _PageReader:
 
             # Where a position is a time, the next page could not begin between two candidates with the same one.
             can_stop = candidate.at != previous_at or candidate.source == durable_tasks.SOURCE
-            if can_stop and self._examined_max is not None and examined >= self._examined_max:
+            if can_stop and (examined >= self._examined_max or searched >= self._searched_max):
                 self.is_partial = True
                 return
             if can_stop and match is Match.YES and len(self.found) >= self._limit:
                 self.is_full = True
                 return
 
+            searched += candidate.workflow is not None
             self.unreadable += match is Match.UNKNOWN
             if match is Match.YES:
                 self.found.append(candidate)
@@ -143,7 +149,8 @@ class WorkflowOperations:
             InvalidArgument: The filter, `limit` or `cursor` is invalid.
         """
         query = WorkflowQuery(self._connections, selection)
-        reader = _PageReader(limit, _Cursor() if cursor is None else decode_cursor(cursor, _Cursor))
+        start = _Cursor() if cursor is None else decode_cursor(cursor, _Cursor)
+        reader = _PageReader(limit, start, has_search=selection.search is not None)
 
         parts, notes = self._parts(query)
         for part in parts:
