@@ -18,7 +18,7 @@ from pathlib import Path
 
 from bench.stores import empty_store
 from celeriac import Celeriac
-from celeriac.operations import FailureFilter, Operations, WaitingFilter
+from celeriac.operations import FailureFilter, Operations, WaitingFilter, WorkflowFilter
 from support.deploy import seed_failures
 
 SIZES = ((1000, 1000), (100_000, 1_000_000))
@@ -37,6 +37,7 @@ LISTINGS = {
     "search in a queue": lambda operations, _: operations.queues.search(QUEUE, WaitingFilter(search="nothing")),
     "count by an argument": lambda operations, _: operations.queues.count(QUEUE, by="tenant"),
     "workflows": lambda operations, _: operations.workflows.list(),
+    "search in workflows": lambda operations, _: operations.workflows.list(WorkflowFilter(search="nothing")),
     "why, for the last task": lambda operations, last_id: operations.tasks.why(last_id),
 }
 

@@ -4,8 +4,9 @@ It counts SQLite's steps, Redis's commands or PostgreSQL's pages. An operation i
 command runs it, and then again, as in a console. The cost of a process is for one second, and covers its periodic jobs.
 
 With --pages, it times the first page of each list instead, beside 100,000 waiting workflows, 10,000 failed ones and a
-million waiting tasks, while a worker answers. Each page should take under a second. It is read three times, always with
-no count at hand, and the fastest is shown. On a busy machine, judge by the CPU times and the requests.
+million waiting tasks, while a worker answers. Each page should take under a second. It is read as a command does, with
+no count at hand, and then again, as in a console. The best of three rounds is shown. On a busy machine, judge by the CPU
+times and the requests, which are those of the first reading.
 """
 
 from __future__ import annotations
@@ -165,6 +166,8 @@ class Reading(NamedTuple):
     """That of the server and the worker."""
     requests: int
     shown: str
+    again_s: float = 0.0
+    """The time of a second reading with the same connections."""
 
 
 def workflow_page(operations, **fields):
@@ -227,7 +230,7 @@ def read_page(app, url, page):
         began = time.perf_counter()
         shown = page(operations)
 
-        return Reading(
+        first = Reading(
             time_s=time.perf_counter() - began,
             cpu_s=time.process_time() - cpu_s,
             other_cpu_s=max(0, tree_cpu_s(os.getpid()) - time.process_time() - other_cpu_s),
@@ -235,12 +238,19 @@ def read_page(app, url, page):
             shown=shown,
         )
 
+        began = time.perf_counter()
+        page(operations)
+        return first._replace(again_s=time.perf_counter() - began)
+
 
 def report_readings(app, url, pages):
     for name, page in pages.items():
-        best = min(read_page(app, url, page) for _ in range(ROUNDS))
+        readings = [read_page(app, url, page) for _ in range(ROUNDS)]
+        best = min(readings)
+        again_s = min(each.again_s for each in readings)
+
         times = "".join(f"{each * 1000:>12,.0f}" for each in (best.time_s, best.cpu_s, best.other_cpu_s))
-        print(f"{name:36}{times}{best.requests:>10,}  {best.shown}", flush=True)
+        print(f"{name:36}{times}{best.requests:>10,}{again_s * 1000:>10,.0f}  {best.shown}", flush=True)
 
 
 @contextmanager
@@ -297,7 +307,7 @@ def report_pages(store, folder, options):
             "One waiting workflow": lambda operations: operations.timelines.read(waiting_id).task.state,
             "Cancel an unknown id": cancel_unknown,
         }
-        print(f"{options.store:36}{'ms':>12}{'own CPU':>12}{'other CPU':>12}{'requests':>10}")
+        print(f"{options.store:36}{'ms':>12}{'own CPU':>12}{'other CPU':>12}{'requests':>10}{'again':>10}")
         report_readings(app, store.url, {**WORKFLOW_PAGES, **TASK_PAGES, **single_pages})
 
         print(f"With {options.failures // 2:,} ordinary failures in front:")
