@@ -159,7 +159,7 @@ class Cell:
         assert (timeline.failure is not None) == (state in FAILED)
         assert (timeline.retrying is not None) == (situation in {"retry", "step retry"})
         assert (why.kind == "suspended") == (state == "SUSPENDED")
-        assert bool(graph.failed) == (state in FAILED)
+        assert any(step.can_retry for step in graph.failed) == (state in FAILED)
 
         # The node of the last task of a canvas is that task alone, so its state differs until it is sent.
         for node in graph.nodes:
@@ -167,6 +167,7 @@ class Cell:
                 assert node.state == operations.tasks.describe(node.id).state, node
             if node.id != self.id and node.id in rows:
                 assert (self.kind, node.name, rows[node.id].state) == ("durable step", "flow", node.state)
+                assert node.state not in FAILED
 
 
 def approve_all(app: Celeriac) -> None:

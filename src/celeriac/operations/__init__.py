@@ -69,7 +69,7 @@ from celeriac.operations.waiting.queues import (
 from celeriac.operations.workflows.canvases import Canvases
 from celeriac.operations.workflows.graph import FailedStep, WorkflowGraph, WorkflowNode
 from celeriac.operations.workflows.listing import WorkflowOperations
-from celeriac.operations.workflows.model import WorkflowError, WorkflowFilter, WorkflowPage, WorkflowSummary
+from celeriac.operations.workflows.model import WorkflowError, WorkflowFilter, WorkflowPage, WorkflowSummary, WorkflowTab
 from celeriac.result.diagnosis import Reason
 
 __all__ = [
@@ -148,6 +148,7 @@ __all__ = [
     "WorkflowNode",
     "WorkflowPage",
     "WorkflowSummary",
+    "WorkflowTab",
 ]
 
 

@@ -121,7 +121,7 @@ def read_evidence(connections: Connections, task_id: str) -> Evidence:
     with suppress(CeleriacError):  # the history is optional
         runs = connections.history().runs(task_id)
 
-    steps = [letter.message] if letter is not None and journal is None else []
+    steps = [letter.message] if letter is not None else []
     return Evidence(
         journal=journal,
         record=record,
@@ -135,7 +135,7 @@ def evidence_of_letters(connections: Connections, letters: Sequence[DeadLetter])
     """Like `read_evidence` for the tasks of many letters, with a few requests and without the history."""
     ids = [letter.message.id for letter in letters]
     journals = begun_journals(connections.app, ids)
-    cancelled_ids = cancelled_steps(connections, (each.message for each in letters if each.message.id not in journals))
+    cancelled_ids = cancelled_steps(connections, (each.message for each in letters))
 
     return [
         Evidence(journal=journals.get(task_id), record=record, letter=letter, is_cancelled=task_id in cancelled_ids)

@@ -50,6 +50,7 @@ from celeriac.operations.bulk import STEP_SIZE, BulkAction
 from celeriac.operations.connections import Connections
 from celeriac.operations.deployment.hand_back import HandBack
 from celeriac.operations.messages import TaskMessage, describe_message, head_of, listing_limit
+from celeriac.operations.state_words import MESSAGE_STATES
 from celeriac.operations.task_state import states_of_messages
 from celeriac.operations.tasks.details import TaskOperations
 from celeriac.operations.waiting.actions import (
@@ -310,7 +311,7 @@ class QueueOperations:
                 waiting=each.waiting,
                 is_estimate=each.is_estimate,
                 is_ordered=each.first is not None and each.first.message.ordered,
-                first=None if each.first is None else _describe(self._connections, each.first),
+                first=None if each.first is None else _describe(self._connections, each.first, MESSAGE_STATES[each.first.state]),
                 is_parked=each.is_parked,
                 paused_as=paused.get(each.name),
             )
@@ -429,12 +430,12 @@ class QueueOperations:
         queue = self._connections.queue_name(queue)
         matches = Matcher(self._connections, selection)
         wanted = listing_limit(limit)
-        tasks = list[WaitingTask]()
+        found = list[PeekedMessage]()
         examined = 0
         unreadable = 0
 
         def page(next_cursor: str | None) -> WaitingPage:
-            return WaitingPage(_mark_revoked(self._connections, tasks), next_cursor, examined, unreadable)
+            return WaitingPage(describe_waiting(self._connections, found), next_cursor, examined, unreadable)
 
         whole = whole or limit is None
         for step in self._steps(queue, matches.state, cursor, min(wanted + 1, STEP_SIZE)):
@@ -443,17 +444,17 @@ class QueueOperations:
                 match = matches.compare(view.message)
                 unreadable += match is Match.UNKNOWN
                 if match is Match.YES:
-                    if len(tasks) == wanted:
+                    if len(found) == wanted:
                         # The page is full, and there is a further match. `cursor` is still that of the message before
                         # it.
                         return page(cursor)
-                    tasks.append(_describe(self._connections, view))
+                    found.append(view)
                 examined = examined + 1
                 cursor = view.cursor
 
             if not whole and examined >= _EXAMINED_MAX:
                 # A small queue is read to its end, so that its page is not empty while there are matches.
-                if len(tasks) == wanted or sum(self._sizes(queue, None).values()) > READ_WHOLE_MAX:
+                if len(found) == wanted or sum(self._sizes(queue, None).values()) > READ_WHOLE_MAX:
                     return page(step.cursor)
                 whole = True
         return page(None)
@@ -794,7 +795,7 @@ class QueueOperations:
 def describe_waiting(connections: Connections, views: Sequence[PeekedMessage]) -> Sequence[WaitingTask]:
     """Return what operations show of messages in a queue."""
     states = states_of_messages(connections.app, views)
-    tasks = [replace(_describe(connections, view), task_state=state) for view, state in zip(views, states, strict=True)]
+    tasks = [_describe(connections, view, state) for view, state in zip(views, states, strict=True)]
     return _mark_revoked(connections, tasks)
 
 
@@ -814,10 +815,11 @@ def _empty_in_s(counts: QueueCounts, rates: Rates) -> float | None:
     return None if due else 0.0
 
 
-def _describe(connections: Connections, view: PeekedMessage) -> WaitingTask:
+def _describe(connections: Connections, view: PeekedMessage, task_state: str) -> WaitingTask:
     return WaitingTask(
         message=describe_message(connections.app, view.message),
         state=view.state,
+        task_state=task_state,
         due_at=view.due_at,
         attempt=view.attempt,
         crashes=view.crashes,

@@ -19,6 +19,7 @@ from celeriac.operations.tasks.details import TaskOperations
 from celeriac.operations.tasks.revoked_states import acknowledges_early
 from celeriac.operations.tasks.revoking import RevokeIds
 from celeriac.operations.waiting.selection import UNREADABLE
+from celeriac.operations.workflows.failed_steps import failed_steps_of
 from celeriac.operations.workflows.model import WorkflowPage
 from celeriac.result.diagnosis import REPLY_TIMEOUT_S, ask_workers
 
@@ -60,17 +61,26 @@ class CancelIds(BulkAction):
         findings = self._look_for(self._ids[start:end])
         counts = Counter(findings.values())
 
-        revoking = RevokeIds(self._tasks, [each for each in findings if findings[each] != "absent"], terminate=False)
-        report = revoking.step(revoking.start(), dry_run=dry_run)
+        ids = [each for each in findings if findings[each] != "absent"]
+        ids += self._failed_durable_steps([each for each in findings if findings[each] == "workflow"])
+        revoking = RevokeIds(self._tasks, ids, terminate=False)
+        report = revoking.preview() if dry_run else revoking.run()
 
         warnings = Counter({**report.warnings, _NOT_SEEN: counts["unseen"], _HAS_ENDED: counts["ended"]})
         return BulkReport(
-            count=report.count,
+            count=len(findings) - counts["absent"] - counts["ended"],
             cursor=encode_cursor(end) if end < len(self._ids) else None,
             warnings=dict(+warnings),
             skipped={each: _NOT_FOUND for each in findings if findings[each] == "absent"},
             workflow_count=counts["workflow"],
         )
+
+    def _failed_durable_steps(self, workflow_ids: Sequence[str]) -> list[str]:
+        """Return the failed durable tasks in the canvases among some workflows. They clean up only if they are named."""
+        app = self._connections.app
+        canvas_ids = set(workflow_ids) - begun_journals(app, workflow_ids).keys()
+        steps = failed_steps_of(self._connections, canvas_ids).values()
+        return [*begun_journals(app, [letter.message.id for letters in steps for letter in letters])]
 
     def _look_for(self, ids: Sequence[str]) -> dict[str, _Finding]:
         if self._are_workflows:
@@ -97,6 +107,8 @@ class CancelIds(BulkAction):
 
     def _search(self, task_id: str) -> _Finding:
         found = self._tasks.describe(task_id)
+        if found.state in {SUCCESS, REVOKED}:
+            return "ended"
         if found.is_group or found.why.kind in {"earlier_step", "step_failed"} or found.why.failed_id is not None:
             return "workflow"
         if found.why.message is not None or found.state != PENDING:

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from functools import cache
 
 from msgspec.structs import replace
 
 from celeriac._core.model.ids import created_at
 from celeriac._core.model.message import DeadLetter, Record
 from celeriac._core.model.ports import FailureStore
+from celeriac._core.model.runs.progress import Progress
 from celeriac._core.model.states import FAILURE
 from celeriac._core.model.stores.failures import PAGE_MAX
 from celeriac._core.monitoring.history.workflows import WorkflowPlace
@@ -34,13 +36,16 @@ _TICK_S = 0.5e-6
 
 
 class FailedWorkflows:
-    """One reading of the source."""
+    """One reading of the source. With `has_history`, a canvas gets its first task and its progress from the history."""
 
-    def __init__(self, connections: Connections, store: FailureStore, query: WorkflowQuery) -> None:
+    def __init__(
+        self, connections: Connections, store: FailureStore, query: WorkflowQuery, *, has_history: bool
+    ) -> None:
         self._connections = connections
         self._store = store
         self._query = query
         self._now = connections.app._celeriac.times.wall()
+        self._record_of = cache(connections.history().workflow_index().get) if has_history else None
 
     def candidates(self, position: str | None) -> Iterator[Candidate]:
         """Yield the failures before a position. Raises InvalidArgument."""
@@ -78,7 +83,7 @@ class FailedWorkflows:
                 row = self._canvas_row(letter, place, end_records, max(0, step_counts[place.end_id] - 1))
                 if row.id == letter.message.id:
                     row = replace(row, state=state_of(own_evidence, self._now))
-                yield self._with_row(candidate, letter, row, [place.end_name])
+                yield self._with_canvas_row(candidate, letter, row, place.end_name)
 
     def _error_of(self, letter: DeadLetter, call: str) -> WorkflowError:
         """Return the error of a letter. `call` stands for the letter's own task, unless a called task has raised it."""
@@ -117,6 +122,21 @@ class FailedWorkflows:
             started_at=created_at(message.id),
             error=replace(self._error_of(letter, call=name), other_count=other_count),
         )
+
+    def _with_canvas_row(
+        self, candidate: Candidate, letter: DeadLetter, row: WorkflowSummary, end_name: str
+    ) -> Candidate:
+        record = None if self._record_of is None else self._record_of(row.id)
+        if record is None:
+            return self._with_row(candidate, letter, row, [end_name])
+
+        row = replace(
+            row,
+            name=name_of_canvas(record.first_name, record.end_name) or row.name,
+            started_at=record.started_at,
+            progress=Progress(record.succeeded, record.total),
+        )
+        return self._with_row(candidate, letter, row, [record.first_name, end_name])
 
     def _with_row(
         self, candidate: Candidate, letter: DeadLetter, row: WorkflowSummary, other_tasks: Sequence[str]

@@ -183,9 +183,8 @@ class WorkflowOperations:
                 notes.append(f"Failed durable tasks are not listed, because {why_no_failures(connections.broker())}.")
             else:
                 await_commits(connections)
-                parts.append(
-                    {kept_failures.SOURCE: kept_failures.FailedWorkflows(connections, store, query).candidates}
-                )
+                failed = kept_failures.FailedWorkflows(connections, store, query, has_history=has_history)
+                parts.append({kept_failures.SOURCE: failed.candidates})
             if has_history:
                 parts.append({"failed": partial(history.canvases, "failed")})
 

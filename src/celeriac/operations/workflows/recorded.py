@@ -38,6 +38,8 @@ class RecordedWorkflows:
         self._connections = connections
         self._canvases = canvases
         self._query = query
+        self._later_ids: dict[str, set[str]] = {}
+        """The steps that follow each parent whose runs have been read."""
 
     def canvases(self, state: WorkflowState, position: str | None) -> Iterator[Candidate]:
         """Yield the canvases that began before a position. The name of this source is the state.
@@ -88,7 +90,7 @@ class RecordedWorkflows:
         row = WorkflowSummary(id=run.id, kind="durable", name=run.name, state=SUCCESS, ended_at=run.ended_at)
         if journal is not None:
             return replace(row, started_at=journal.started_at) if journal.caller is None else None
-        if run.steps or is_sent_by_durable:
+        if run.steps or (is_sent_by_durable and not self._follows_parent(run)):
             return None
 
         task = self._connections.app._celeriac.load_tasks().get(run.name)
@@ -107,7 +109,7 @@ class RecordedWorkflows:
         group_id = run.group_id or ""
         is_member = in_same_block(run.id, group_id) and run.id < group_id
         if not is_member:
-            is_later_step = in_same_block(run.parent_id or "", run.id) or in_same_block(group_id, run.id)
+            is_later_step = in_same_block(group_id, run.id) or self._follows_parent(run)
             return run.id if is_later_step else None
 
         if position_of(run.id) + 1 != position_of(group_id):
@@ -117,6 +119,20 @@ class RecordedWorkflows:
         related = [each for each in self._connections.related_runs({group_id}) if each.group_id == group_id]
         is_header = any(each.steps or each.id > group_id for each in related)
         return group_id if has_succeeded and not is_header else None
+
+    def _follows_parent(self, run: TaskRun) -> bool:
+        """Return whether a task was sent as the next step of its parent, and not by the parent's own code."""
+        parent_id = run.parent_id
+        if not parent_id:
+            return False
+        if in_same_block(parent_id, run.id):
+            return True
+
+        # The sender may have chosen the ids.
+        if parent_id not in self._later_ids:
+            parent_runs = self._connections.history().runs(parent_id)
+            self._later_ids[parent_id] = {step.id for each in parent_runs for step in each.steps}
+        return run.id in self._later_ids[parent_id]
 
     def _with_row(
         self, candidate: Candidate, row: WorkflowSummary, tasks: Sequence[str], run: TaskRun | None

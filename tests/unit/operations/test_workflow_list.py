@@ -1,0 +1,378 @@
+"""The list of workflows and the actions on it, in the sandbox."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+
+import pytest
+from cryptography.fernet import Fernet
+
+from celeriac import Celeriac, chain, chord, group
+from celeriac.operations import FailureFilter, InvalidArgument, NotFound, WorkflowFilter
+from celeriac.operations.workflows import listing
+from celeriac.result import Progress
+from celeriac.testing import Sandbox
+from support.apps.workflow_jobs import CARD, DAY_S, make_app
+from support.sentences import bare_ids_in
+from support.workflow_states import pages_of, rows_of
+
+pytestmark = pytest.mark.slow
+
+ENCRYPTED = {
+    "encryption_keys": [Fernet.generate_key()],
+    "task_serializer": "encrypted",
+    "result_serializer": "encrypted",
+    "accept_content": ["encrypted"],
+}
+
+
+@pytest.fixture
+def settings():
+    return {}
+
+
+@pytest.fixture
+def app(tmp_path, settings) -> Iterator[Celeriac]:
+    with make_app(str(tmp_path), **settings) as app:
+        yield app
+
+
+@pytest.fixture
+def sandbox(app) -> Iterator[Sandbox]:
+    with Sandbox(app, queues=["celery"]) as sandbox:
+        yield sandbox
+
+
+@pytest.fixture
+def work(app, sandbox):
+    return app.tasks["work"].si
+
+
+@pytest.fixture
+def flow(app, sandbox):
+    return app.tasks["flow"].si
+
+
+@pytest.fixture
+def outer(app, sandbox):
+    return app.tasks["outer"].si
+
+
+def ids_in(pages) -> list[str]:
+    return [row.id for page in pages for row in page.workflows]
+
+
+# ---------------------------------------------------------------- pages
+
+
+@pytest.mark.parametrize("limit", [1, 2, 7, 50])
+def test_workflows_with_equal_times_are_on_one_page_each(app, sandbox, work, flow, limit):
+    failed = [each.delay().id for _ in range(6) for each in (flow("fail"), work("fail") | work())]
+    waiting = [flow("event").delay().id for _ in range(9)]
+    sandbox.drain()
+
+    pages = pages_of(app, limit)
+    ids = ids_in(pages)
+    assert (sorted(ids[:12]), sorted(ids[12:])) == (sorted(failed), sorted(waiting))
+    assert max(len(page.workflows) for page in pages) <= limit
+
+
+@pytest.mark.parametrize("limit", [1, 50])
+def test_a_group_with_1200_failed_members_has_one_row(app, sandbox, work, flow, limit):
+    before = flow("fail").delay()
+    sandbox.advance(1)
+    members = group(work("fail") for _ in range(1200)).delay()
+    sandbox.advance(1)
+    after = flow("fail").delay()
+    sandbox.advance(1)
+
+    assert ids_in(pages_of(app, limit)) == [after.id, members.id, before.id]
+    report = app.operations.workflows.retrying(members.id).run()
+    assert (report.count, report.workflow_count, app.operations.queues.get("celery").waiting) == (1, 1, 1200)
+
+
+def test_4000_ordinary_failures_delay_a_failed_workflow_and_hide_no_open_one(app, sandbox, work, flow):
+    failed = flow("fail").delay()
+    waiting = flow("event").delay()
+    sandbox.advance(1)
+    for _ in range(4000):
+        work("fail").delay()
+    sandbox.drain()
+
+    pages = pages_of(app, 50)
+    assert [(ids_in([page]), page.is_partial) for page in pages] == [([waiting.id], True), ([failed.id], False)]
+    assert app.operations.workflows.retrying(WorkflowFilter()).run().count == 1
+
+
+def test_a_search_that_has_not_compared_everything_says_so_and_goes_on(app, sandbox, flow, monkeypatch):
+    monkeypatch.setattr(listing, "SEARCHED_MAX", 3)
+    wanted = flow("event", "wanted").delay()
+    sandbox.advance(1)
+    for _ in range(4):
+        flow("event").delay()
+    sandbox.drain()
+
+    pages = pages_of(app, 2, search="key=wanted")
+    assert [(ids_in([page]), page.is_partial) for page in pages] == [([], True), ([wanted.id], False)]
+
+
+# ---------------------------------------------------------------- rows and filters
+
+
+@pytest.fixture
+def named(sandbox, work, flow, outer) -> None:
+    workflows = {
+        "asks": flow("event", "acme"),
+        "sleeps": flow("time", "globex"),
+        "calls": outer(flow("event")),
+        "stuck": outer(group(work(), work("retry", "page-2"))),
+        "broken": outer(group(work(), work("fail", "page-3"))),
+        "steps": work("fail", "acme") | work(),
+        "done": flow(),
+        "plain": work("fail"),
+    }
+    for task_id, workflow in workflows.items():
+        workflow.apply_async(task_id=task_id)
+    sandbox.advance(60)
+
+
+@pytest.mark.usefixtures("named")
+@pytest.mark.parametrize(
+    ("wanted", "expected"),
+    [
+        ({}, "asks sleeps calls stuck broken steps"),
+        ({"state": "failed"}, "broken steps"),
+        ({"state": "running"}, "calls stuck"),
+        ({"state": "suspended"}, "asks sleeps"),
+        ({"state": "succeeded"}, ""),
+        ({"task": "flow"}, "asks sleeps"),
+        ({"task": "work"}, "steps"),
+        ({"task": "outer", "state": "failed"}, "broken"),
+        ({"awaits": "approval"}, "asks calls"),
+        ({"awaits": "approval", "task": "outer"}, "calls"),
+        ({"awaits": "cooling off"}, "sleeps"),
+        ({"awaits": "approve"}, ""),
+        ({"search": "key=acme"}, "asks steps"),
+        ({"search": "key=acme", "state": "failed"}, "steps"),
+        ({"search": "unreadable"}, "broken steps"),
+        ({"search": "sleeps"}, "sleeps"),
+    ],
+    ids=str,
+)
+def test_a_filter_selects_workflows(app, wanted, expected):
+    assert set(rows_of(app, **wanted)) == set(expected.split())
+
+
+@pytest.mark.usefixtures("named")
+def test_a_row_has_the_wait_or_the_error_of_its_workflow(app):
+    rows = rows_of(app)
+    assert (rows["asks"].arguments, rows["asks"].waits_for) == ("what='event', key='acme'", "event approval")
+    assert (rows["stuck"].progress, rows["stuck"].can_retry) == (Progress(1, 2), False)
+
+    errors = {task_id: (row.error.call, row.error.text) for task_id, row in rows.items() if row.error}
+    assert errors == {
+        "stuck": ("work(what='retry', key='page-2')", "ConnectionError: 429"),
+        "broken": ("work(what='fail', key='page-3')", "ValueError: unreadable"),
+        "steps": ("work", "ValueError: unreadable"),
+    }
+
+
+@pytest.mark.parametrize(
+    ("wanted", "field"),
+    [
+        ({"state": "stuck"}, "state"),
+        ({"task": " "}, "task"),
+        ({"search": ""}, "search"),
+        ({"state": "failed", "awaits": "approval"}, "awaits"),
+    ],
+)
+def test_an_invalid_filter_is_refused_by_the_list_and_by_the_actions(app, sandbox, wanted, field):
+    workflows = app.operations.workflows
+    for use in (workflows.list, workflows.cancelling, workflows.retrying):
+        with pytest.raises(InvalidArgument, match=f"^{field}"):
+            use(WorkflowFilter(**wanted))
+
+
+def test_a_called_task_has_a_row_of_its_own_only_after_its_caller_has_gone_on(app, sandbox, flow, outer):
+    caller = outer(flow("event"), timeout=60).delay()
+    sandbox.drain()
+    assert [*rows_of(app)] == [caller.id]
+    (row,) = rows_of(app, awaits="approval").values()
+    called_id = row.recipient_id
+    assert (row.id, row.waits_for) == (caller.id, "event approval, in flow")
+    assert app.operations.tasks.describe(called_id).workflow_id == caller.id
+
+    sandbox.advance(120)
+    waits = {task_id: row.waits_for for task_id, row in rows_of(app).items()}
+    assert waits == {caller.id: "event decision", called_id: "event approval"}
+    assert app.operations.tasks.describe(called_id).workflow_id is None
+
+
+@pytest.mark.parametrize("settings", [{"task_hidden_arguments": ["card"]}, ENCRYPTED], ids=["hidden", "encrypted"])
+def test_no_row_or_search_gives_a_secret_away(app, sandbox, work, flow, outer, settings):
+    # An error is the application's own text, which only encryption hides.
+    failing = "leak" if settings is ENCRYPTED else "fail"
+    for what in ("retry", failing):
+        flow(what, card=CARD).delay()
+        outer(group(work(), work(what, card=CARD))).delay()
+    (work(failing, card=CARD) | work()).delay()
+    flow("event", card=CARD).delay()
+    sandbox.advance(60)
+
+    rows = rows_of(app)
+    assert len(rows) == 6
+    assert CARD not in repr(rows)
+    assert CARD not in repr([app.operations.timelines.read(task_id).retrying for task_id in rows])
+    assert rows_of(app, search=CARD) == rows_of(app, search=f"card={CARD}") == {}
+
+
+@pytest.mark.parametrize("settings", [ENCRYPTED], ids=["encrypted"])
+def test_a_process_without_keys_says_that_its_list_is_incomplete(app, sandbox, flow):
+    waiting = flow("event", card=CARD).delay()
+    failed = flow("leak", card=CARD).delay()
+    sandbox.drain()
+    app.conf.update(encryption_keys=None, task_serializer="json", result_serializer="json", accept_content=["json"])
+
+    page = app.operations.workflows.list()
+    assert CARD not in repr(page)
+    assert len(page.workflows) + page.unreadable == 2
+    assert app.operations.tasks.describe(failed.id).state == "FAILURE"
+    assert not app.operations.workflows.cancelling(waiting.id).preview().skipped
+
+
+# ---------------------------------------------------------------- retries
+
+RETRYING = {
+    "own": (lambda work, flow, outer: work("retry"), "work", []),
+    "own durable": (lambda work, flow, outer: flow("retry"), "flow", []),
+    "step": (lambda work, flow, outer: flow("step retry"), "flow", ["send"]),
+    "member": (lambda work, flow, outer: outer(group(work(), work("retry"))), "work", ["inner"]),
+    "nested member": (lambda work, flow, outer: outer(outer(group(work(), work("retry")))), "work", ["inner"] * 2),
+    "earlier step": (lambda work, flow, outer: chain(work("retry"), work(), work()), "work", []),
+    "member of an earlier step": (lambda work, flow, outer: outer(work("retry")) | work(), "work", ["inner"]),
+    "member of a group": (lambda work, flow, outer: group(work(), work("retry")), "work", []),
+    "member of a chord": (lambda work, flow, outer: chord([work(), work("retry")], work()), "work", []),
+}
+
+
+@pytest.mark.parametrize("case", RETRYING)
+def test_a_timeline_shows_the_call_whose_retry_it_waits_for(app, sandbox, work, flow, outer, case):
+    build, name, steps = RETRYING[case]
+    result = build(work, flow, outer).delay()
+    sandbox.advance(5.5 * DAY_S)
+
+    retrying = app.operations.timelines.read(result.id).retrying
+    assert (retrying.task, retrying.steps, retrying.attempt) == (name, steps, 7)
+    assert retrying.attempts_max == (None if case == "step" else 9)
+    assert "retry'" in retrying.arguments
+    assert retrying.error == "ConnectionError: 429"
+
+    expected_id = None if retrying.task_id == result.id else result.id
+    if case != "member of an earlier step":  # that belongs to the durable task that has called it
+        assert app.operations.tasks.describe(retrying.task_id).workflow_id == expected_id
+
+
+@pytest.mark.parametrize("settings", [{"task_ignore_result": True}], ids=["ignored"])
+@pytest.mark.parametrize("case", ["own", "member", "earlier step"])
+def test_without_results_a_timeline_still_shows_the_attempt(app, sandbox, work, flow, outer, case):
+    result = RETRYING[case][0](work, flow, outer).delay()
+    sandbox.advance(60)
+
+    retrying = app.operations.timelines.read(result.id).retrying
+    assert (retrying.task, retrying.arguments, retrying.attempt) == ("work", "what='retry'", 2)
+    assert "The error is not known" in retrying.error
+
+
+@pytest.mark.parametrize("what", ["fail", "retry"])
+def test_each_step_of_a_chain_names_its_workflow(app, sandbox, work, what):
+    last = chain(work(what), work(), work()).delay()
+    sandbox.advance(60)
+
+    steps = (last.parent.parent, last.parent, last)
+    assert [app.operations.tasks.describe(step.id).workflow_id for step in steps] == [last.id, last.id, None]
+
+
+# ---------------------------------------------------------------- actions
+
+
+def test_cancelling_refuses_only_an_id_under_which_there_is_nothing(app, sandbox, work, flow):
+    ended = flow().delay()
+    waiting = flow("event").delay()
+    expired = group(work(), work()).delay()
+    sandbox.drain()
+    plain = work().delay()
+
+    report = app.operations.workflows.cancelling(["typo", ended.id, waiting.id, plain.id, expired.id]).run()
+    assert (report.count, report.workflow_count, [*report.skipped]) == (3, 1, ["typo"])
+    assert Counter(warning.split(",")[0] for warning in report.warnings) == {
+        "not seen": 1,
+        "it has already succeeded or been cancelled": 1,
+    }
+
+    later = work().apply_async(task_id="typo")
+    sandbox.advance(60)
+    assert [each.state for each in (ended, waiting, plain, later)] == ["SUCCESS", "REVOKED", "REVOKED", "SUCCESS"]
+
+
+def test_cancelling_a_canvas_ends_its_failed_durable_step(app, sandbox, work, flow):
+    last = (flow("fail") | work()).delay()
+    sandbox.drain()
+
+    assert app.operations.workflows.cancelling(WorkflowFilter(state="failed")).run().count == 1
+    sandbox.advance(60)
+    assert (last.parent.state, app.operations.tasks.journal(last.parent.id).end) == ("REVOKED", "REVOKED")
+
+
+@pytest.mark.usefixtures("named")
+def test_a_filter_cancels_its_workflows_after_a_preview_that_changes_nothing(app, sandbox):
+    action = app.operations.workflows.cancelling(WorkflowFilter(awaits="approval"))
+    assert action.preview().workflow_count == 2
+    sandbox.advance(60)
+    assert len(rows_of(app)) == 6
+
+    assert action.run().workflow_count == 2
+    sandbox.advance(60)
+    assert set(rows_of(app)) == {"sleeps", "stuck", "broken", "steps"}
+
+
+def test_a_retry_counts_each_workflow_once_and_the_other_tasks_apart(app, sandbox, work, flow, tmp_path):
+    failing = work("fail", "repaired")
+    workflows = [flow("fail", "repaired"), group(failing.clone(), failing.clone()), work() | failing.clone()]
+    results = [each.delay() for each in (*workflows, failing.clone())]
+    sandbox.drain()
+    (tmp_path / "repaired").touch()
+
+    by_filter = app.operations.workflows.retrying(WorkflowFilter()).preview()
+    assert (by_filter.count, by_filter.workflow_count) == (3, 3)
+    report = app.operations.failures.retrying([result.id for result in results]).run()
+    assert (report.count, report.workflow_count, report.warnings, report.skipped) == (4, 3, {}, {})
+
+    sandbox.drain()
+    assert all(result.successful() for result in results)
+    assert app.operations.failures.retrying(FailureFilter()).preview().count == 0
+
+
+def test_no_refusal_has_an_id_in_its_middle(app, sandbox, work, flow, outer):
+    last = chain(work("fail"), work(), work()).delay()
+    caller = outer(work("fail")).delay()
+    waiting = flow("event").delay()
+    sandbox.drain()
+    operations = app.operations
+    unknown_id = "0b5c1f0e-57a1-4a52-9a53-2f6d3a1c9e77"
+
+    ids = [last.parent.id, rows_of(app)[caller.id].error.task_id, waiting.id, unknown_id]
+    sentences = [*operations.failures.retrying(ids).preview().skipped.values()]
+    assert len(sentences) == len(ids)
+
+    for refused in (
+        lambda: operations.tasks.notify(unknown_id, "approval"),
+        lambda: operations.tasks.stack(waiting.id),
+        lambda: operations.durable.retry(unknown_id, from_step="inner"),
+        lambda: operations.durable.retry(waiting.id, from_step="approval"),
+        lambda: operations.durable.retry(caller.id, from_step="typo"),
+    ):
+        with pytest.raises((InvalidArgument, NotFound)) as raised:
+            refused()
+        sentences.append(str(raised.value))
+    assert [sentence for sentence in sentences if bare_ids_in(sentence)] == []
