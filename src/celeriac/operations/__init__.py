@@ -69,7 +69,13 @@ from celeriac.operations.waiting.queues import (
 from celeriac.operations.workflows.canvases import Canvases
 from celeriac.operations.workflows.graph import FailedStep, WorkflowGraph, WorkflowNode
 from celeriac.operations.workflows.listing import WorkflowOperations
-from celeriac.operations.workflows.model import WorkflowError, WorkflowFilter, WorkflowPage, WorkflowSummary, WorkflowTab
+from celeriac.operations.workflows.model import (
+    WorkflowError,
+    WorkflowFilter,
+    WorkflowPage,
+    WorkflowSummary,
+    WorkflowTab,
+)
 from celeriac.result.diagnosis import Reason
 
 __all__ = [

@@ -155,11 +155,14 @@ def states_of_messages(app: AppLike, views: Sequence[PeekedMessage]) -> list[str
     return states
 
 
-def begun_journals(app: AppLike, task_ids: Sequence[str]) -> dict[str, Journal]:
-    """Return the readable journals of the durable tasks that have begun. Of several with one id, an unfinished one counts."""
+def begun_journals(app: AppLike, task_ids: Sequence[str], unreadable: set[str] | None = None) -> dict[str, Journal]:
+    """Return the readable journals of the durable tasks that have begun. Of several with one id, an unfinished one counts.
+
+    `unreadable` receives the ids of the journals that exist, but cannot be read.
+    """
     journals: dict[str, Journal] = {}
     with suppress(CeleriacError):  # the other sources still answer while the state store is down
-        for stored in journals_of(app, task_ids, unreadable=set()):
+        for stored in journals_of(app, task_ids, set() if unreadable is None else unreadable):
             earlier = journals.get(stored.task_id)
             is_preferred = earlier is None or stored.journal.goes_on or not earlier.goes_on
             if stored.journal.owner is not None and is_preferred:

@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 import json
+import sqlite3
 from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 
 import pytest
 
+from celeriac._features.durable.journals.index import scan_index
 from support.apps.workflow_jobs import make_app
 from support.deploy import url_of
+from support.memory_app import drain
 from support.paths import APPS
 from support.waiting import WAIT_S, eventually
 from support.workers import Site
 from support.workflow_states import KINDS, SITUATIONS, Cell, approve_all, state_of_subject
 
 pytestmark = pytest.mark.slow
+
+__all__ = ["drain"]
 
 # Without the history, the sandbox has the whole table.
 ON_SERVERS = ("running", "event", "retry", "failed and succeeded", "failed and cancelled")
@@ -76,3 +81,26 @@ def test_all_views_agree_about_the_state(site, situation, has_history):
             cell.retry_or_cancel()
 
     await_situation(cells, situation, has_history=has_history)
+
+
+@pytest.mark.parametrize(("store", "has_history"), [("sqlite", False)])
+def test_a_task_that_has_never_waited_is_listed_without_an_entry_in_the_index(site):
+    cell = Cell(site.app, site.folder, "durable", "running")
+    await_situation([cell], "running", has_history=False)
+
+    assert not scan_index(site.app)
+
+
+def test_the_views_write_nothing(tmp_path, drain):
+    def dump() -> list[str]:
+        with closing(sqlite3.connect(tmp_path / "celeriac.db")) as connection:
+            return [*connection.iterdump()]
+
+    with make_app(broker=f"sqlite:///{tmp_path}/celeriac.db", worker_enable_remote_control=False) as app:
+        cells = [Cell(app, tmp_path, kind, situation) for kind in KINDS for situation in ("retry", "failed")]
+        drain(app)
+        before = dump()
+
+        for cell in cells:
+            cell.check(cell.situation, has_history=False)
+        assert dump() == before

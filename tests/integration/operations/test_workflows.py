@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import uuid
 from collections.abc import Iterator
 
@@ -89,7 +90,11 @@ def test_a_failed_workflow_is_listed_and_explained_until_its_step_is_retried(sho
         rows = {label: found.pop(task_id, None) for label, task_id in sent.items()}
         return {label: row and (row.state, row.progress) for label, row in rows.items()} | found
 
-    expected = {label: ("FAILURE", Progress(succeeded, total)) for label, (_, succeeded, total) in cases.items()}
+    # Where the rejected step is the last, the id of the workflow is that of its dead letter.
+    expected = {
+        label: ("DEAD" if label in {"last step", "chord's body"} else "FAILURE", Progress(succeeded, total))
+        for label, (_, succeeded, total) in cases.items()
+    }
     with pytest.MonkeyPatch.context() as patch:  # the events alone must close the others
         patch.setattr("celeriac.operations.workflows.canvases._awaited_ids", lambda _: [])
         becomes(seen, expected)
@@ -178,17 +183,18 @@ def test_the_commands_and_the_console_show_the_same_workflows_and_runs(tmp_path,
         last, step = ends[0].id, ends[0].parent.id
 
         page = json.loads(run("workflows", "--json", "-n", "2")[0])
-        assert page == client.get("/api/workflows", params={"limit": 2}).json()
+        assert main(["workflows", "--json", "-n", "2"], app=app) == 0  # with the app, arguments have their names
+        assert json.loads(capsys.readouterr().out) == client.get("/api/workflows", params={"limit": 2}).json()
         rest = json.loads(run("workflows", "--json", "--cursor", page["cursor"])[0])
         assert sorted(each["id"] for each in page["workflows"] + rest["workflows"]) == sorted(end.id for end in ends)
-        assert f"{last}  failed  add → total  1 of 3 succeeded" in run("workflows")[0]
-        assert run("workflows", "--state", "open")[0] == "No open workflows.\n"
+        assert re.search(rf"{last} +add → total.* failed +1 of 3", run("workflows")[0])
+        assert run("workflows", "--state", "running")[0] == "No running workflows.\n"
         assert (
             json.loads(run("workflows", last, "--json")[0]) == client.get("/api/workflow", params={"id": last}).json()
         )
         shown = run("workflows", last)[0]
         assert shown.startswith("total: a workflow of 3 tasks\n")
-        assert shown.endswith(f" retry {step}\n")
+        assert shown.endswith(f" retry {last}\n")
         assert json.loads(run("why", last, "--json")[0])["failed_step"] == step
         assert run("task", last)[1].endswith(f" workflows {last}\n")
         assert "No workflow was found" in run("workflows", "unknown", code=1)[1]
@@ -303,4 +309,4 @@ def test_a_workflow_whose_messages_the_node_cannot_decode_is_listed_under_one_of
         with start_worker(app, perform_ping_check=False):
             fine.get(timeout=WAIT_S)
             becomes(lambda: {key: each.state for key, each in listed(app).items()}, {last.parent.id: "FAILURE"})
-            assert app.operations.tasks.why(last.id).failed_id == last.parent.id
+            becomes(lambda: app.operations.tasks.why(last.id).failed_id, last.parent.id)

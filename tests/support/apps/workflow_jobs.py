@@ -43,6 +43,9 @@ def make_app(folder: str = ".", **settings) -> Celeriac:
     def flow(what="", key="none", card=None):
         if what == "event":
             durable.wait_for("approval")
+        elif what == "shielded event":
+            with durable.shielded():
+                durable.wait_for("approval")
         elif what == "time":
             durable.sleep("cooling off", DAY_S)
         elif what == "call":
@@ -59,8 +62,8 @@ def make_app(folder: str = ".", **settings) -> Celeriac:
     @app.task(name="outer", shared=False, durable=True)
     def outer(called, timeout=None):
         try:
-            durable.call("inner", app.signature(called), **({"timeout": timeout} if timeout else {}))
-        except TimeoutError:
+            durable.call("inner", app.signature(called), timeout=timeout)
+        except durable.WaitTimeout:
             durable.wait_for("decision")
 
     return app

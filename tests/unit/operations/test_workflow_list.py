@@ -156,6 +156,8 @@ def named(sandbox, work, flow, outer) -> None:
         ({"search": "key=acme"}, "asks steps"),
         ({"search": "key=acme", "state": "failed"}, "steps"),
         ({"search": "unreadable"}, "broken steps"),
+        ({"search": "ConnectionError"}, "stuck"),
+        ({"search": "ConnectionError", "state": "suspended"}, ""),
         ({"search": "sleeps"}, "sleeps"),
     ],
     ids=str,
@@ -195,7 +197,7 @@ def test_an_invalid_filter_is_refused_by_the_list_and_by_the_actions(app, sandbo
 
 
 def test_a_called_task_has_a_row_of_its_own_only_after_its_caller_has_gone_on(app, sandbox, flow, outer):
-    caller = outer(flow("event"), timeout=60).delay()
+    caller = outer(flow("shielded event"), timeout=60).delay()
     sandbox.drain()
     assert [*rows_of(app)] == [caller.id]
     (row,) = rows_of(app, awaits="approval").values()
@@ -236,7 +238,7 @@ def test_a_process_without_keys_says_that_its_list_is_incomplete(app, sandbox, f
 
     page = app.operations.workflows.list()
     assert CARD not in repr(page)
-    assert len(page.workflows) + page.unreadable == 2
+    assert (ids_in([page]), page.unreadable) == ([failed.id], 1)
     assert app.operations.tasks.describe(failed.id).state == "FAILURE"
     assert not app.operations.workflows.cancelling(waiting.id).preview().skipped
 
@@ -263,7 +265,7 @@ def test_a_timeline_shows_the_call_whose_retry_it_waits_for(app, sandbox, work, 
     sandbox.advance(5.5 * DAY_S)
 
     retrying = app.operations.timelines.read(result.id).retrying
-    assert (retrying.task, retrying.steps, retrying.attempt) == (name, steps, 7)
+    assert (retrying.task, [*retrying.steps], retrying.attempt) == (name, steps, 7)
     assert retrying.attempts_max == (None if case == "step" else 9)
     assert "retry'" in retrying.arguments
     assert retrying.error == "ConnectionError: 429"
@@ -313,6 +315,14 @@ def test_cancelling_refuses_only_an_id_under_which_there_is_nothing(app, sandbox
     later = work().apply_async(task_id="typo")
     sandbox.advance(60)
     assert [each.state for each in (ended, waiting, plain, later)] == ["SUCCESS", "REVOKED", "REVOKED", "SUCCESS"]
+
+
+def test_cancelling_recognizes_more_failed_canvases_than_it_can_search_for(app, sandbox, work):
+    ids = [group(work("fail"), work()).delay().id for _ in range(12)]
+    sandbox.drain()
+
+    report = app.operations.workflows.cancelling(ids).run()
+    assert (report.count, report.workflow_count, report.warnings, rows_of(app)) == (12, 12, {}, {})
 
 
 def test_cancelling_a_canvas_ends_its_failed_durable_step(app, sandbox, work, flow):

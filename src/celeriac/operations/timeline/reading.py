@@ -21,7 +21,7 @@ from celeriac.operations.connections import Connections
 from celeriac.operations.failed.failures import FailureOperations
 from celeriac.operations.failed.selection import DeadTask
 from celeriac.operations.monitoring.workers import WorkerOperations
-from celeriac.operations.state_words import DEAD, PARKED, RUNNING, count_states
+from celeriac.operations.state_words import DEAD, PARKED, count_states
 from celeriac.operations.task_state import FAILED_STATES
 from celeriac.operations.tasks.details import TaskDetails, TaskOperations
 from celeriac.operations.timeline import rows

@@ -58,7 +58,7 @@ class RetryFinder:
         delayed_ids = [node.id for node in nodes if node.state in {RETRY, MESSAGE_STATES["delayed"]}]
         durable_ids = begun_journals(self._connections.app, [node.id for node in nodes if node.state == RUNNING])
         found_ids = [] if task.why.message is None else [task.why.message.id]
-        return [*dict.fromkeys([*delayed_ids, *found_ids, *durable_ids])]
+        return [*dict.fromkeys([*found_ids, *delayed_ids, *durable_ids])]
 
     def _own_retry(self, task: TaskDetails) -> Failure | None:
         """Return the last error of a task that has been sent, or of a member that it waits for."""
@@ -73,7 +73,8 @@ class RetryFinder:
             steps = [task.journal.wait.name] if task.journal and task.journal.wait else []
             return self._retry_of(why.member_id, why.member_message, steps)
 
-        found_message = why.member_message if why.member_id == member.record.id else None
+        is_found = why.member_id == member.record.id  # a member of a nested call is not
+        found_message = why.member_message if is_found else self._tasks.why(member.record.id).message
         retry = self._retry_of(member.record.id, found_message, member.steps, first_message=member.message)
         return retry and replace(retry, other_count=member.other_count)
 

@@ -7,8 +7,8 @@ store has a table of them, so the list is put together from what is stored anywa
 - `durable_tasks.py` has the open durable tasks, from the index of journals and from the workers.
 - `recorded.py` has the open canvases and the succeeded workflows, from the task history.
 
-`model.py` has the values of the list, `calls.py` follows a durable task to the members that it waits for, and
-`actions.py` cancels and retries.
+`model.py` has the values of the list, `matching.py` compares them with a filter, and `actions.py` cancels and retries.
+`calls.py` follows a durable task to the members that it waits for, and `progress.py` adds what those say to its row.
 
 `canvases.py` explains a task by the rest of its canvas, and `graph.py` finds the tasks of one canvas and their order.
 Both read the task history. That is a moment behind, so `failed_steps.py` reads the failed steps from the broker too.

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Literal
 
 from msgspec.structs import replace
 
 from celeriac._client.protocols import AppLike
+from celeriac._core.model.errors import CeleriacError
+from celeriac._core.model.message import DeadLetter
 from celeriac._core.model.states import PENDING, REVOKED, SUCCESS
 from celeriac._core.model.workflows.derived_ids import is_derived
 from celeriac.operations.bulk import STEP_SIZE, BulkAction, BulkReport, decode_cursor, distinct_ids, encode_cursor
@@ -59,10 +62,14 @@ class CancelIds(BulkAction):
         start = max(0, decode_cursor(cursor, int))
         end = start + STEP_SIZE
         findings = self._look_for(self._ids[start:end])
+        failed_steps = self._failed_steps([each for each in findings if findings[each] in {"workflow", "unseen"}])
+        findings |= dict.fromkeys(failed_steps, "workflow")
         counts = Counter(findings.values())
 
+        # A failed durable task in a canvas cleans up only if it is named.
+        step_ids = [letter.message.id for letters in failed_steps.values() for letter in letters]
         ids = [each for each in findings if findings[each] != "absent"]
-        ids += self._failed_durable_steps([each for each in findings if findings[each] == "workflow"])
+        ids += begun_journals(self._connections.app, step_ids)
         revoking = RevokeIds(self._tasks, ids, terminate=False)
         report = revoking.preview() if dry_run else revoking.run()
 
@@ -75,12 +82,16 @@ class CancelIds(BulkAction):
             workflow_count=counts["workflow"],
         )
 
-    def _failed_durable_steps(self, workflow_ids: Sequence[str]) -> list[str]:
-        """Return the failed durable tasks in the canvases among some workflows. They clean up only if they are named."""
-        app = self._connections.app
-        canvas_ids = set(workflow_ids) - begun_journals(app, workflow_ids).keys()
-        steps = failed_steps_of(self._connections, canvas_ids).values()
-        return [*begun_journals(app, [letter.message.id for letters in steps for letter in letters])]
+    def _failed_steps(self, ids: Sequence[str]) -> Mapping[str, Sequence[DeadLetter]]:
+        """Return the kept failures of the canvases among some ids."""
+        return failed_steps_of(self._connections, set(ids) - begun_journals(self._connections.app, ids).keys())
+
+    def _is_recorded_canvas(self, task_id: str) -> bool:
+        """Return whether the task history has an open or a failed canvas with this id."""
+        with suppress(CeleriacError):  # the history is optional
+            record = self._connections.history().workflow_index().get(task_id)
+            return record is not None and record.end_id == task_id and record.state != "closed"
+        return False
 
     def _look_for(self, ids: Sequence[str]) -> dict[str, _Finding]:
         if self._are_workflows:
@@ -96,7 +107,7 @@ class CancelIds(BulkAction):
             state = state_of(Evidence(journal=journals.get(task_id), record=record), now)
             if state in {SUCCESS, REVOKED}:
                 findings[task_id] = "ended"
-            elif task_id in journals:
+            elif task_id in journals or self._is_recorded_canvas(task_id):
                 findings[task_id] = "workflow"
             elif searches_left:
                 searches_left -= 1

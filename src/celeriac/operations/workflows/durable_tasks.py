@@ -12,7 +12,7 @@ from functools import cached_property
 from msgspec.structs import replace
 
 from celeriac._core.model.errors import InvalidArgument
-from celeriac._core.model.message import DeadLetter
+from celeriac._core.model.message import DeadLetter, Message
 from celeriac._core.monitoring.search import Match
 from celeriac._core.monitoring.shown_calls import ShownCall
 from celeriac._features.durable import rules
@@ -25,6 +25,7 @@ from celeriac.operations.task_state import FAILED_STATES, Evidence, state_of
 from celeriac.operations.workflows.calls import Callers, caller_id_of
 from celeriac.operations.workflows.matching import WorkflowQuery
 from celeriac.operations.workflows.model import Candidate, WorkflowSummary
+from celeriac.operations.workflows.progress import ProgressReader
 
 SOURCE = "durable"
 _BATCH_SIZE = 200
@@ -40,6 +41,9 @@ class OpenDurableTasks:
         self._query = query
         self._now = self._app._celeriac.times.wall()
         self._callers = Callers(self._app)
+        self._progress = ProgressReader(connections, query)
+        self._unreadable_keys: set[bytes] = set()
+        """The keys of the tasks that may match, but whose journals this process cannot read."""
 
     def candidates(self, position: str | None) -> Iterator[Candidate]:
         """Yield the tasks that began before a position. Raises as `scan_index` does, and InvalidArgument."""
@@ -50,7 +54,11 @@ class OpenDurableTasks:
 
             for key, stored in journals.items():
                 candidate = Candidate(SOURCE, key.hex(), started_at_of(key))
-                yield candidate if stored is None else self._examine(candidate, stored, letters)
+                if stored is not None:
+                    candidate = self._examine(candidate, stored, letters)
+                elif key in self._unreadable_keys:
+                    candidate = replace(candidate, match=Match.UNKNOWN)
+                yield candidate
 
     def _batches(self, before: bytes | None) -> Iterator[Mapping[bytes, StoredJournal | None]]:
         """Yield the keys before a key, the latest first, each with its journal unless that is known not to match."""
@@ -62,7 +70,9 @@ class OpenDurableTasks:
         while True:
             entries = scan_index(self._app, before, _BATCH_SIZE, newest_first=True)
             is_last = len(entries) < _BATCH_SIZE
-            journals = read_journals(self._app, [entry for entry in entries if task in (None, entry.task)])
+            unreadable_ids: set[str] = set()
+            journals = read_journals(self._app, [each for each in entries if task in (None, each.task)], unreadable_ids)
+            self._unreadable_keys = {entry.key for entry in entries if entry.task_id in unreadable_ids}
 
             # A running task is merged into the batch in whose range its key falls, so that the keys stay in order.
             keys = {entry.key for entry in entries}
@@ -113,10 +123,22 @@ class OpenDurableTasks:
             is_cancelled=bool(journal.revocation),
         )
         row = _with_wait(row, stored, wait)
-        match = self._query.compare(row, [journal.task], message or call)
+        match = self._compare(row, journal, message or call)
         if match is Match.YES:
             row = replace(row, arguments=self._query.arguments_of(message or call))
         return replace(candidate, workflow=row, match=match, journal=journal)
+
+    def _compare(self, row: WorkflowSummary, journal: Journal, call: Message | ShownCall | None) -> Match:
+        """Compare a row with the filter. The error that a task retries is read only if the answer may depend on it."""
+        match = self._query.compare(row, [journal.task], call)
+        may_have_error = journal.wait is not None and journal.wait.kind in {"call", "retry"}
+        if match is Match.YES or not may_have_error or not self._query.selects(row, [journal.task]):
+            return match
+        if not self._progress.can_read_members(journal):
+            return Match.UNKNOWN
+
+        (record,) = self._connections.records([row.id])
+        return self._query.compare(self._progress.complete(row, journal, record), [journal.task], call)
 
     def _present_wait(self, journal: Journal) -> Wait | None:
         wait = journal.wait

@@ -60,7 +60,9 @@ class FailedWorkflows:
 
     def _examine(self, letters: Sequence[DeadLetter]) -> Iterator[Candidate]:
         app = self._connections.app
-        durable_ids = begun_journals(app, [letter.message.id for letter in letters]).keys()
+        unreadable_ids: set[str] = set()
+        journals = begun_journals(app, [letter.message.id for letter in letters], unreadable_ids)
+        durable_ids = journals.keys() | unreadable_ids
         places = {each.message.id: place for each in letters if (place := canvas_place_of(app, each.message))}
 
         in_workflows = [each for each in letters if each.message.id in durable_ids or each.message.id in places]
@@ -77,7 +79,7 @@ class FailedWorkflows:
 
             # A durable task is listed under its canvas, unless the id of the canvas is its own or is not known.
             place = places.get(letter.message.id)
-            if place is None or (own_evidence.journal is not None and place.end_id in {"", letter.message.id}):
+            if place is None or (letter.message.id in durable_ids and place.end_id in {"", letter.message.id}):
                 yield self._with_row(candidate, letter, self._durable_row(letter, own_evidence), ())
             else:
                 row = self._canvas_row(letter, place, end_records, max(0, step_counts[place.end_id] - 1))
@@ -96,14 +98,13 @@ class FailedWorkflows:
         return replace(error, task_id=origin.id, call=f"{origin.task}({arguments})")
 
     def _durable_row(self, letter: DeadLetter, evidence: Evidence) -> WorkflowSummary:
-        assert evidence.journal is not None
         message = letter.message
         return WorkflowSummary(
             id=message.id,
             kind="durable",
             name=message.task,
             state=state_of(evidence, self._now),
-            started_at=evidence.journal.started_at,
+            started_at=created_at(message.id) if evidence.journal is None else evidence.journal.started_at,
             error=self._error_of(letter, call=""),
         )
 

@@ -17,41 +17,34 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac._core.model.errors import BackendUnavailable, ImproperlyConfigured, InvalidArgument
-from celeriac._core.model.message import Record
 from celeriac._core.model.ports.broker import why_no_failures
-from celeriac._core.model.runs.progress import Progress
-from celeriac._core.model.states import RETRY
 from celeriac._core.monitoring.search import Match
 from celeriac._features.durable.journals.index import scan_index
-from celeriac._features.durable.rules import Journal
 from celeriac.operations.bulk import BulkAction, decode_cursor, digest_of, encode_cursor
 from celeriac.operations.connections import Connections
 from celeriac.operations.failed.actions import RetryLetters
 from celeriac.operations.failed.uncommitted import await_commits
 from celeriac.operations.messages import listing_limit
 from celeriac.operations.monitoring.workers import WorkerOperations
-from celeriac.operations.tasks.details import TaskOperations, result_text
+from celeriac.operations.tasks.details import TaskOperations
 from celeriac.operations.workflows import durable_tasks, kept_failures, recorded
 from celeriac.operations.workflows.actions import CancelIds, OnMatchingWorkflows
-from celeriac.operations.workflows.calls import awaited_call, retried_member, unfinished_members
 from celeriac.operations.workflows.canvases import Canvases
 from celeriac.operations.workflows.graph import WorkflowGraph
 from celeriac.operations.workflows.matching import WorkflowQuery
 from celeriac.operations.workflows.model import (
     Candidate,
-    WorkflowError,
     WorkflowFilter,
     WorkflowPage,
     WorkflowSummary,
 )
+from celeriac.operations.workflows.progress import ProgressReader
 
 OPEN_AND_FAILED = WorkflowFilter()
 EXAMINED_MAX = 3000
 """How many candidates of one part a page examines."""
 SEARCHED_MAX = 1000
 """How many workflows of one part a page compares with search words, which costs several times as much as examining."""
-_MEMBERS_MAX = 5000
-"""For how many members of calls a page reads whether they have ended. Rows beyond that show no progress."""
 _SEEN_MAX = 40
 """How many of the latest rows a cursor remembers, so that the next page does not repeat them for a further candidate."""
 
@@ -214,43 +207,12 @@ class WorkflowOperations:
         """Yield the rows of a page. Those of open durable tasks get their progress, and the error that they retry."""
         open_ids = [each.workflow.id for each in found if each.workflow is not None and each.journal is not None]
         records = dict(zip(open_ids, self._connections.records(open_ids), strict=True))
-        members_left = _MEMBERS_MAX
+        reader = ProgressReader(self._connections, query)
 
         for candidate in found:
             row = candidate.workflow
             assert row is not None
-            if candidate.journal is None:
-                yield row
-                continue
-
-            call = awaited_call(candidate.journal)
-            if call is not None and len(call.task_ids) <= members_left:
-                members_left -= len(call.task_ids)
-                row = self._with_members(row, candidate.journal, query)
-
-            record = records[row.id]
-            if record is not None and record.state == RETRY:
-                row = replace(row, error=self._error_in(record, call=""))
-            yield replace(row, progress=self._connections.reported_progress(record) or row.progress)
-
-    def _with_members(self, row: WorkflowSummary, journal: Journal, query: WorkflowQuery) -> WorkflowSummary:
-        call = awaited_call(journal)
-        assert call is not None
-        member_ids = unfinished_members(self._connections.app, call)
-        if call.is_group:
-            row = replace(row, progress=Progress(len(call.task_ids) - len(member_ids), len(call.task_ids)))
-
-        member = retried_member(self._connections, journal, member_ids)
-        if member is None:
-            return row
-
-        message = member.message
-        text = "a called task" if message is None else f"{message.task}({query.arguments_of(message)})"
-        return replace(row, error=replace(self._error_in(member.record, text), other_count=member.other_count))
-
-    def _error_in(self, record: Record, call: str) -> WorkflowError:
-        text = result_text(self._connections, record).text or "The error cannot be decoded here."
-        return WorkflowError(text=text, task_id=record.id, call=call)
+            yield row if candidate.journal is None else reader.complete(row, candidate.journal, records[row.id])
 
     def cancelling(self, selection: str | Iterable[str] | WorkflowFilter) -> BulkAction:
         """Return the action that cancels an id, several ids, or the workflows that a filter matches.

@@ -52,6 +52,11 @@ class WorkflowQuery:
             call = ShownCall(call.task, described.args, described.kwargs)
         return None if call is None else self._calls.words.with_names(call.task, call.args, call.kwargs)
 
+    def selects(self, workflow: WorkflowSummary, tasks: Collection[str]) -> bool:
+        """Like `compare`, without regard to the words."""
+        has_task = self.wanted.task is None or self.wanted.task in tasks
+        return has_task and workflow.state in self.states
+
     def compare(self, workflow: WorkflowSummary, tasks: Collection[str], call: Message | ShownCall | None) -> Match:
         """Return whether a workflow has the wanted state, name and words.
 
@@ -60,8 +65,7 @@ class WorkflowQuery:
             tasks: The registered names by which it is selected.
             call: The call whose arguments it shows, or None if those are not known.
         """
-        has_task = self.wanted.task is None or self.wanted.task in tasks
-        if workflow.state not in self.states or not has_task:
+        if not self.selects(workflow, tasks):
             return Match.NO
         if not self._calls:
             return Match.YES

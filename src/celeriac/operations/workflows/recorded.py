@@ -130,7 +130,8 @@ class RecordedWorkflows:
 
         # The sender may have chosen the ids.
         if parent_id not in self._later_ids:
-            parent_runs = self._connections.history().runs(parent_id)
+            # The earlier runs of a durable parent name the tasks that it has called.
+            parent_runs = [each for each in self._connections.history().runs(parent_id) if each.state == SUCCESS]
             self._later_ids[parent_id] = {step.id for each in parent_runs for step in each.steps}
         return run.id in self._later_ids[parent_id]
 

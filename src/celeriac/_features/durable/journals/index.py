@@ -99,10 +99,15 @@ def scan_index(
     return entries
 
 
-def read_journals(app: AppLike, entries: Sequence[IndexEntry]) -> dict[bytes, StoredJournal]:
-    """Return the journals of the unfinished tasks by key, and remove the other entries. Raises like `scan_index`."""
+def read_journals(
+    app: AppLike, entries: Sequence[IndexEntry], unreadable: set[str] | None = None
+) -> dict[bytes, StoredJournal]:
+    """Return the journals of the unfinished tasks by key, and remove the other entries. Raises like `scan_index`.
+
+    `unreadable` receives the ids of the journals that exist, but cannot be read.
+    """
     # A journal that cannot be read, such as one that another app has encrypted, may be unfinished. Its entry is kept.
-    unreadable_ids: set[str] = set()
+    unreadable_ids = set[str]() if unreadable is None else unreadable
     journals = _unfinished_journals(app, entries, unreadable_ids)
     stale_entries = [entry for entry in entries if entry.key not in journals and entry.task_id not in unreadable_ids]
     if stale_entries:
