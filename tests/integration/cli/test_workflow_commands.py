@@ -63,7 +63,7 @@ def app(url, tmp_path) -> Iterator[Celeriac]:
             try:
                 durable.wait_for("review", timeout=86400)
             except durable.Cancelled:
-                durable.step("undo", lambda: (tmp_path / f"{kind}.undone").touch())
+                durable.step("undo", (tmp_path / f"{kind}.undone").touch)
                 raise
 
         with start_worker(app, perform_ping_check=False, task_history=url.startswith("sqlite")):
