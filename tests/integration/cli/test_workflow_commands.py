@@ -6,6 +6,7 @@ import io
 import json
 import shlex
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
@@ -46,28 +47,37 @@ def url(request, tmp_path) -> str:
 on_both_stores = pytest.mark.parametrize("url", ["sqlite", "redis"], indirect=True)
 
 
+def make_app(url: str, folder: Path) -> Celeriac:
+    app = Celeriac("library", broker=url, backend=url, set_as_current=False)
+
+    @app.task(name="extract", bind=True, max_retries=8, shared=False)
+    def extract(self, kind, page):
+        if page == 2 and kind == "corrupt" and not (folder / "repaired").exists():
+            raise ValueError("unreadable")
+        if page == 2 and kind == "throttled":
+            raise self.retry(exc=ConnectionError("429"), countdown=0 if self.request.retries < 5 else 3600)
+
+    @app.task(name="ingest", durable=True, shared=False)
+    def ingest(kind):
+        durable.call("pages", group(extract.s(kind, page) for page in range(3)))
+        try:
+            durable.wait_for("review", timeout=86400)
+        except durable.Cancelled:
+            durable.step("undo", (folder / f"{kind}.undone").touch)
+            raise
+
+    return app
+
+
 @pytest.fixture
 def app(url, tmp_path) -> Iterator[Celeriac]:
-    with Celeriac("library", broker=url, backend=url, set_as_current=False) as app:
-
-        @app.task(name="extract", bind=True, max_retries=8, shared=False)
-        def extract(self, kind, page):
-            if page == 2 and kind == "corrupt" and not (tmp_path / "repaired").exists():
-                raise ValueError("unreadable")
-            if page == 2 and kind == "throttled":
-                raise self.retry(exc=ConnectionError("429"), countdown=0 if self.request.retries < 5 else 3600)
-
-        @app.task(name="ingest", durable=True, shared=False)
-        def ingest(kind):
-            durable.call("pages", group(extract.s(kind, page) for page in range(3)))
-            try:
-                durable.wait_for("review", timeout=86400)
-            except durable.Cancelled:
-                durable.step("undo", (tmp_path / f"{kind}.undone").touch)
-                raise
-
-        with start_worker(app, perform_ping_check=False, task_history=url.startswith("sqlite")):
-            yield app
+    # A command closes its app when it ends, so the worker needs another.
+    with (
+        make_app(url, tmp_path) as worker_app,
+        start_worker(worker_app, perform_ping_check=False, task_history=url.startswith("sqlite")),
+        make_app(url, tmp_path) as app,
+    ):
+        yield app
 
 
 @pytest.fixture
