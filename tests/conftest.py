@@ -74,7 +74,9 @@ os.environ["C_FORCE_ROOT"] = "1"
 os.environ["CELERIAC_AMQP_KEEP_QUEUES"] = "0"
 
 # Before the first test helper that imports it: the suites that others may run are in there.
-pytest.register_assert_rewrite("celeriac_conformance", "support.doctor", "support.interrupts", "support.workers", "support.workflow_states")
+pytest.register_assert_rewrite(
+    "celeriac_conformance", "support.doctor", "support.interrupts", "support.workers", "support.workflow_states"
+)
 
 # Deadlines of single examples measure the machine, not the code. The default draws the same examples each time, so
 # that an unrelated change does not fail on an old fault; `make proof` draws new ones.

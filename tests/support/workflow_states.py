@@ -152,7 +152,9 @@ class Cell:
         assert (rows[self.id].state if self.id in rows else None) == (state if is_listed else None)
 
         # Without the history, nothing shows that a canvas has begun. A group has no result of its own either.
-        is_unknown = is_canvas and not has_history and (state == "RUNNING" or (self.kind, state) == ("group", "SUCCESS"))
+        is_unknown = (
+            is_canvas and not has_history and (state == "RUNNING" or (self.kind, state) == ("group", "SUCCESS"))
+        )
         assert details.state == timeline.task.state == ("PENDING" if is_unknown else state)
         assert why.kind == details.why.kind
         assert not bare_ids_in(why.sentence)

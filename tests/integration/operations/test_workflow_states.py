@@ -24,6 +24,8 @@ __all__ = ["drain"]
 
 # Without the history, the sandbox has the whole table.
 ON_SERVERS = ("running", "event", "retry", "failed and succeeded", "failed and cancelled")
+# RabbitMQ does not say how many workers listen, so each question to them takes its whole timeout.
+ON_RABBIT = ("nested", "chain")
 CASES = [
     *(("sqlite", situation, True) for situation in SITUATIONS if situation not in {"failed", "event"}),
     *(("redis", situation, False) for situation in ON_SERVERS),
@@ -62,10 +64,12 @@ def await_situation(cells: Sequence[Cell], situation: str, *, has_history: bool)
             cell.check(situation, has_history=has_history)
 
 
+@pytest.mark.proof_variants("rabbit-(running|retry)")
 @pytest.mark.parametrize(("store", "situation", "has_history"), CASES)
-def test_all_views_agree_about_the_state(site, situation, has_history):
+def test_all_views_agree_about_the_state(site, store, situation, has_history):
     app = site.app
-    cells = [Cell(app, site.folder, kind, situation) for kind in KINDS if state_of_subject(kind, situation)]
+    kinds = ON_RABBIT if store == "rabbit" else KINDS
+    cells = [Cell(app, site.folder, kind, situation) for kind in kinds if state_of_subject(kind, situation)]
     if earlier := SITUATIONS[situation].after:
         await_situation(cells, earlier, has_history=has_history)
 

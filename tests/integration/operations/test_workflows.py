@@ -184,7 +184,11 @@ def test_the_commands_and_the_console_show_the_same_workflows_and_runs(tmp_path,
 
         page = json.loads(run("workflows", "--json", "-n", "2")[0])
         assert main(["workflows", "--json", "-n", "2"], app=app) == 0  # with the app, arguments have their names
-        assert json.loads(capsys.readouterr().out) == client.get("/api/workflows", params={"limit": 2}).json()
+        printed = json.loads(capsys.readouterr().out)
+        served = client.get("/api/workflows", params={"limit": 2}).json()
+        for row in (*printed["workflows"], *served["workflows"]):  # the console adds a percentage
+            row["progress"] = (row["progress"]["done"], row["progress"]["total"])
+        assert printed == served
         rest = json.loads(run("workflows", "--json", "--cursor", page["cursor"])[0])
         assert sorted(each["id"] for each in page["workflows"] + rest["workflows"]) == sorted(end.id for end in ends)
         assert re.search(rf"{last} +add → total.* failed +1 of 3", run("workflows")[0])
@@ -194,7 +198,7 @@ def test_the_commands_and_the_console_show_the_same_workflows_and_runs(tmp_path,
         )
         shown = run("workflows", last)[0]
         assert shown.startswith("total: a workflow of 3 tasks\n")
-        assert shown.endswith(f" retry {last}\n")
+        assert shown.endswith(f" retry {step}\n")
         assert json.loads(run("why", last, "--json")[0])["failed_step"] == step
         assert run("task", last)[1].endswith(f" workflows {last}\n")
         assert "No workflow was found" in run("workflows", "unknown", code=1)[1]

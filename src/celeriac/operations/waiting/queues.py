@@ -311,7 +311,9 @@ class QueueOperations:
                 waiting=each.waiting,
                 is_estimate=each.is_estimate,
                 is_ordered=each.first is not None and each.first.message.ordered,
-                first=None if each.first is None else _describe(self._connections, each.first, MESSAGE_STATES[each.first.state]),
+                first=None
+                if each.first is None
+                else _describe(self._connections, each.first, MESSAGE_STATES[each.first.state]),
                 is_parked=each.is_parked,
                 paused_as=paused.get(each.name),
             )

@@ -26,7 +26,15 @@ from celeriac._features.durable.journals.messages import without_spent_timers
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import head_of
 from celeriac.operations.monitoring.workers import WorkerOperations
-from celeriac.operations.task_state import FAILED_STATES, evidence_of_letters, state_of, states_of_messages
+from celeriac.operations.task_state import (
+    FAILED_STATES,
+    FINAL_STATES,
+    Evidence,
+    begun_journals,
+    evidence_of_letters,
+    state_of,
+    states_of_messages,
+)
 from celeriac.result.diagnosis import steps_after
 
 _MESSAGES_MAX = 500
@@ -176,6 +184,7 @@ def build_graph(
     # Results are read for the tasks without a state, and for those whose last run is IGNORED. Such a run may have
     # replaced its task, which can then get its result without a further run.
     _read_stored_states(connections, [task for task in tasks.values() if task.state in {"", IGNORED}])
+    _read_durable_states(connections, [task for task in tasks.values() if task.state not in FINAL_STATES])
 
     folded = _fold_siblings(tasks, task_id)
     nodes = _nearest_nodes(folded, _columns(tasks), task_id)
@@ -210,6 +219,14 @@ def _read_stored_states(connections: Connections, tasks: Sequence[_Task]) -> Non
             task.state = PENDING if record is None else record.state
         elif record is not None and record.state == SUCCESS:
             task.state = SUCCESS
+
+
+def _read_durable_states(connections: Connections, tasks: Sequence[_Task]) -> None:
+    """Let the journals decide. The last run of a durable task is SUSPENDED whatever it waits for."""
+    journals = begun_journals(connections.app, [task.id for task in tasks])
+    now = connections.app._celeriac.times.wall()
+    for task in tasks:
+        task.state = state_of(Evidence(journal=journals.get(task.id), message_state=task.state), now)
 
 
 def _nearest_nodes(tasks: Sequence[_Task], columns: Mapping[str, int], task_id: str) -> list[WorkflowNode]:

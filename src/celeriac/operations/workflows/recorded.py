@@ -115,7 +115,10 @@ class RecordedWorkflows:
         if position_of(run.id) + 1 != position_of(group_id):
             return None
         record = self._connections.history().workflow_index().get(group_id)
-        has_succeeded = record is None or (record.is_ended and not record.steps)
+        # A record keeps the steps that have failed once, also after their retries have succeeded.
+        has_succeeded = record is None or (
+            record.is_ended and all(step.state == SUCCESS for step in record.steps.values())
+        )
         related = [each for each in self._connections.related_runs({group_id}) if each.group_id == group_id]
         is_header = any(each.steps or each.id > group_id for each in related)
         return group_id if has_succeeded and not is_header else None

@@ -346,7 +346,9 @@ def test_the_calls_of_a_backlog_give_way_to_the_newest(app, sandbox, sender, opt
         assert [result.result for result in results] == [0, 5, 5, 5, 5, 5]
     else:
         assert [result.state for result in results] == ["SUCCESS", *["REVOKED"] * 4, "SUCCESS"]
-        assert f"superseded (debounce) by the later call {results[5].id}" in app.operations.tasks.why(results[1].id).text
+        assert (
+            f"superseded (debounce) by the later call {results[5].id}" in app.operations.tasks.why(results[1].id).text
+        )
 
 
 def test_the_calls_of_a_backlog_do_not_give_way_to_a_later_burst_in_another_queue(app, sandbox):
