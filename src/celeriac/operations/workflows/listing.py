@@ -49,7 +49,7 @@ OPEN_AND_FAILED = WorkflowFilter()
 EXAMINED_MAX = 3000
 """How many candidates of one part a page examines."""
 SEARCHED_MAX = 1000
-"""How many workflows of one part a page compares with search words, which costs several times as much as examining."""
+"""How many workflows of one part a page compares with a name or with search words. Each may cost a request."""
 _MEMBERS_MAX = 5000
 """For how many members of calls a page reads whether they have ended. Rows beyond that show no progress."""
 _SEEN_MAX = 40
@@ -150,7 +150,8 @@ class WorkflowOperations:
         """
         query = WorkflowQuery(self._connections, selection)
         start = _Cursor() if cursor is None else decode_cursor(cursor, _Cursor)
-        reader = _PageReader(limit, start, has_search=selection.search is not None)
+        has_search = selection.task is not None or selection.search is not None
+        reader = _PageReader(limit, start, has_search=has_search)
 
         parts, notes = self._parts(query)
         for part in parts:
