@@ -97,14 +97,23 @@ class RedisAdmin(BrokerAdmin):
 
     def depth_up_to(self, queues: Sequence[str], limits: CountLimits) -> list[Depth]:
         """Return all counts, but search a long list for delayed messages only until enough ready ones are found."""
-        # A limit of 0, the default, means that the caller does not need that count. If it needs none of them, the scan
-        # for the queues that only Celery has used is skipped.
-        list_queues = self.own_queues if limits == CountLimits() else self._known_queues
-        names = sorted(set(queues)) or list_queues()
+        names = sorted(set(queues)) or self._queues_for(limits)
         # If the caller needs only the counts of ready messages, the queues that have none are left out.
         if queues and limits == CountLimits(ready=limits.ready, in_lanes=limits.in_lanes):
             names = self._maybe_ready(names)
         return self._depth(names, limits)
+
+    def _queues_for(self, limits: CountLimits) -> list[str]:
+        """Return the queues to count. A limit of 0, the default, means that the caller does not need that count.
+
+        The scan for the queues that only Celery has used is slow, and is skipped unless waiting messages are counted.
+        A claim names its queue.
+        """
+        if limits != CountLimits(claimed=limits.claimed):
+            return self._known_queues()
+
+        of_claims = self._queues_of(self._claims().counts).values() if limits.claimed else ()
+        return sorted(set(self.own_queues()).union(*of_claims))
 
     def find_unclaimed(self, ids: Sequence[str]) -> list[str]:
         """Return those of `ids` for which no worker holds a message, or none if there are too many claims to read."""

@@ -116,7 +116,9 @@ def _attempt_row(number: int, state: str, started_at: float | None, worker: str)
 # ---------------------------------------------------------------- a durable task
 
 
-def workflow_row(task: TaskDetails, marks: Sequence[Mark], started_at: float | None, ended_at: float | None) -> TimelineRow:
+def workflow_row(
+    task: TaskDetails, marks: Sequence[Mark], started_at: float | None, ended_at: float | None
+) -> TimelineRow:
     """Return the row that spans all runs of a durable task."""
     return TimelineRow(
         key="workflow",

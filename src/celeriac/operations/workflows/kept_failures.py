@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from functools import cache
 
 from msgspec.structs import replace
 
@@ -18,7 +17,7 @@ from celeriac._core.model.ports import FailureStore
 from celeriac._core.model.runs.progress import Progress
 from celeriac._core.model.states import FAILURE
 from celeriac._core.model.stores.failures import PAGE_MAX
-from celeriac._core.monitoring.history.workflows import WorkflowPlace
+from celeriac._core.monitoring.history.workflows import WorkflowPlace, WorkflowRecord
 from celeriac._core.monitoring.search import Match
 from celeriac._core.monitoring.shown_calls import ShownCall
 from celeriac.operations.bulk import decode_cursor, encode_cursor
@@ -45,7 +44,7 @@ class FailedWorkflows:
         self._store = store
         self._query = query
         self._now = connections.app._celeriac.times.wall()
-        self._record_of = cache(connections.history().workflow_index().get) if has_history else None
+        self._index = connections.history().workflow_index() if has_history else None
 
     def candidates(self, position: str | None) -> Iterator[Candidate]:
         """Yield the failures before a position. Raises InvalidArgument."""
@@ -69,6 +68,7 @@ class FailedWorkflows:
         evidence = dict(zip(map(id, in_workflows), evidence_of_letters(self._connections, in_workflows), strict=True))
         step_counts = Counter(place.end_id for place in places.values() if place.end_id)
         end_records = dict(zip(step_counts, self._connections.records([*step_counts]), strict=True))
+        recorded = self._recorded([*{place.end_id or task_id for task_id, place in places.items()}])
 
         for letter in letters:
             candidate = Candidate(SOURCE, encode_cursor(letter.buried_at), letter.buried_at)
@@ -85,7 +85,12 @@ class FailedWorkflows:
                 row = self._canvas_row(letter, place, end_records, max(0, step_counts[place.end_id] - 1))
                 if row.id == letter.message.id:
                     row = replace(row, state=state_of(own_evidence, self._now))
-                yield self._with_canvas_row(candidate, letter, row, place.end_name)
+                yield self._with_canvas_row(candidate, letter, row, place.end_name, recorded.get(row.id))
+
+    def _recorded(self, canvas_ids: Sequence[str]) -> Mapping[str, WorkflowRecord | None]:
+        if self._index is None:
+            return {}
+        return dict(zip(canvas_ids, self._index.get_many(canvas_ids), strict=True))
 
     def _error_of(self, letter: DeadLetter, call: str) -> WorkflowError:
         """Return the error of a letter. `call` stands for the letter's own task, unless a called task has raised it."""
@@ -125,9 +130,13 @@ class FailedWorkflows:
         )
 
     def _with_canvas_row(
-        self, candidate: Candidate, letter: DeadLetter, row: WorkflowSummary, end_name: str
+        self,
+        candidate: Candidate,
+        letter: DeadLetter,
+        row: WorkflowSummary,
+        end_name: str,
+        record: WorkflowRecord | None,
     ) -> Candidate:
-        record = None if self._record_of is None else self._record_of(row.id)
         if record is None:
             return self._with_row(candidate, letter, row, [end_name])
 

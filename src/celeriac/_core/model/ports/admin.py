@@ -47,7 +47,7 @@ class BrokerAdmin(ABC):
         """Count as `depth` does, at a cost that `limits` bound. A store that counts cheaply may go beyond them.
 
         If `limits` ask only for ready messages, one of `queues` that has none may be left out. If they ask for nothing,
-        so may a queue that only other programs have used.
+        or only for claimed messages, so may a queue that only other programs have used and that has no claimed message.
         """
         return self.depth(queues)
 

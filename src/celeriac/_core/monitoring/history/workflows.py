@@ -297,6 +297,10 @@ class WorkflowIndex:
         """Return the record of the workflow that ends with this id or, if it is sequential, contains it."""
         return self._read([_key(task_id)])[0]
 
+    def get_many(self, task_ids: Sequence[str]) -> list[WorkflowRecord | None]:
+        """Like `get` for several ids, with one request."""
+        return self._read([_key(task_id) for task_id in task_ids]) if task_ids else []
+
     def newest(self, state: WorkflowState, before_at: float | None, limit: int) -> list[WorkflowRecord]:
         """Return the workflows in a state that started last before a time."""
         term = b"w" + state.encode()
