@@ -1,4 +1,4 @@
-"""The web console on the demo's job: `make console`, or `python examples/console_demo.py [FOLDER]`.
+"""The web console on the demo's workflows: `make console`, or `python examples/console_demo.py [FOLDER]`.
 
 It starts three workers and the console on a temporary SQLite file, and keeps sending them the files below a folder
 (Python's standard library unless you name another) until Ctrl-C. The tasks are in `survey_service.py`. Warnings go to a

@@ -1,4 +1,4 @@
-"""A real job on real files: `make demo`, or `python examples/demo.py [FOLDER]`.
+"""A real workflow on real files: `make demo`, or `python examples/demo.py [FOLDER]`.
 
 For every file below a folder (Python's standard library unless you name another) a task computes digest and language,
 and counts the lines and words of text and the functions of Python source. The files are sent in chunks, because most
@@ -48,7 +48,7 @@ console = Console()
 
 
 class DemoError(Exception):
-    """The job could not be done; the text says why."""
+    """The work could not be done; the text says why."""
 
 
 @dataclass
