@@ -31,6 +31,8 @@ PAGES = sorted([ROOT / "README.md", *ROOT.glob("docs/guides/*/*.md"), *ROOT.glob
 ALL_PAGES = sorted([*ROOT.glob("*.md"), *(path for path in ROOT.glob("docs/**/*.md") if path.parent.name != "adr")])
 SCALING_OUT = ROOT / "docs/guides/production/scaling-out.md"
 """Has a test of its own, because it needs several servers and workers."""
+WORKFLOWS = ROOT / "docs/guides/operating/stuck-workflows.md"
+"""Its commands and its Python blocks depend on each other, so only test_learn.py follows it, in their order."""
 RUN_S = 50 * SCALE
 
 _BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
@@ -120,7 +122,7 @@ def test_the_tests_of_a_page_pass(path: Path, tmp_path: Path):
 
 @pytest.mark.parametrize(
     "path",
-    [p for p in PAGES if _read(p).modules and not _tests(_read(p)) and p != SCALING_OUT],
+    [p for p in PAGES if _read(p).modules and not _tests(_read(p)) and p not in {SCALING_OUT, WORKFLOWS}],
     ids=lambda path: path.stem,
 )
 def test_the_programs_of_a_page_run_and_print_what_it_says(path: Path, tmp_path: Path, request: pytest.FixtureRequest):

@@ -17,7 +17,7 @@ from . import reader
 
 pytestmark = pytest.mark.slow
 
-_GUIDES_WITH_OUTPUT = [ROOT / "docs/guides/operating/timelines.md"]
+_GUIDES_WITH_OUTPUT = [ROOT / "docs/guides/operating/timelines.md", ROOT / "docs/guides/operating/stuck-workflows.md"]
 PAGES = sorted([*ROOT.glob("docs/learn/*.md"), *ROOT.glob("docs/recipes/*.md"), *_GUIDES_WITH_OUTPUT])
 _AGENT = "$HOME/celeriac/examples/agent"
 _REDIS = "redis://queue.internal"
