@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -106,7 +105,7 @@ def test_three_workflows_among_300_are_repaired_from_the_overview_by_keyboard(do
     page.emulate_media(color_scheme="dark")
     links = page.get_by_role("navigation", name="Workflows")
     open_overview(page)
-    expect(page.locator(".stat", has_text="Failed").locator("b")).not_to_have_text(re.compile(r"^\D*0?$"))
+    expect(page.locator(".stat", has_text="Failed").locator("b")).to_have_text("1")
     look(page, "overview")
     press(page, page.locator("#sidebar").get_by_role("link", name="Workflows"))
     expect(page.locator("tbody tr")).to_have_count(50)

@@ -3,7 +3,7 @@
 import { cancelWorkflowsButton, retryWorkflowsButton, sendEventButton } from "../actions.js";
 import { unreadableNotice } from "../bulk.js";
 import { h } from "../dom.js";
-import { count, sentence } from "../format.js";
+import { count, dateTime, sentence } from "../format.js";
 import { filter, given, listCard, PAGE_SIZE, pager, searchFields } from "../list.js";
 import { WORKFLOW_TABS } from "../scope.js";
 import { action, card, empty, filterBox, progressBar, stateBadge, tabs, taskCell, time, url } from "../widgets.js";
@@ -36,14 +36,15 @@ function stateTabs(page) {
 function errorLines({ state, error: { text, task_id: id, call, other_count: others } }) {
   const hasFailed = FAILED_STATES.includes(state);
   return [
-    h("div.mono.two-lines.toned", { class: hasFailed ? "bad" : "warn", title: text }, text),
-    call && h("div.faint.two-lines", hasFailed ? "in " : "retrying ", h("a.mono", { href: url("task", { id }), title: call }, call), others > 0 && ` and ${count(others, "other task")}`),
+    h("div.mono.two-lines.toned", { class: hasFailed ? "bad" : "warn", title: text }, !hasFailed && "Retrying after ", text),
+    call && h("div.faint.two-lines", "in ", h("a.mono", { href: url("task", { id }), title: call }, call), others > 0 && ` and ${count(others, "other task")}`),
   ];
 }
 
 const statusCell = (workflow) => [
   workflow.is_cancelled && h("div", "Cancelled, and cleaning up"),
-  workflow.waits_for && h("div.two-lines", `Waits for ${workflow.waits_for}`, workflow.until_at && h("span.faint", workflow.events.length ? ", times out " : ", ends ", time(workflow.until_at))),
+  workflow.waits_for && h("div.two-lines", `Waits for ${workflow.waits_for}`),
+  workflow.until_at && h("div.faint", `until ${dateTime(workflow.until_at)}`),
   workflow.error && errorLines(workflow),
 ];
 
@@ -60,13 +61,12 @@ function rowButtons(page, { id, kind, state, events, recipient_id: recipientId, 
 
 /** The columns. Those that would be empty in every row leave their room to the others. */
 const columns = (page, rows) => [
-  { title: "State", width: 116, cell: ({ state }) => stateBadge(state) },
+  { title: "State", class: "state-and-progress", width: 124, cell: ({ state, progress }) => [stateBadge(state), progress && progressBar(progress, "")] },
   { title: "Workflow", cell: (workflow) => [taskCell(workflow), h("div.id.mono.faint.clip", workflow.id)] },
   stateOf(page) !== "succeeded" && { title: "Wait or error", cell: statusCell },
-  rows.some(({ progress }) => progress) && { title: "Progress", width: 112, cell: ({ progress }) => progress && progressBar(progress, "") },
   { title: "Started", class: "number", width: 108, cell: (workflow) => time(workflow.started_at) },
   stateOf(page) === "succeeded" && { title: "Ended", class: "number", width: 116, cell: (workflow) => time(workflow.ended_at) },
-  rows.some((row) => rowButtons(page, row)) && { title: "", width: 196, cell: (workflow) => rowButtons(page, workflow) },
+  rows.some((row) => rowButtons(page, row)) && { title: "", width: rows.some((row) => row.recipient_id) ? 196 : 160, cell: (workflow) => rowButtons(page, workflow) },
 ];
 
 /** The buttons for the checked `rows`, or for all that match if that is null. Retry leaves out those that have not failed. */
