@@ -90,7 +90,7 @@ def test_why_names_the_task_that_holds_up_an_ordered_lane(app, capsys, verdict, 
             broker.settle([Settlement(held.receipt, verdict)])
         found = app.operations.tasks.describe(last)
         assert (found.state, found.why.kind, found.why.first_id) == ("QUEUED", kind, first)
-        assert f"{first}, {text}" in found.why.text
+        assert f"the first of them, post, {text}" in found.why.text
         assert main(["why", last, "--json"], app=app) == 0
         assert json.loads(capsys.readouterr().out)["first_of_key"] == first
 

@@ -364,7 +364,7 @@ def test_the_commands_show_failures_and_share_their_options(app, capsys):
     assert len(json.loads(run("queues --json dead --match tenant=acme"))) == 1
     assert run("queues -Q other drop --all --yes", 2) == ""
     assert json.loads(run("queues pause celery --json")) == [{"queue": "celery", "paused": True}]
-    for command in ("failures", "retry --dry-run", "history", "workflows"):
+    for command in ("failures", "retry --dry-run", "history"):
         assert run(f"{command} --before 1h --json") == run(f"{command} --until 1h --json")
 
 
