@@ -41,7 +41,7 @@ class Evidence(Struct, frozen=True, kw_only=True):
     letter: DeadLetter | None = None
     last_run: TaskRun | None = None
     canvas_state: str | None = None
-    """The state that other tasks of its canvas give it: that of a failed step before it, or of a group's members."""
+    """The state that its canvas gives it: that of a failed step before it, or that of the whole canvas which it ends."""
     is_cancelled: bool = False
     """Whether its canvas has failed, and has been cancelled since."""
 
@@ -52,7 +52,7 @@ def state_of(evidence: Evidence, now: float) -> str:
     1. The journal of a durable task that goes on.
     2. A message of the task, or a worker that has it.
     3. The cancellation of its failed canvas.
-    4. A final result.
+    4. A final result. A stored failure gives way to a message that was set aside, which says more.
     5. A kept failure, unless the history has a later end.
     6. What is left: any other result, the end in its journal, its last run, and its canvas.
     """
@@ -68,8 +68,10 @@ def state_of(evidence: Evidence, now: float) -> str:
         return evidence.message_state
     if evidence.is_cancelled:
         return REVOKED
-    if record is not None and record.state in READY_STATES:
+    if record is not None and record.state in READY_STATES - {FAILURE}:
         return record.state
+    if record is not None and record.state == FAILURE:
+        return letter_state or FAILURE
 
     others = (
         letter_state,
@@ -119,7 +121,7 @@ def read_evidence(connections: Connections, task_id: str) -> Evidence:
     with suppress(CeleriacError):  # the history is optional
         runs = connections.history().runs(task_id)
 
-    steps = [letter.message] if letter is not None and journal is None else []
+    steps = [letter.message] if letter is not None else []
     return Evidence(
         journal=journal,
         record=record,
@@ -133,7 +135,7 @@ def evidence_of_letters(connections: Connections, letters: Sequence[DeadLetter])
     """Like `read_evidence` for the tasks of many letters, with a few requests and without the history."""
     ids = [letter.message.id for letter in letters]
     journals = begun_journals(connections.app, ids)
-    cancelled_ids = cancelled_steps(connections, (each.message for each in letters if each.message.id not in journals))
+    cancelled_ids = cancelled_steps(connections, (each.message for each in letters))
 
     return [
         Evidence(journal=journals.get(task_id), record=record, letter=letter, is_cancelled=task_id in cancelled_ids)
@@ -153,11 +155,14 @@ def states_of_messages(app: AppLike, views: Sequence[PeekedMessage]) -> list[str
     return states
 
 
-def begun_journals(app: AppLike, task_ids: Sequence[str]) -> dict[str, Journal]:
-    """Return the readable journals of the durable tasks that have begun. Of several with one id, an unfinished one counts."""
+def begun_journals(app: AppLike, task_ids: Sequence[str], unreadable: set[str] | None = None) -> dict[str, Journal]:
+    """Return the readable journals of the durable tasks that have begun. Of several with one id, an unfinished one counts.
+
+    `unreadable` receives the ids of the journals that exist, but cannot be read.
+    """
     journals: dict[str, Journal] = {}
     with suppress(CeleriacError):  # the other sources still answer while the state store is down
-        for stored in journals_of(app, task_ids, unreadable=set()):
+        for stored in journals_of(app, task_ids, set() if unreadable is None else unreadable):
             earlier = journals.get(stored.task_id)
             is_preferred = earlier is None or stored.journal.goes_on or not earlier.goes_on
             if stored.journal.owner is not None and is_preferred:

@@ -21,7 +21,7 @@ from celeriac.operations.connections import Connections
 from celeriac.operations.failed.failures import FailureOperations
 from celeriac.operations.failed.selection import DeadTask
 from celeriac.operations.monitoring.workers import WorkerOperations
-from celeriac.operations.state_words import DEAD, PARKED, RUNNING, count_states
+from celeriac.operations.state_words import DEAD, PARKED, count_states
 from celeriac.operations.task_state import FAILED_STATES
 from celeriac.operations.tasks.details import TaskDetails, TaskOperations
 from celeriac.operations.timeline import rows
@@ -63,7 +63,7 @@ class TimelineOperations:
         self._failures = failures
         self._members = MemberReader(connections, workers)
         self._causes = CauseFinder(connections.app, self._members, self._arguments_of)
-        self._retries = RetryFinder(connections, self._arguments_of)
+        self._retries = RetryFinder(connections, tasks, canvases, self._arguments_of)
 
     def read(
         self, task_id: str, *, fold: bool = True, rows_from: int | None = None, members_max: int = MEMBERS_DEFAULT
@@ -238,7 +238,7 @@ class TimelineOperations:
 
         journal = task.journal
         if journal is None:
-            return "terminate" if task.state == RUNNING else "cancel"
+            return "terminate" if task.why.kind == "running" else "cancel"
         waits_for_event = journal.wait is not None and bool(journal.wait.events)
         return "send_event" if waits_for_event else "cancel"
 

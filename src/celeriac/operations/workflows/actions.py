@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Literal
 
 from msgspec.structs import replace
 
 from celeriac._client.protocols import AppLike
+from celeriac._core.model.errors import CeleriacError
+from celeriac._core.model.message import DeadLetter
 from celeriac._core.model.states import PENDING, REVOKED, SUCCESS
 from celeriac._core.model.workflows.derived_ids import is_derived
 from celeriac.operations.bulk import STEP_SIZE, BulkAction, BulkReport, decode_cursor, distinct_ids, encode_cursor
@@ -19,6 +22,7 @@ from celeriac.operations.tasks.details import TaskOperations
 from celeriac.operations.tasks.revoked_states import acknowledges_early
 from celeriac.operations.tasks.revoking import RevokeIds
 from celeriac.operations.waiting.selection import UNREADABLE
+from celeriac.operations.workflows.failed_steps import failed_steps_of
 from celeriac.operations.workflows.model import WorkflowPage
 from celeriac.result.diagnosis import REPLY_TIMEOUT_S, ask_workers
 
@@ -58,19 +62,36 @@ class CancelIds(BulkAction):
         start = max(0, decode_cursor(cursor, int))
         end = start + STEP_SIZE
         findings = self._look_for(self._ids[start:end])
+        failed_steps = self._failed_steps([each for each in findings if findings[each] in {"workflow", "unseen"}])
+        findings |= dict.fromkeys(failed_steps, "workflow")
         counts = Counter(findings.values())
 
-        revoking = RevokeIds(self._tasks, [each for each in findings if findings[each] != "absent"], terminate=False)
-        report = revoking.step(revoking.start(), dry_run=dry_run)
+        # A failed durable task in a canvas cleans up only if it is named.
+        step_ids = [letter.message.id for letters in failed_steps.values() for letter in letters]
+        ids = [each for each in findings if findings[each] != "absent"]
+        ids += begun_journals(self._connections.app, step_ids)
+        revoking = RevokeIds(self._tasks, ids, terminate=False)
+        report = revoking.preview() if dry_run else revoking.run()
 
         warnings = Counter({**report.warnings, _NOT_SEEN: counts["unseen"], _HAS_ENDED: counts["ended"]})
         return BulkReport(
-            count=report.count,
+            count=len(findings) - counts["absent"] - counts["ended"],
             cursor=encode_cursor(end) if end < len(self._ids) else None,
             warnings=dict(+warnings),
             skipped={each: _NOT_FOUND for each in findings if findings[each] == "absent"},
             workflow_count=counts["workflow"],
         )
+
+    def _failed_steps(self, ids: Sequence[str]) -> Mapping[str, Sequence[DeadLetter]]:
+        """Return the kept failures of the canvases among some ids."""
+        return failed_steps_of(self._connections, set(ids) - begun_journals(self._connections.app, ids).keys())
+
+    def _is_recorded_canvas(self, task_id: str) -> bool:
+        """Return whether the task history has an open or a failed canvas with this id."""
+        with suppress(CeleriacError):  # the history is optional
+            record = self._connections.history().workflow_index().get(task_id)
+            return record is not None and record.end_id == task_id and record.state != "closed"
+        return False
 
     def _look_for(self, ids: Sequence[str]) -> dict[str, _Finding]:
         if self._are_workflows:
@@ -86,7 +107,7 @@ class CancelIds(BulkAction):
             state = state_of(Evidence(journal=journals.get(task_id), record=record), now)
             if state in {SUCCESS, REVOKED}:
                 findings[task_id] = "ended"
-            elif task_id in journals:
+            elif task_id in journals or self._is_recorded_canvas(task_id):
                 findings[task_id] = "workflow"
             elif searches_left:
                 searches_left -= 1
@@ -97,6 +118,8 @@ class CancelIds(BulkAction):
 
     def _search(self, task_id: str) -> _Finding:
         found = self._tasks.describe(task_id)
+        if found.state in {SUCCESS, REVOKED}:
+            return "ended"
         if found.is_group or found.why.kind in {"earlier_step", "step_failed"} or found.why.failed_id is not None:
             return "workflow"
         if found.why.message is not None or found.state != PENDING:

@@ -14,9 +14,10 @@ from msgspec.structs import replace
 from celeriac._core.model.ids import created_at
 from celeriac._core.model.message import DeadLetter, Record
 from celeriac._core.model.ports import FailureStore
+from celeriac._core.model.runs.progress import Progress
 from celeriac._core.model.states import FAILURE
 from celeriac._core.model.stores.failures import PAGE_MAX
-from celeriac._core.monitoring.history.workflows import WorkflowPlace
+from celeriac._core.monitoring.history.workflows import WorkflowPlace, WorkflowRecord
 from celeriac._core.monitoring.search import Match
 from celeriac._core.monitoring.shown_calls import ShownCall
 from celeriac.operations.bulk import decode_cursor, encode_cursor
@@ -34,13 +35,16 @@ _TICK_S = 0.5e-6
 
 
 class FailedWorkflows:
-    """One reading of the source."""
+    """One reading of the source. With `has_history`, a canvas gets its first task and its progress from the history."""
 
-    def __init__(self, connections: Connections, store: FailureStore, query: WorkflowQuery) -> None:
+    def __init__(
+        self, connections: Connections, store: FailureStore, query: WorkflowQuery, *, has_history: bool
+    ) -> None:
         self._connections = connections
         self._store = store
         self._query = query
         self._now = connections.app._celeriac.times.wall()
+        self._index = connections.history().workflow_index() if has_history else None
 
     def candidates(self, position: str | None) -> Iterator[Candidate]:
         """Yield the failures before a position. Raises InvalidArgument."""
@@ -55,44 +59,58 @@ class FailedWorkflows:
 
     def _examine(self, letters: Sequence[DeadLetter]) -> Iterator[Candidate]:
         app = self._connections.app
-        durable_ids = begun_journals(app, [letter.message.id for letter in letters]).keys()
-        steps = (letter.message for letter in letters if letter.message.id not in durable_ids)
-        places = {message.id: place for message in steps if (place := canvas_place_of(app, message))}
+        unreadable_ids: set[str] = set()
+        journals = begun_journals(app, [letter.message.id for letter in letters], unreadable_ids)
+        durable_ids = journals.keys() | unreadable_ids
+        places = {each.message.id: place for each in letters if (place := canvas_place_of(app, each.message))}
 
         in_workflows = [each for each in letters if each.message.id in durable_ids or each.message.id in places]
         evidence = dict(zip(map(id, in_workflows), evidence_of_letters(self._connections, in_workflows), strict=True))
         step_counts = Counter(place.end_id for place in places.values() if place.end_id)
         end_records = dict(zip(step_counts, self._connections.records([*step_counts]), strict=True))
+        recorded = self._recorded([*{place.end_id or task_id for task_id, place in places.items()}])
 
         for letter in letters:
             candidate = Candidate(SOURCE, encode_cursor(letter.buried_at), letter.buried_at)
             own_evidence = evidence.get(id(letter))
             if own_evidence is None or state_of(own_evidence, self._now) not in FAILED_STATES:
                 yield candidate
-            elif own_evidence.journal is not None:
+                continue
+
+            # A durable task is listed under its canvas, unless the id of the canvas is its own or is not known.
+            place = places.get(letter.message.id)
+            if place is None or (letter.message.id in durable_ids and place.end_id in {"", letter.message.id}):
                 yield self._with_row(candidate, letter, self._durable_row(letter, own_evidence), ())
             else:
-                place = places[letter.message.id]
                 row = self._canvas_row(letter, place, end_records, max(0, step_counts[place.end_id] - 1))
-                yield self._with_row(candidate, letter, row, [place.end_name])
+                if row.id == letter.message.id:
+                    row = replace(row, state=state_of(own_evidence, self._now))
+                yield self._with_canvas_row(candidate, letter, row, place.end_name, recorded.get(row.id))
+
+    def _recorded(self, canvas_ids: Sequence[str]) -> Mapping[str, WorkflowRecord | None]:
+        if self._index is None:
+            return {}
+        return dict(zip(canvas_ids, self._index.get_many(canvas_ids), strict=True))
+
+    def _error_of(self, letter: DeadLetter, call: str) -> WorkflowError:
+        """Return the error of a letter. `call` stands for the letter's own task, unless a called task has raised it."""
+        error = WorkflowError(text=letter_step(letter).error, task_id=letter.message.id, call=call)
+        origin = None if letter.error is None else letter.error.origin
+        if origin is None:
+            return error
+
+        arguments = self._query.arguments_of(ShownCall(origin.task, origin.args, origin.kwargs))
+        return replace(error, task_id=origin.id, call=f"{origin.task}({arguments})")
 
     def _durable_row(self, letter: DeadLetter, evidence: Evidence) -> WorkflowSummary:
-        assert evidence.journal is not None
         message = letter.message
-        error = WorkflowError(text=letter_step(letter).error, task_id=message.id, call="")
-
-        origin = None if letter.error is None else letter.error.origin
-        if origin is not None:
-            arguments = self._query.arguments_of(ShownCall(origin.task, origin.args, origin.kwargs))
-            error = replace(error, task_id=origin.id, call=f"{origin.task}({arguments})")
-
         return WorkflowSummary(
             id=message.id,
             kind="durable",
             name=message.task,
             state=state_of(evidence, self._now),
-            started_at=evidence.journal.started_at,
-            error=error,
+            started_at=created_at(message.id) if evidence.journal is None else evidence.journal.started_at,
+            error=self._error_of(letter, call=""),
         )
 
     def _canvas_row(
@@ -108,8 +126,27 @@ class FailedWorkflows:
             name=name_of_canvas(name, place.end_name),
             state=state_of(Evidence(record=end_records.get(workflow_id), canvas_state=FAILURE), self._now),
             started_at=created_at(message.id),
-            error=WorkflowError(text=letter_step(letter).error, task_id=message.id, call=name, other_count=other_count),
+            error=replace(self._error_of(letter, call=name), other_count=other_count),
         )
+
+    def _with_canvas_row(
+        self,
+        candidate: Candidate,
+        letter: DeadLetter,
+        row: WorkflowSummary,
+        end_name: str,
+        record: WorkflowRecord | None,
+    ) -> Candidate:
+        if record is None:
+            return self._with_row(candidate, letter, row, [end_name])
+
+        row = replace(
+            row,
+            name=name_of_canvas(record.first_name, record.end_name) or row.name,
+            started_at=record.started_at,
+            progress=Progress(record.succeeded, record.total),
+        )
+        return self._with_row(candidate, letter, row, [record.first_name, end_name])
 
     def _with_row(
         self, candidate: Candidate, letter: DeadLetter, row: WorkflowSummary, other_tasks: Sequence[str]

@@ -10,45 +10,41 @@ from __future__ import annotations
 import heapq
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
+from math import inf
 from operator import attrgetter
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac._core.model.errors import BackendUnavailable, ImproperlyConfigured, InvalidArgument
-from celeriac._core.model.message import Record
 from celeriac._core.model.ports.broker import why_no_failures
-from celeriac._core.model.runs.progress import Progress
-from celeriac._core.model.states import RETRY
 from celeriac._core.monitoring.search import Match
 from celeriac._features.durable.journals.index import scan_index
-from celeriac._features.durable.rules import Journal
 from celeriac.operations.bulk import BulkAction, decode_cursor, digest_of, encode_cursor
 from celeriac.operations.connections import Connections
 from celeriac.operations.failed.actions import RetryLetters
 from celeriac.operations.failed.uncommitted import await_commits
 from celeriac.operations.messages import listing_limit
 from celeriac.operations.monitoring.workers import WorkerOperations
-from celeriac.operations.tasks.details import TaskOperations, result_text
+from celeriac.operations.tasks.details import TaskOperations
 from celeriac.operations.workflows import durable_tasks, kept_failures, recorded
 from celeriac.operations.workflows.actions import CancelIds, OnMatchingWorkflows
-from celeriac.operations.workflows.calls import awaited_call, retried_member, unfinished_members
 from celeriac.operations.workflows.canvases import Canvases
 from celeriac.operations.workflows.graph import WorkflowGraph
 from celeriac.operations.workflows.matching import WorkflowQuery
 from celeriac.operations.workflows.model import (
     Candidate,
-    WorkflowError,
     WorkflowFilter,
     WorkflowPage,
     WorkflowSummary,
 )
+from celeriac.operations.workflows.progress import ProgressReader
 
 OPEN_AND_FAILED = WorkflowFilter()
 EXAMINED_MAX = 3000
 """How many candidates of one part a page examines."""
-_MEMBERS_MAX = 5000
-"""For how many members of calls a page reads whether they have ended. Rows beyond that show no progress."""
+SEARCHED_MAX = 1000
+"""How many workflows of one part a page compares with a name or with search words, which may cost requests."""
 _SEEN_MAX = 40
 """How many of the latest rows a cursor remembers, so that the next page does not repeat them for a further candidate."""
 
@@ -72,9 +68,10 @@ class _Cursor(Struct, array_like=True):
 class _PageReader:
     """Fills one page from the parts of the list."""
 
-    def __init__(self, limit: int | None, cursor: _Cursor) -> None:
+    def __init__(self, limit: int | None, cursor: _Cursor, *, has_search: bool) -> None:
         self._limit = listing_limit(limit)
-        self._examined_max = None if limit is None else max(limit, EXAMINED_MAX)
+        self._examined_max = inf if limit is None else max(limit, EXAMINED_MAX)
+        self._searched_max = max(limit, SEARCHED_MAX) if has_search and limit is not None else inf
         self._positions = cursor.positions
         self._seen = dict.fromkeys(cursor.seen)
         self.found: list[Candidate] = []
@@ -87,6 +84,7 @@ class _PageReader:
         """Add the matches of a part."""
         streams = [source(self._positions.get(name)) for name, source in part.items()]
         previous_at = None
+        searched = 0
 
         for examined, candidate in enumerate(heapq.merge(*streams, key=attrgetter("at"), reverse=True)):
             digest = "" if candidate.workflow is None else digest_of(candidate.workflow.id)
@@ -94,13 +92,14 @@ class _PageReader:
 
             # Where a position is a time, the next page could not begin between two candidates with the same one.
             can_stop = candidate.at != previous_at or candidate.source == durable_tasks.SOURCE
-            if can_stop and self._examined_max is not None and examined >= self._examined_max:
+            if can_stop and (examined >= self._examined_max or searched >= self._searched_max):
                 self.is_partial = True
                 return
             if can_stop and match is Match.YES and len(self.found) >= self._limit:
                 self.is_full = True
                 return
 
+            searched += candidate.workflow is not None
             self.unreadable += match is Match.UNKNOWN
             if match is Match.YES:
                 self.found.append(candidate)
@@ -143,7 +142,9 @@ class WorkflowOperations:
             InvalidArgument: The filter, `limit` or `cursor` is invalid.
         """
         query = WorkflowQuery(self._connections, selection)
-        reader = _PageReader(limit, _Cursor() if cursor is None else decode_cursor(cursor, _Cursor))
+        start = _Cursor() if cursor is None else decode_cursor(cursor, _Cursor)
+        has_search = selection.task is not None or selection.search is not None
+        reader = _PageReader(limit, start, has_search=has_search)
 
         parts, notes = self._parts(query)
         for part in parts:
@@ -176,9 +177,8 @@ class WorkflowOperations:
                 notes.append(f"Failed durable tasks are not listed, because {why_no_failures(connections.broker())}.")
             else:
                 await_commits(connections)
-                parts.append(
-                    {kept_failures.SOURCE: kept_failures.FailedWorkflows(connections, store, query).candidates}
-                )
+                failed = kept_failures.FailedWorkflows(connections, store, query, has_history=has_history)
+                parts.append({kept_failures.SOURCE: failed.candidates})
             if has_history:
                 parts.append({"failed": partial(history.canvases, "failed")})
 
@@ -208,43 +208,12 @@ class WorkflowOperations:
         """Yield the rows of a page. Those of open durable tasks get their progress, and the error that they retry."""
         open_ids = [each.workflow.id for each in found if each.workflow is not None and each.journal is not None]
         records = dict(zip(open_ids, self._connections.records(open_ids), strict=True))
-        members_left = _MEMBERS_MAX
+        reader = ProgressReader(self._connections, query)
 
         for candidate in found:
             row = candidate.workflow
             assert row is not None
-            if candidate.journal is None:
-                yield row
-                continue
-
-            call = awaited_call(candidate.journal)
-            if call is not None and len(call.task_ids) <= members_left:
-                members_left -= len(call.task_ids)
-                row = self._with_members(row, candidate.journal, query)
-
-            record = records[row.id]
-            if record is not None and record.state == RETRY:
-                row = replace(row, error=self._error_in(record, call=""))
-            yield replace(row, progress=self._connections.reported_progress(record) or row.progress)
-
-    def _with_members(self, row: WorkflowSummary, journal: Journal, query: WorkflowQuery) -> WorkflowSummary:
-        call = awaited_call(journal)
-        assert call is not None
-        member_ids = unfinished_members(self._connections.app, call)
-        if call.is_group:
-            row = replace(row, progress=Progress(len(call.task_ids) - len(member_ids), len(call.task_ids)))
-
-        member = retried_member(self._connections, journal, member_ids)
-        if member is None:
-            return row
-
-        message = member.message
-        text = "a called task" if message is None else f"{message.task}({query.arguments_of(message)})"
-        return replace(row, error=replace(self._error_in(member.record, text), other_count=member.other_count))
-
-    def _error_in(self, record: Record, call: str) -> WorkflowError:
-        text = result_text(self._connections, record).text or "The error cannot be decoded here."
-        return WorkflowError(text=text, task_id=record.id, call=call)
+            yield row if candidate.journal is None else reader.complete(row, candidate.journal, records[row.id])
 
     def cancelling(self, selection: str | Iterable[str] | WorkflowFilter) -> BulkAction:
         """Return the action that cancels an id, several ids, or the workflows that a filter matches.
