@@ -9,8 +9,7 @@ import click
 
 from celeriac.cli.filters import match_option
 from celeriac.cli.typed_options import pass_group
-from celeriac.operations import WorkflowFilter
-from celeriac.operations.workflows.model import WorkflowTab
+from celeriac.operations import WorkflowFilter, WorkflowTab
 
 FILTER_OPTIONS = "--state, --task, --awaits, --match"
 """The names of the options, for an error."""
