@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from celeriac import Celeriac
-from support.console import confirm, look
+from support.console import look
 from support.timelines import JobSite, job_site
 from support.waiting import WAIT_S
 
@@ -73,7 +73,7 @@ def test_the_first_screen_of_a_failed_import_has_the_cause_and_one_action(jobs, 
 
     jobs.release("repaired")
     action.first.click()
-    confirm(page, "Retry")
+    expect(page.locator(".toast")).to_have_text("Retried 1 workflow.")
     expect(page.locator(".heading .badge")).to_have_text("Succeeded")
     expect(page.locator(".values")).to_contain_text("20000")
 

@@ -20,8 +20,9 @@ pytestmark = pytest.mark.proof
 
 
 @pytest.fixture
-def shop(tmp_path) -> Iterator[Celeriac]:
-    with shop_on(tmp_path, f"sqlite:///{tmp_path}/celeriac.db") as (app, _):
+def shop(tmp_path, request) -> Iterator[Celeriac]:
+    settings = getattr(request, "param", {})
+    with shop_on(tmp_path, f"sqlite:///{tmp_path}/celeriac.db", **settings) as (app, _):
         yield app
 
 
@@ -94,6 +95,7 @@ def test_a_revoked_delayed_task_is_marked_in_its_queue_and_keeps_its_name(page, 
     expect(page.locator(".heading h2")).to_have_text("add")
 
 
+@pytest.mark.parametrize("shop", [{"task_keep_failures": False}], ids=["not-kept"], indirect=True)
 def test_a_failed_workflow_without_a_kept_failure_is_dismissed(page, shop, tmp_path):
     step = shop.signature("reviewed", (str(tmp_path / "stock"),))
     chain(step, shop.signature("add", (1,))).delay()
