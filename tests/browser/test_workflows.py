@@ -96,9 +96,8 @@ def test_a_revoked_delayed_task_is_marked_in_its_queue_and_keeps_its_name(page, 
 
 
 @pytest.mark.parametrize("shop", [{"task_keep_failures": False}], ids=["not-kept"], indirect=True)
-def test_a_failed_workflow_without_a_kept_failure_is_dismissed(page, shop, tmp_path):
-    step = shop.signature("reviewed", (str(tmp_path / "stock"),))
-    chain(step, shop.signature("add", (1,))).delay()
+def test_a_failed_workflow_without_a_kept_failure_is_dismissed(page, shop):
+    chain(shop.signature("fail", ("card declined",)), shop.signature("add", (1,))).delay()
     page.goto("#/workflows")
     page.get_by_role("button", name="Dismiss").click()
     expect(page.get_by_text("No open or failed workflows")).to_be_visible()

@@ -93,7 +93,8 @@ def check_reasons(app: Celeriac, gate: str) -> None:
     body = chord([hold], app.signature("total") | step.clone()).delay()
     assert reason_of(app, held, "running").text == f"it is running on {NODE}"
     assert (
-        reason_of(app, body.id, "earlier_step").text == f"task {held}, which has to finish first, is running on {NODE}"
+        reason_of(app, body.id, "earlier_step").text
+        == f"the task hold, which has to finish first, is running on {NODE}"
     )
 
 
