@@ -12,6 +12,7 @@ from pathlib import Path
 from pydantic import BaseModel
 
 from celeriac import Celeriac, GroupResult, Limit, chord, durable, emit, group
+from celeriac.operations import WorkflowFilter
 
 CENTURY = timedelta(days=36_500)
 IS_RECORDING = "RECORDING" in os.environ
@@ -224,6 +225,10 @@ def wait_until(condition):
         time.sleep(0.05)
 
 
+def is_awaited(event):
+    return bool(app.operations.workflows.list(WorkflowFilter(awaits=event)).workflows)
+
+
 def send_work():
     """Needs a running worker, which is to be killed as soon as this returns."""
     operations = app.operations
@@ -278,10 +283,10 @@ def send_work():
         ask.delay(account, 1)
 
     importer.apply_async(task_id="importer")
-    wait_until(lambda: operations.durable.list(awaits="review").tasks)
+    wait_until(lambda: is_awaited("review"))
     order.apply_async(task_id="order").notify("address", "home")
     caller.delay()
-    wait_until(lambda: operations.durable.list(awaits="approval").tasks and operations.failures.find("repaired"))
+    wait_until(lambda: is_awaited("approval") and operations.failures.find("repaired"))
     for name in FAILED_JOBS:
         failed_job.apply_async([name], task_id=name)
     wait_until(lambda: all(map(operations.failures.find, FAILED_JOBS)))
