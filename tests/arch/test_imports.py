@@ -57,7 +57,12 @@ FEATURE_IMPORTS = {
     "atomic": ("_features.durable",),
     "batches": (),
     "durable": ("_features.output",),
-    "equal_calls": ("_features.durable.rules", "_features.durable.stopping", "_features.output"),
+    "equal_calls": (
+        "_features.durable.journals.store",
+        "_features.durable.rules",
+        "_features.durable.stopping",
+        "_features.output",
+    ),
     "output": _JOURNALS,
 }
 """Feature -> what it may import of the others. The stream of a durable task lives as long as its journal."""

@@ -46,11 +46,6 @@ UNSUPPORTED = {
 }
 """Celery commands that Celeriac does not provide, with the alternative."""
 
-REPLACED = {
-    "durable": "`celeriac workflows` lists durable tasks, with chains, groups and chords.",
-}
-"""Commands that Celeriac once had, with their successor."""
-
 
 def module_of(name: str) -> str:
     """Return the name of the module of a built-in command."""

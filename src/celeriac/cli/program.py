@@ -31,7 +31,6 @@ from celeriac.cli.command_table import (
     COMMANDS,
     CONFORMANCE_COMMANDS,
     HELP_GROUPS,
-    REPLACED,
     UNSUPPORTED,
     CommandTable,
     module_of,
@@ -115,8 +114,6 @@ class _LazyGroup(GlobalOptionHint, click.Group):
         name = args[0]
         if name in UNSUPPORTED:
             raise CommandError(f"`celeriac {name}` is not supported.", UNSUPPORTED[name], EXIT_USAGE)
-        if name in REPLACED and name not in _commands:
-            raise CommandError(f"There is no command `celeriac {name}`.", REPLACED[name], EXIT_USAGE)
         if name in CONFORMANCE_COMMANDS and name not in _commands:
             raise MissingDependency(
                 f"`celeriac {name}` needs the package celeriac-conformance",

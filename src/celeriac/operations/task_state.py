@@ -171,7 +171,16 @@ def begun_journals(app: AppLike, task_ids: Sequence[str], unreadable: set[str] |
 
 
 def cancelled_steps(connections: Connections, messages: Iterable[Message]) -> set[str]:
-    """Return the ids of those kept messages that are steps of a canvas, and were cancelled alone or with it."""
+    """Return the ids of those kept messages that are steps of a canvas, and were cancelled alone or with it.
+
+    A durable step counts only while its own journal says so. Until then, or if its clean-up fails, it has a failure that
+    an operator has to see.
+    """
     store = connections.broker().failures
     steps = [message for message in messages if canvas_place_of(connections.app, message) is not None]
-    return set(store.cancelled(steps)) if store is not None and steps else set()
+    if store is None or not steps:
+        return set()
+
+    cancelled_ids = set(store.cancelled(steps))
+    journals = begun_journals(connections.app, [*cancelled_ids])
+    return cancelled_ids - {task_id for task_id, journal in journals.items() if not journal.is_cancelled}

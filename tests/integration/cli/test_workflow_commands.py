@@ -191,7 +191,6 @@ def test_a_search_warns_of_workflows_whose_arguments_it_cannot_read(app, run):
 @pytest.mark.parametrize(
     ("command", "expected"),
     [
-        ("durable --task ingest", "`celeriac workflows` lists durable tasks"),
         ("workflows ID --state failed", "An id and filters cannot be combined"),
         ("workflows --dismiss", "--dismiss needs an id"),
         ("workflows --cursor nonsense", "pass the cursor of the previous answer"),

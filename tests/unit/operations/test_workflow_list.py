@@ -329,6 +329,10 @@ def test_cancelling_a_canvas_ends_its_failed_durable_step(app, sandbox, work, fl
     last = (flow("fail") | work()).delay()
     sandbox.drain()
 
+    last.revoke()  # which does not reach the step, so its clean-up is still owed
+    sandbox.advance(60)
+    assert app.operations.tasks.describe(last.id).state == "FAILURE"
+
     assert app.operations.workflows.cancelling(WorkflowFilter(state="failed")).run().count == 1
     sandbox.advance(60)
     assert (last.parent.state, app.operations.tasks.journal(last.parent.id).end) == ("REVOKED", "REVOKED")

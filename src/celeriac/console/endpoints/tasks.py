@@ -15,7 +15,7 @@ from msgspec.structs import asdict
 from celeriac.console.as_data import progress_to_dict
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Limit, Name, action, query
-from celeriac.operations import TaskAttempt, TaskDetails, TaskStack
+from celeriac.operations import NotFound, TaskAttempt, TaskDetails, TaskStack
 from celeriac.operations.tasks.details import TEXT_CHARS_MAX
 from celeriac.operations.timeline.frames import application_frames
 from celeriac.operations.timeline.reading import MEMBERS_DEFAULT
@@ -87,7 +87,11 @@ def revoke(cluster: Cluster, id: Name, terminate: bool = False) -> dict[str, boo
     if terminate:
         # `terminate` returns the ids that no worker is stopping, so an empty result means success.
         return {"terminated": not cluster.operations.tasks.terminate(id)}
-    cluster.operations.tasks.revoke(id)
+
+    # Unlike a plain revocation, this also reaches the failed durable steps of a canvas.
+    report = cluster.operations.workflows.cancelling(id).run()
+    if id in report.skipped:
+        raise NotFound("id", report.skipped[id])
     return None
 
 
