@@ -194,7 +194,12 @@ def test_a_selection_and_all_that_match_are_retried_and_cancelled(documents, sho
     expect(row(page, second.id)).to_have_count(0)
     eventually(lambda: first.state == second.state == "SUCCESS", WAIT_S)
 
-    page.goto("#/workflows?state=suspended&task=documents.sign&awaits=signed&search=offer")
+    # The search is applied by leaving its field, without Enter.
+    page.goto("#/workflows?state=suspended&task=documents.sign")
+    page.get_by_label("Search words").fill("offer")
+    page.get_by_label("Awaited event").fill("signed")
+    page.get_by_label("Awaited event").press("Enter")
+    page.wait_for_url("**awaits=signed**")
     expect(page.locator("tbody tr")).to_have_count(2)
     page.get_by_role("button", name="Cancel all that match").click()
     expect(dialog.locator("dd")).to_have_text(["Suspended", "documents.sign", "signed", "offer"])

@@ -138,3 +138,21 @@ def test_an_app_without_results_hands_back_all_but_the_revoked_task(site):
     done = run_python(command, cwd=site.folder, env=dict(os.environ), python=SHIM_PYTHON)
     assert (done.returncode, done.stdout) == (0, "Handed back 1 task.\n"), done.stderr
     assert site.app.operations.queues.get("celery").ready == 1
+
+
+@pytest.mark.parametrize("site", ["redis"], indirect=True)
+@pytest.mark.parametrize(("cancelled", "notes"), [("last", ["after"]), ("last.parent", ["a", "after"])])
+def test_cancelling_a_chain_reaches_its_steps_although_its_id_stands_for_the_last(site, cancelled, notes):
+    program = f"""
+from jobs import app, note
+last = (note.si("a").set(queue="own") | note.si("b").set(queue="own") | note.si("c").set(queue="own")).delay()
+assert app.operations.workflows.cancelling({cancelled}.id).run().warnings == {{}}
+"""
+    environment = {**os.environ, "CELERY_BROKER_URL": site.url, "CELERY_RESULT_BACKEND": site.url}
+    done = run_python(["-c", program], cwd=site.folder, env=environment, python=SHIM_PYTHON)
+    assert done.returncode == 0, done.stderr
+
+    start(site, SHIM_PYTHON, "own")
+    for text in ("after", "end"):  # a step that the first has sent would run before the second of these
+        site.send("note", text, queue="own").get(timeout=30 * SCALE)
+    assert (site.folder / "notes").read_text().split() == [*notes, "end"]

@@ -449,6 +449,14 @@ class Explainer:
             self._others.append((message, describe))
         return None
 
+    def finds_member(self) -> bool:
+        """Return whether a wanted id is that of a group, of which a member has a message."""
+        for message, _ in self._messages(()):
+            with suppress(CeleriacError):  # it is malformed
+                if decode_head(message, DATA_FORMATS).group in self._wanted:
+                    return True
+        return False
+
     def _messages(self, queues: Sequence[str]) -> Iterator[tuple[Message, Callable[[], Reason]]]:
         """Yield the messages that the search can see, each with a function that describes it.
 

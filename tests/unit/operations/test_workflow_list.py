@@ -202,7 +202,7 @@ def test_a_called_task_has_a_row_of_its_own_only_after_its_caller_has_gone_on(ap
     assert [*rows_of(app)] == [caller.id]
     (row,) = rows_of(app, awaits="approval").values()
     called_id = row.recipient_id
-    assert (row.id, row.waits_for) == (caller.id, "event approval, in flow")
+    assert (row.id, row.waits_for) == (caller.id, "event approval, in flow(what='shielded event')")
     assert app.operations.tasks.describe(called_id).workflow_id == caller.id
 
     sandbox.advance(120)
@@ -323,6 +323,50 @@ def test_cancelling_recognizes_more_failed_canvases_than_it_can_search_for(app, 
 
     report = app.operations.workflows.cancelling(ids).run()
     assert (report.count, report.workflow_count, report.warnings, rows_of(app)) == (12, 12, {}, {})
+
+
+def test_a_filter_that_matches_only_a_member_lists_its_workflow_and_changes_nothing(app, sandbox, work, flow, outer):
+    members = group(work("fail", "wanted"), work("succeed", "other")).delay()
+    caller = outer(flow("event", "wanted")).delay()
+    sandbox.drain()
+    workflows = app.operations.workflows
+
+    (row,) = workflows.list(WorkflowFilter(search="key=wanted", state="failed")).workflows
+    assert (row.id, row.name, row.is_found_by_member) == (members.id, "group of work", True)
+    (row,) = workflows.list(WorkflowFilter(search="key=wanted", awaits="approval")).workflows
+    assert (row.id, "key='wanted'" in row.waits_for, row.is_found_by_member) == (caller.id, True, True)
+
+    for awaits in (None, "approval"):
+        report = workflows.cancelling(WorkflowFilter(search="key=wanted", awaits=awaits)).run()
+        assert (report.count, any("only one member matches" in each for each in report.warnings)) == (0, True)
+
+
+def test_a_row_has_the_error_that_a_member_of_a_called_task_retries(app, sandbox, work, outer):
+    outer(outer(work("retry"))).delay()
+    sandbox.drain()
+
+    (row,) = app.operations.workflows.list(WorkflowFilter(search="429")).workflows
+    assert row.error.text == "ConnectionError: 429"
+
+
+def test_a_short_word_is_not_found_inside_a_generated_id(app, sandbox, flow):
+    waiting = flow("event").delay()
+    sandbox.drain()
+
+    pages = [app.operations.workflows.list(WorkflowFilter(search=waiting.id[-size:])) for size in (7, 8)]
+    assert [ids_in([page]) for page in pages] == [[], [waiting.id]]
+
+
+def test_an_open_group_with_a_chosen_id_is_cancelled(app, sandbox, work):
+    group(work(), work()).apply_async(task_id="import-7", queue="unserved")
+
+    report = app.operations.workflows.cancelling("import-7").run()
+    assert (report.workflow_count, report.skipped) == (1, {})
+
+
+@pytest.mark.parametrize("settings", [{"task_keep_failures": False}])
+def test_the_list_says_that_failures_are_not_kept(app, sandbox):
+    assert any("task_keep_failures = True" in note for note in app.operations.workflows.list().notes)
 
 
 def test_cancelling_a_canvas_ends_its_failed_durable_step(app, sandbox, work, flow):

@@ -21,6 +21,9 @@ from celeriac._core.model.marks.internal_tasks import MAP_TASKS
 from celeriac._core.monitoring.shown_calls import ShownCall, field_of, is_plain, items_of, read_map, text_of
 from celeriac._core.rules.argument_names import ArgumentNames
 
+_UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+_ID_PART_CHARS_MIN = 8
+"""A shorter word is not looked for inside an id that is a UUID."""
 _WORD = re.compile(r'(?:([^\W\d]\w*(?:\.\w+)*)=)?(?:"([^"]*)"(?!\S)|(\S*))')
 """One word of a search: ``timeout``, ``"card declined"``, ``order.id=7`` or ``name="Ada L"``."""
 _SIMPLE_TYPES = frozenset({str, int, float, bool, type(None)})
@@ -59,6 +62,13 @@ LoadTasks = Callable[[], Mapping[str, Any]]
 """Returns the app's tasks by name, such as `AppInternals.load_tasks`."""
 Knows = Callable[[str, str], Match]
 """Returns whether the argument with a name has a value, from another source than the texts of the call."""
+
+
+def _occurs_in(word: str, text: str) -> bool:
+    """Return whether a word is in a text. A short one, such as ``429``, would be in some generated id by accident."""
+    if word not in text:
+        return False
+    return len(word) >= _ID_PART_CHARS_MIN or word in _UUID.sub("\n", text)
 
 
 class Search:
@@ -162,8 +172,9 @@ class Search:
         if not self._words:
             return Match.YES
 
-        text = "\n".join((call.task, call.args, call.kwargs, *filter(None, texts))).lower()
-        if all(word in text for word in self._words):
+        call_text = f"{call.task}\n{call.args}\n{call.kwargs}".lower()
+        further_text = "\n".join(filter(None, texts)).lower()
+        if all(word in call_text or _occurs_in(word, further_text) for word in self._words):
             return Match.YES
 
         is_ruled_out = call.is_whole and not self._masks_ordinary_values(call)

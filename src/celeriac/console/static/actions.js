@@ -78,7 +78,7 @@ export const sendEventButton = (page, id, events) =>
     title: "Send an event",
     fields: () => [
       ["Name", [h("input", { name: "name", required: true, value: events[0] ?? "" }), h("input", { name: "key", type: "hidden", value: randomKey() })]],
-      ["Value, as JSON", h("input", { name: "value", placeholder: '{"by": "ann"}' })],
+      ["Value, as JSON", h("input", { name: "value", autofocus: events.length > 0, placeholder: '{"by": "ann"}' })],
     ],
     path: "task/notify",
     body: ({ name, value, key }) => ({ id, name, key, value: parseJson(value, "the value is", null) }),

@@ -15,7 +15,7 @@ export const given = (fields) => Object.fromEntries(Object.entries(fields).filte
 
 /** The search, and the choice of a task's name, which is labelled `nameLabel` and begins with the option `allNames`. */
 export const searchFields = (page, nameLabel, allNames) => [
-  searchBox("Search words, or tenant=acme", page.params.search, (search) => filter(page, { search })),
+  searchBox("Search words, or tenant=acme", page.params.search, (search) => filter(page, { search }), true),
   select(nameLabel, page.params.task, options(allNames, page.info.task_names), (task) => filter(page, { task })),
 ];
 
@@ -54,7 +54,7 @@ export function listCard(page, list) {
   page.state.selected ??= new Set();
 
   const canAct = actions(rows, "").some(Boolean);
-  const checkColumn = canAct && { title: checkbox(page, "Select all", rows), class: "check", width: 40, cell: (row) => checkbox(page, "Select", [row]) };
+  const checkColumn = canAct && { title: checkbox(page, "Select all", rows), class: "check", width: 40, cell: (row) => checkbox(page, `Select ${row.name} ${row.id}`, [row]) };
   const content = rows.length ? table([checkColumn, ...columns], rows, (row) => row.id) : whenEmpty;
   const hasButtons = canAct && (rows.length > 0 || mayHaveMore);
   return card(hasButtons && title, content, hasButtons && h("div.actions", buttons(page, list)));

@@ -108,21 +108,22 @@ export function select(label, value, options, onChange) {
   );
 }
 
-export function searchBox(placeholder, value, onSearch) {
+/** With `isFilter`, leaving the box also applies its text, so that a list never shows a filter which it ignores. */
+export function searchBox(placeholder, value, onSearch, isFilter = false) {
   const onsubmit = (event) => {
     event.preventDefault();
-    onSearch(event.target.elements[0].value.trim(), event.target);
+    onSearch(event.currentTarget.elements[0].value.trim(), event.currentTarget);
   };
-  return h("form.search", { onsubmit, role: "search" }, icon("search"), h("input", { type: "search", placeholder, "aria-label": placeholder, value }));
+  return h("form.search", { onsubmit, onchange: isFilter && onsubmit, role: "search" }, icon("search"), h("input", { type: "search", placeholder, "aria-label": placeholder, value }));
 }
 
 /** A field for an exact value. It is no search box, so that a page still has only one. */
 export function filterBox(label, value, onChange) {
   const onsubmit = (event) => {
     event.preventDefault();
-    onChange(event.target.elements[0].value.trim());
+    onChange(event.currentTarget.elements[0].value.trim());
   };
-  return h("form", { onsubmit }, h("input", { placeholder: label, "aria-label": label, value }));
+  return h("form", { onsubmit, onchange: onsubmit }, h("input", { placeholder: label, "aria-label": label, value }));
 }
 
 export const meter = (share, tone = "busy") =>

@@ -11,25 +11,32 @@ from typing import Literal
 from msgspec.structs import replace
 
 from celeriac._client.protocols import AppLike
+from celeriac._core.model.advice.tolerance import follows_celery
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.message import DeadLetter
 from celeriac._core.model.states import PENDING, REVOKED, SUCCESS
-from celeriac._core.model.workflows.derived_ids import is_derived
+from celeriac._core.model.workflows.derived_ids import in_same_block, is_derived
 from celeriac.operations.bulk import STEP_SIZE, BulkAction, BulkReport, decode_cursor, distinct_ids, encode_cursor
 from celeriac.operations.connections import Connections
-from celeriac.operations.task_state import Evidence, begun_journals, state_of
+from celeriac.operations.task_state import FINAL_STATES, Evidence, begun_journals, state_of
 from celeriac.operations.tasks.details import TaskOperations
 from celeriac.operations.tasks.revoked_states import acknowledges_early
 from celeriac.operations.tasks.revoking import RevokeIds
 from celeriac.operations.waiting.selection import UNREADABLE
+from celeriac.operations.workflows.canvases import Canvases
 from celeriac.operations.workflows.failed_steps import failed_steps_of
 from celeriac.operations.workflows.model import WorkflowPage
-from celeriac.result.diagnosis import REPLY_TIMEOUT_S, ask_workers
+from celeriac.result.diagnosis import REPLY_TIMEOUT_S, Explainer, ask_workers
 
 _SEARCHED_MAX = 10
 """For how many ids one step searches the queues and asks the workers."""
 _NOT_FOUND = "no task or workflow has this id, in any queue, worker or store"
 _NOT_SEEN = "not seen, because not everything could be searched; the cancellation is recorded all the same"
+_ONLY_MEMBER = "not selected, because only one member matches; name the id of that member, or of the whole workflow"
+_STEPS_GO_ON = (
+    "under the compatibility package, the steps of a canvas are cancelled one by one, and not all may have been found; "
+    "the others may still run"
+)
 _HAS_ENDED = "it has already succeeded or been cancelled, so this changes nothing"
 
 _Finding = Literal["workflow", "task", "ended", "unseen", "absent"]
@@ -40,14 +47,22 @@ class CancelIds(BulkAction):
 
     Args:
         connections: The app's servers.
+        canvases: Its chains, groups and chords.
         tasks: Its tasks.
         ids: One or several ids.
         are_workflows: Whether the ids have just been listed as workflows, so that they need no search.
     """
 
     def __init__(
-        self, connections: Connections, tasks: TaskOperations, ids: str | Iterable[str], *, are_workflows: bool = False
+        self,
+        connections: Connections,
+        canvases: Canvases,
+        tasks: TaskOperations,
+        ids: str | Iterable[str],
+        *,
+        are_workflows: bool = False,
     ) -> None:
+        self._canvases = canvases
         self._connections = connections
         self._tasks = tasks
         self._ids = distinct_ids(ids)
@@ -70,10 +85,13 @@ class CancelIds(BulkAction):
         step_ids = [letter.message.id for letters in failed_steps.values() for letter in letters]
         ids = [each for each in findings if findings[each] != "absent"]
         ids += begun_journals(self._connections.app, step_ids)
+        steps, partial_count = self._steps_of([each for each in findings if findings[each] == "workflow"])
+        ids += steps
         revoking = RevokeIds(self._tasks, ids, terminate=False)
         report = revoking.preview() if dry_run else revoking.run()
 
         warnings = Counter({**report.warnings, _NOT_SEEN: counts["unseen"], _HAS_ENDED: counts["ended"]})
+        warnings[_STEPS_GO_ON] = partial_count
         return BulkReport(
             count=len(findings) - counts["absent"] - counts["ended"],
             cursor=encode_cursor(end) if end < len(self._ids) else None,
@@ -81,6 +99,31 @@ class CancelIds(BulkAction):
             skipped={each: _NOT_FOUND for each in findings if findings[each] == "absent"},
             workflow_count=counts["workflow"],
         )
+
+    def _steps_of(self, ids: Sequence[str]) -> tuple[list[str], int]:
+        """Return the steps that the ids of canvases do not reach, and the number of canvases that may have further ones.
+
+        Under the compatibility package, as in Celery, the id of a canvas stands only for its last task.
+        """
+        if not follows_celery():
+            return [], 0
+
+        durable_ids = begun_journals(self._connections.app, ids)
+        step_ids: list[str] = []
+        partial_count = 0
+
+        for canvas_id in (each for each in ids if each not in durable_ids):
+            graph = self._canvases.graph(canvas_id, fold=False)
+            # A graph also has the task that has sent the canvas, and its other calls. Their ids are in other blocks.
+            own_nodes = [node for node in graph.nodes if in_same_block(node.id, canvas_id)]
+            is_earlier_step = any(node.id > canvas_id for node in own_nodes)
+            if is_earlier_step:  # its id stands only for itself
+                continue
+
+            step_ids += [node.id for node in own_nodes if node.state not in FINAL_STATES]
+            sees_all = graph.is_complete and is_derived(canvas_id) and self._connections.broker().facts.admin_sees_all
+            partial_count += not sees_all
+        return step_ids, partial_count
 
     def _failed_steps(self, ids: Sequence[str]) -> Mapping[str, Sequence[DeadLetter]]:
         """Return the kept failures of the canvases among some ids."""
@@ -127,7 +170,11 @@ class CancelIds(BulkAction):
 
         # An id from a canvas may be that of a group, or of a step that is sent later, and neither has a message.
         is_certain = found.why.kind == "not_found" and not is_derived(task_id) and self._sees_all_tasks()
-        return "absent" if is_certain else "unseen"
+        if not is_certain:
+            return "unseen"
+
+        explainer = Explainer(self._connections.app, self._connections.broker(), (task_id,), (), is_thorough=True)
+        return "workflow" if explainer.finds_member() else "absent"
 
     def _sees_all_tasks(self) -> bool:
         """Return whether a task that waits or runs has a message that can be found, or a worker that reports it."""
@@ -166,10 +213,14 @@ class OnMatchingWorkflows(BulkAction):
         page = self._read_page(limit=STEP_SIZE, cursor=page_cursor)
         earlier = [each for each in page.workflows if (each.ended_at or each.started_at or 0.0) <= until_at]
 
-        action = self._act_on([each.id for each in earlier if not each.is_cancelled])
+        selected = [each for each in earlier if not each.is_cancelled]
+        action = self._act_on([each.id for each in selected if not each.is_found_by_member])
         report = action.preview() if dry_run else action.run()
 
         # Nobody has named these ids, so the reasons for skipping some become warnings.
-        warnings = Counter(report.warnings) + Counter(report.skipped.values()) + Counter({UNREADABLE: page.unreadable})
+        warnings = Counter(report.warnings) + Counter(report.skipped.values())
+        warnings += Counter(
+            {UNREADABLE: page.unreadable, _ONLY_MEMBER: sum(row.is_found_by_member for row in selected)}
+        )
         following = None if page.cursor is None else encode_cursor((until_at, page.cursor))
         return replace(report, cursor=following, warnings=dict(warnings), skipped={}, workflow_count=report.count)

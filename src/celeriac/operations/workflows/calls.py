@@ -62,8 +62,13 @@ def retried_member(connections: Connections, journal: Journal, member_ids: Seque
     return RetriedMember(retried[0], message, len(retried) - 1, [journal.wait.key])
 
 
-def find_retried_member(connections: Connections, journal: Journal) -> RetriedMember | None:
-    """Like `retried_member`, but also look at the calls of the members that are durable."""
+def find_retried_member(
+    connections: Connections, journal: Journal, own_member_ids: Sequence[str] | None = None
+) -> RetriedMember | None:
+    """Like `retried_member`, but also look at the calls of the members that are durable.
+
+    `own_member_ids` are the task's unfinished members, if the caller has read them already.
+    """
     pending: list[tuple[list[str], Journal]] = [([], journal)]
 
     for _ in range(_CALLERS_MAX):
@@ -74,7 +79,10 @@ def find_retried_member(connections: Connections, journal: Journal) -> RetriedMe
         if call is None or caller.wait is None:
             continue
 
-        member_ids = unfinished_members(connections.app, call)
+        member_ids = None if outer_steps else own_member_ids
+        if member_ids is None:
+            member_ids = unfinished_members(connections.app, call)
+
         found = retried_member(connections, caller, member_ids)
         if found is not None:
             return RetriedMember(found.record, found.message, found.other_count, [*outer_steps, *found.steps])

@@ -101,15 +101,15 @@ class Canvases:
         if not self._connections.history().workflow_index().remove(workflow_id):
             raise NotFound("id", f"no workflow with the id {workflow_id[:100]!r} is listed")
 
-    def graph(self, task_id: str) -> WorkflowGraph:
-        """Implement `WorkflowOperations.graph`."""
+    def graph(self, task_id: str, *, fold: bool = True) -> WorkflowGraph:
+        """Implement `WorkflowOperations.graph`. Without `fold`, each node is one task."""
         record = self._record(task_id)
         in_broker = self._failed_in_broker(task_id, record, is_thorough=record is None and not is_derived(task_id))
         seeds = [step.id for step in self._failed_steps(task_id, record, in_broker)]
         if record is not None:
             seeds.append(record.last_id)
         uncommitted = [each.step for each in in_broker.values() if not each.step.can_retry]
-        graph = build_graph(self._connections, self._workers, task_id, seeds=seeds, uncommitted=uncommitted)
+        graph = build_graph(self._connections, self._workers, task_id, seeds=seeds, uncommitted=uncommitted, fold=fold)
 
         if record is None or record.end_id != task_id:
             return graph
@@ -119,7 +119,7 @@ class Canvases:
             return graph
         # The id is that of the final group, but none of its members has been sent. So the graph is built from the task
         # of the latest event instead.
-        return replace(self.graph(record.last_id), name=graph.name, is_group=True)
+        return replace(self.graph(record.last_id, fold=fold), name=graph.name, is_group=True)
 
     def explain(self, task_id: str, reason: Reason) -> Explanation:
         """Add what its workflow knows to the reason why a task or a group has no result. Use `tasks.why` instead.
@@ -409,6 +409,17 @@ def _step(event: StepEvent, *, can_retry: bool) -> FailedStep:
     )
 
 
-def name_of_canvas(first_name: str, end_name: str) -> str:
-    """Return a name such as ``shop.reserve → shop.ship`` from those of two tasks, without an internal one."""
-    return " → ".join(dict.fromkeys(filter(_shown, (first_name, end_name))))
+def name_of_canvas(first_name: str, end_name: str, *, is_group: bool) -> str:
+    """Return a name such as ``shop.reserve → shop.ship`` from those of two tasks, without an internal one.
+
+    If the canvas ends in a group, the last of them is shown as in ``group of shop.ship``.
+    """
+    names = [*dict.fromkeys(filter(_shown, (first_name, end_name)))]
+    if names and is_group:
+        names[-1] = f"group of {names[-1]}"
+    return " → ".join(names)
+
+
+def name_of_record(record: WorkflowRecord) -> str:
+    """Like `name_of_canvas`, from the history's record of a canvas."""
+    return name_of_canvas(record.first_name, record.end_name, is_group=record.end_id in record.group_ids)

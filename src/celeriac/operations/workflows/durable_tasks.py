@@ -124,9 +124,20 @@ class OpenDurableTasks:
         )
         row = _with_wait(row, stored, wait)
         match = self._compare(row, journal, message or call)
+        if outermost is not None and wait is not None:
+            row, match = self._with_called_task(row, match, journal, wait.messages[0])
         if match is Match.YES:
             row = replace(row, arguments=self._query.arguments_of(message or call))
         return replace(candidate, workflow=row, match=match, journal=journal)
+
+    def _with_called_task(
+        self, row: WorkflowSummary, match: Match, journal: Journal, called: Message
+    ) -> tuple[WorkflowSummary, Match]:
+        """Name the called task that waits in the row of its workflow, and let the search find that by its arguments."""
+        if match is not Match.YES and self._query.compare(row, [journal.task], called) is Match.YES:
+            row = replace(row, is_found_by_member=True)
+            match = Match.YES
+        return replace(row, waits_for=f"{row.waits_for}, in {called.task}({self._query.arguments_of(called)})"), match
 
     def _compare(self, row: WorkflowSummary, journal: Journal, call: Message | ShownCall | None) -> Match:
         """Compare a row with the filter. The error that a task retries is read only if the answer may depend on it."""
@@ -164,9 +175,6 @@ def _with_wait(row: WorkflowSummary, stored: StoredJournal, wait: Wait | None) -
         return row if journal.wait is None else replace(row, waits_for="a worker")
 
     text = _describe_wait(wait.kind, wait.key, wait.events)
-    if stored.task_id != row.id:
-        text += f", in {journal.task}"
-
     until_at = wait.until_at
     progress = journal.open_steps.get(wait.key)
     if wait.kind == "call" and progress is not None and until_at == progress.until_at:

@@ -151,6 +151,7 @@ def build_graph(
     *,
     seeds: Iterable[str],
     uncommitted: Iterable[FailedStep],
+    fold: bool,
 ) -> WorkflowGraph:
     """Return the workflow of a task or a group.
 
@@ -160,6 +161,7 @@ def build_graph(
         task_id: The id of the task or the group.
         seeds: Other tasks that are known to belong to the workflow.
         uncommitted: Those of them that have failed although their messages are still claimed.
+        fold: Whether many siblings become one node.
     """
     tasks = _Collector(connections, workers).collect(task_id, seeds)
     _remove_internal(tasks, task_id)
@@ -186,7 +188,7 @@ def build_graph(
     _read_stored_states(connections, [task for task in tasks.values() if task.state in {"", IGNORED}])
     _read_durable_states(connections, [task for task in tasks.values() if task.state not in FINAL_STATES])
 
-    folded = _fold_siblings(tasks, task_id)
+    folded = _fold_siblings(tasks, task_id) if fold else [*tasks.values()]
     nodes = _nearest_nodes(folded, _columns(tasks), task_id)
 
     return WorkflowGraph(

@@ -24,7 +24,7 @@ from celeriac.operations.bulk import decode_cursor, encode_cursor
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import canvas_place_of, head_of
 from celeriac.operations.task_state import FAILED_STATES, Evidence, begun_journals, evidence_of_letters, state_of
-from celeriac.operations.workflows.canvases import name_of_canvas
+from celeriac.operations.workflows.canvases import name_of_canvas, name_of_record
 from celeriac.operations.workflows.graph import letter_step
 from celeriac.operations.workflows.matching import WorkflowQuery
 from celeriac.operations.workflows.model import Candidate, WorkflowError, WorkflowSummary
@@ -123,7 +123,7 @@ class FailedWorkflows:
         return WorkflowSummary(
             id=workflow_id,
             kind="canvas",
-            name=name_of_canvas(name, place.end_name),
+            name=name_of_canvas(name, place.end_name, is_group=place.end_id in place.group_ids),
             state=state_of(Evidence(record=end_records.get(workflow_id), canvas_state=FAILURE), self._now),
             started_at=created_at(message.id),
             error=replace(self._error_of(letter, call=name), other_count=other_count),
@@ -142,7 +142,7 @@ class FailedWorkflows:
 
         row = replace(
             row,
-            name=name_of_canvas(record.first_name, record.end_name) or row.name,
+            name=name_of_record(record) or row.name,
             started_at=record.started_at,
             progress=Progress(record.succeeded, record.total),
         )
@@ -151,7 +151,9 @@ class FailedWorkflows:
     def _with_row(
         self, candidate: Candidate, letter: DeadLetter, row: WorkflowSummary, other_tasks: Sequence[str]
     ) -> Candidate:
-        match = self._query.compare(row, [letter.message.task, *other_tasks], letter.message)
+        tasks = [letter.message.task, *other_tasks]
+        is_member = row.id != letter.message.id and bool(head_of(letter.message).group)
+        row, match = self._query.compare_with_member(row, tasks, letter.message, is_member=is_member)
         if match is Match.YES:
             arguments = self._query.arguments_of(letter.message)
             row = replace(row, arguments=arguments, ended_at=letter.buried_at, can_retry=True)

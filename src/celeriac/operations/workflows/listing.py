@@ -52,6 +52,10 @@ _NO_HISTORY = (
     "Open chains, groups and chords, and workflows that have succeeded, are listed only from the task history. To record "
     "it, start the workers with --task-history, or set worker_task_history = True."
 )
+_NOT_KEPT = (
+    "Failures are not kept, so a failed workflow may be missing, and cannot be retried. To keep them, set "
+    "task_keep_failures = True."
+)
 _NOT_STARTED = "A workflow that no worker has started yet is listed only among the waiting tasks."
 
 _Source = Callable[[str | None], Iterator[Candidate]]
@@ -179,6 +183,8 @@ class WorkflowOperations:
                 await_commits(connections)
                 failed = kept_failures.FailedWorkflows(connections, store, query, has_history=has_history)
                 parts.append({kept_failures.SOURCE: failed.candidates})
+            if store is not None and not connections.app.conf["task_keep_failures"]:
+                notes.append(_NOT_KEPT)
             if has_history:
                 parts.append({"failed": partial(history.canvases, "failed")})
 
@@ -224,7 +230,7 @@ class WorkflowOperations:
         Raises:
             InvalidArgument: The selection is invalid.
         """
-        cancelling = partial(CancelIds, self._connections, self._tasks)
+        cancelling = partial(CancelIds, self._connections, self._canvases, self._tasks)
         if not isinstance(selection, WorkflowFilter):
             return cancelling(selection)
         return self._on_matching(selection, partial(cancelling, are_workflows=True))
@@ -240,7 +246,7 @@ class WorkflowOperations:
         retrying = partial(RetryLetters, self._connections, self._tasks)
         if not isinstance(selection, WorkflowFilter):
             return retrying(selection)
-        if selection.state not in {None, "failed"}:
+        if WorkflowQuery(self._connections, selection).wanted.state not in {None, "failed"}:
             raise InvalidArgument("state", "only failed workflows can be retried; leave it out")
         return self._on_matching(replace(selection, state="failed"), retrying)
 

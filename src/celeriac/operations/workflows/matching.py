@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import get_args
 
+from msgspec.structs import replace
+
 from celeriac._core.model.errors import InvalidArgument
 from celeriac._core.model.message import Message
 from celeriac._core.model.states import FAILURE, SUCCESS, SUSPENDED
@@ -56,6 +58,15 @@ class WorkflowQuery:
         """Like `compare`, without regard to the words."""
         has_task = self.wanted.task is None or self.wanted.task in tasks
         return has_task and workflow.state in self.states
+
+    def compare_with_member(
+        self, workflow: WorkflowSummary, tasks: Collection[str], call: Message | ShownCall | None, *, is_member: bool
+    ) -> tuple[WorkflowSummary, Match]:
+        """Like `compare`, for the call of a task in a canvas. If that is a member of a group, also mark the row."""
+        match = self.compare(workflow, tasks, call)
+        if is_member and match is Match.YES and self.compare(workflow, tasks, None) is not Match.YES:
+            workflow = replace(workflow, is_found_by_member=True)
+        return workflow, match
 
     def compare(self, workflow: WorkflowSummary, tasks: Collection[str], call: Message | ShownCall | None) -> Match:
         """Return whether a workflow has the wanted state, name and words.

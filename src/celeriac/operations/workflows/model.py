@@ -66,6 +66,8 @@ class WorkflowSummary(Struct, frozen=True, kw_only=True):
     error: WorkflowError | None = None
     is_cancelled: bool = False
     """Whether it was cancelled, and has yet to finish its clean-up."""
+    is_found_by_member: bool = False
+    """Whether the search has matched only the arguments of one of its members. An action on a filter then leaves it out."""
     can_retry: bool = False
     """Whether a failure of it is kept."""
 

@@ -10,7 +10,7 @@ from celeriac._core.model.states import RETRY
 from celeriac._features.durable.rules import Journal, SentCall
 from celeriac.operations.connections import Connections
 from celeriac.operations.tasks.details import result_text
-from celeriac.operations.workflows.calls import awaited_call, retried_member, unfinished_members
+from celeriac.operations.workflows.calls import awaited_call, find_retried_member, unfinished_members
 from celeriac.operations.workflows.matching import WorkflowQuery
 from celeriac.operations.workflows.model import WorkflowError, WorkflowSummary
 
@@ -47,7 +47,7 @@ class ProgressReader:
         if call.is_group:
             row = replace(row, progress=Progress(len(call.task_ids) - len(member_ids), len(call.task_ids)))
 
-        member = retried_member(self._connections, journal, member_ids)
+        member = find_retried_member(self._connections, journal, member_ids)
         if member is None:
             return row
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from celeriac._core.model.ids import created_at
 from celeriac._core.model.runs.progress import Progress
-from celeriac._core.model.states import FAILURE, SUCCESS
+from celeriac._core.model.states import FAILURE, RETRY, SUCCESS
 from celeriac._core.model.workflows.derived_ids import in_same_block, position_of
 from celeriac._core.monitoring.history import TaskRun
 from celeriac._core.monitoring.history.workflows import WorkflowRecord, WorkflowState
@@ -22,7 +22,7 @@ from celeriac.operations.bulk import decode_cursor, encode_cursor
 from celeriac.operations.connections import Connections
 from celeriac.operations.state_words import RUNNING
 from celeriac.operations.task_state import begun_journals
-from celeriac.operations.workflows.canvases import Canvases, name_of_canvas
+from celeriac.operations.workflows.canvases import Canvases, name_of_canvas, name_of_record
 from celeriac.operations.workflows.matching import WorkflowQuery
 from celeriac.operations.workflows.model import Candidate, WorkflowError, WorkflowSummary
 
@@ -98,7 +98,10 @@ class RecordedWorkflows:
             return replace(row, started_at=created_at(run.id))
 
         end_id = self._end_of_canvas(run)
-        return None if end_id is None else replace(row, id=end_id, kind="canvas", started_at=created_at(end_id))
+        if end_id is None:
+            return None
+        name = name_of_canvas("", run.name, is_group=end_id != run.id)
+        return replace(row, id=end_id, kind="canvas", name=name, started_at=created_at(end_id))
 
     def _end_of_canvas(self, run: TaskRun) -> str | None:
         """Return the id of the canvas that has ended with a run which has sent no further step, or None.
@@ -143,7 +146,13 @@ class RecordedWorkflows:
     ) -> Candidate:
         call = None if run is None else ShownCall(run.name, run.args, run.kwargs)
         row = replace(row, arguments=self._query.arguments_of(call))
-        return replace(candidate, workflow=row, match=self._query.compare(row, tasks, call))
+        if run is not None and run.state == RETRY and row.error is None:
+            error = WorkflowError(text=run.outcome or "", task_id=run.id, call=f"{run.name}({row.arguments})")
+            row = replace(row, error=error)
+
+        is_member = run is not None and run.id != row.id and bool(run.group_id)
+        row, match = self._query.compare_with_member(row, tasks, call, is_member=is_member)
+        return replace(candidate, workflow=row, match=match)
 
 
 def _shown_task_id(record: WorkflowRecord) -> str:
@@ -155,7 +164,7 @@ def _row_of(record: WorkflowRecord) -> WorkflowSummary:
     row = WorkflowSummary(
         id=record.end_id or record.last_id,
         kind="canvas",
-        name=name_of_canvas(record.first_name, record.end_name),
+        name=name_of_record(record),
         state=RUNNING,
         started_at=record.started_at,
         progress=Progress(record.succeeded, record.total),
