@@ -7,6 +7,7 @@ from contextlib import closing
 import pytest
 
 from celeriac import chord
+from celeriac.operations import WorkflowFilter
 from support.doctor import doctor, messages, write
 from support.processes import run_on_terminal
 from support.waiting import eventually
@@ -138,7 +139,12 @@ def test_doctor_replays_journals_without_a_step_or_a_write(site):
     worker = site.start_worker("-c", "1")
     result = site.send("subscribe", "ann")
     site.send("removed")
-    eventually(lambda: site.app.operations.durable.list(awaits="week").tasks and "unregistered" in worker.output())
+    eventually(
+        lambda: (
+            site.app.operations.workflows.list(WorkflowFilter(awaits="week")).workflows
+            and "unregistered" in worker.output()
+        )
+    )
     assert worker.stop() == 0
     found = report(site, "--replay")
     assert "1 call of jobs.removed (1 parked" in found
@@ -157,7 +163,7 @@ def test_doctor_replays_journals_without_a_step_or_a_write(site):
 def test_doctor_and_failures_show_a_mismatch_with_its_whole_remedy_on_lines_of_its_own(site):
     worker = site.start_worker("-c", "1")
     result = site.send("subscribe", "ann")
-    eventually(lambda: site.app.operations.durable.list(awaits="week").tasks)
+    eventually(lambda: site.app.operations.workflows.list(WorkflowFilter(awaits="week")).workflows)
     assert worker.stop() == 0
     write(site.folder, jobs=CODE.replace("charge", "pay"))
     command = ["-m", "celeriac", "-A", "jobs", "doctor", "--replay"]

@@ -9,6 +9,7 @@ from datetime import datetime, timedelta, timezone
 import pytest
 
 from celeriac._core.monitoring.worker_registry import WorkerRegistry
+from celeriac.operations import WorkflowFilter
 from support.paths import APPS
 from support.processes import run_python
 from support.reruns import never_rerun
@@ -63,7 +64,12 @@ def start_work(site):
     site.start_worker("-c", "1", "-Q", "celery,held", "-n", "first@host")
     unique_id = site.send("send_repeatable", task_id="sent").get(60)
     site.send("send_the_rest").get(60)
-    eventually(lambda: operations.durable.list(awaits="approval").tasks and operations.failures.find("repaired"))
+    eventually(
+        lambda: (
+            operations.workflows.list(WorkflowFilter(awaits="approval")).workflows
+            and operations.failures.find("repaired")
+        )
+    )
     site.app.AsyncResult("order").notify("address", "home")
     site.send("note", "finished").get(60)
     site.send("interrupted", task_id="interrupted")
@@ -88,7 +94,7 @@ def test_every_effect_happens_once_from_sqlite_through_postgresql_to_redis(tmp_p
 
         second.start_worker("-c", "1", "-Q", "celery,held", "-n", "second@host")
         second.app.AsyncResult("order").notify("approval", "ann")
-        eventually(lambda: second.app.operations.durable.list(awaits="pickup").tasks)
+        eventually(lambda: second.app.operations.workflows.list(WorkflowFilter(awaits="pickup")).workflows)
         eventually(lambda: {"added", "interrupted"} <= set(second.lines("effects")))
         assert second.worker.stop() == 0
         move_with_a_kill(second, third)

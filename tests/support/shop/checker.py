@@ -99,10 +99,13 @@ class _JobChecker:
         return any(self._history.between(self._name, action, first, last) for action in actions)
 
     def _is_failure_cancelled_between(self, first: int, last: int) -> bool:
-        """Return whether a durable job that had failed at `first` may have been cancelled before `last`."""
+        """Return whether a durable job that had failed at `first` may have been cancelled before `last`.
+
+        The cancellation may be earlier than `first`, because the job stays FAILURE until a worker takes it.
+        """
         history = self._history
         has_failed = history.state(self._name, before=first + 1) == "FAILURE"
-        is_cancelled = any(history.between(self._name, action, first, last) for action in ("cancel", "terminate"))
+        is_cancelled = history.has_begun(self._name, "cancel", "terminate", before=last)
         # A durable task that has replaced a call has the id of that call.
         has_durable_id = self._is_durable or any(history.jobs[name].shape == "steps" for name in self._sharers())
         return has_durable_id and has_failed and is_cancelled

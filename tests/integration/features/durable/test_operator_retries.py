@@ -44,7 +44,7 @@ def test_a_filter_resumes_the_failed_order_and_charges_no_card_twice(cluster, tm
     assert failure.message.id == failed.id
 
     assert main(["retry", "--task", jobs.charge_at.name, "--yes"], app=jobs.app) == 0
-    assert "Retried 1 task." in capsys.readouterr().out
+    assert "Retried 1 workflow." in capsys.readouterr().out
 
     failed.get(WAIT_S)
     assert lines(tmp_path / "paid") == ["attempt", "attempt", "charged", "shipped"]
