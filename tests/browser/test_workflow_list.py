@@ -133,7 +133,6 @@ def test_three_workflows_among_300_are_repaired_from_the_overview_by_keyboard(do
     expect(page.locator("tbody tr")).to_have_count(1)
     look(page, "awaiting")
     press(page, page.get_by_role("button", name="Send event"))
-    page.keyboard.press("Tab")
     page.keyboard.type("true")
     page.keyboard.press("Enter")
     assert awaiting.get(timeout=WAIT_S) is True
