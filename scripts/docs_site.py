@@ -43,7 +43,7 @@ _SEARCH_BOOSTS = {
     "recipes": 4.0,
     "learn": 3.0,
     "guides": 1.0,
-    "reference/api": 0.3,
+    "reference/api": 0.5,
     "reference/setup/settings.md": 0.5,
     "reference/setup/commands.md": 0.5,
     "reference/celery/features.md": 0.3,
