@@ -8,15 +8,19 @@ from __future__ import annotations
 
 import argparse
 import compileall
+import re
 import statistics
+import subprocess
 import sys
 import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
+from urllib.parse import urlsplit
 
 import redis
 
@@ -65,10 +69,17 @@ class Meter:
         if url.startswith("redis"):
             with redis.Redis.from_url(url) as client:
                 return {REQUESTS: client.info("stats")["total_reads_processed"]}
-        if url.startswith("amqp"):
+        if not url.startswith("postgresql"):
             return {}
         [(position,)] = sql(url, "SELECT pg_current_wal_insert_lsn() - '0/0'")
-        return {WAL: float(position)}
+        return {WAL: float(position), REQUESTS: received_segments(urlsplit(url).port)}
+
+
+def received_segments(port: int | None) -> int:
+    """Return how many TCP segments with data the open connections of a server have received. It needs ``ss``."""
+    command = ["ss", "--tcp", "--info", "--numeric", f"sport = :{port}"]
+    connections = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+    return sum(map(int, re.findall(r"data_segs_in:(\d+)", connections)))
 
 
 def finish(system: System, goal: int) -> None:
@@ -200,16 +211,16 @@ def measure(scenario: Scenario, source: Path) -> dict[str, float]:
         return dict(scenario.rows(system))
 
 
-def report(scenario: Scenario, baseline: Path | None, rounds: int) -> None:
-    """Print the median of each row."""
+def report(store: str, measure_tree: Callable[[Path], Costs], baseline: Path | None, rounds: int) -> None:
+    """Measure this tree and the baseline in turns, and print the median of each row."""
     sources = [ROOT, baseline] if baseline else [ROOT]
     figures = {source: defaultdict(list) for source in sources}
     for source in sources * rounds:
-        for row, figure in measure(scenario, source).items():
+        for row, figure in measure_tree(source).items():
             figures[source][row].append(figure)
     for row in figures[ROOT]:
         current = statistics.median(figures[ROOT][row])
-        line = f"{scenario.store}: {row}: {current:,.2f}"
+        line = f"{store}: {row}: {current:,.2f}"
         if baseline:
             earlier = statistics.median(figures[baseline][row])
             line += f"; the baseline has {earlier:,.2f}, or {earlier / current:.2f} times that"
@@ -227,7 +238,7 @@ def main() -> None:
         for source in filter(None, (ROOT, baseline)):
             compileall.compile_dir(source / "src", quiet=1)  # so that no row includes compiling
         for name in options.only:
-            report(SCENARIOS[name], baseline, options.rounds)
+            report(SCENARIOS[name].store, partial(measure, SCENARIOS[name]), baseline, options.rounds)
 
 
 if __name__ == "__main__":

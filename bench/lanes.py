@@ -1,13 +1,11 @@
 """What lanes give and what they cost.
 
-Usage: python -m bench.lanes sqlite|redis|postgres [wait|claims|limited|beside]...
+Usage: python -m bench.lanes sqlite|redis|postgres [wait|claims|limited]...
 
 - wait: how long a second tenant's task waits behind 1,000 and behind 1,000,000 tasks of the first, on a worker with four
   slots. The control is the same 1,000 without `fair_by`.
 - claims: the rate at which messages are claimed and acknowledged in steps of 100, from 10,000 lanes and from a plain queue.
 - limited: the deliveries per start of a backlog of 10,000 under `limit_by`, as the store's audit log counts them.
-- beside: the CPU time of an unrelated task, alone and beside 2,000 tenants that wait for a rate. It is that of the worker and
-  the store's server together.
 """
 
 from __future__ import annotations
@@ -22,7 +20,6 @@ import time
 from pathlib import Path
 
 from bench import ROOT
-from bench.processes import cpu_s, tree
 from bench.stores import empty_store
 from celeriac import Celeriac
 from celeriac._core.model.message import Ack, Claim, Settlement
@@ -38,7 +35,6 @@ TASKS = {
     "one_at_a_time": {"max_concurrency": 1, "limit_by": "tenant"},
     "ten_a_second": {"rate_limit": "10/s", "limit_by": "tenant"},
 }
-WAITING_TENANTS = 2000
 
 
 def work(tenant):
@@ -47,16 +43,10 @@ def work(tenant):
     return started_at
 
 
-def noop(tenant):
-    pass
-
-
 def make_app(url):
     made = Celeriac(broker=url)
     for name, options in TASKS.items():
         made.task(name=name, shared=False, **options)(work)
-    made.task(name="noop", shared=False)(noop)
-    made.task(name="once_an_hour", shared=False, rate_limit="1/h", limit_by="tenant", ignore_result=True)(noop)
     return made
 
 
@@ -149,30 +139,7 @@ def limited(kind):
         )
 
 
-def cost_ms(made, count=300):
-    """Return the CPU time of all processes below this one, for each of some tasks that run one after the other."""
-    pids = set(tree(os.getpid())) - {os.getpid()}
-    before_s = sum(map(cpu_s, pids))
-    for _ in range(count):
-        made.tasks["noop"].delay(0).get(timeout=60)
-    return (sum(map(cpu_s, pids)) - before_s) / count * 1000
-
-
-def beside(kind):
-    with empty_app(kind) as made, running_worker(made):
-        made.tasks["noop"].delay(0).get(timeout=60)
-        alone_ms = statistics.median(cost_ms(made) for _ in range(ROUNDS))
-        fill(made, "once_an_hour", 2 * WAITING_TENANTS, WAITING_TENANTS)
-        deadline = time.monotonic() + 60
-        while sum(each.ready + each.claimed for each in made.operations.queues.list(exact=True)) > WAITING_TENANTS:
-            assert time.monotonic() < deadline, "the first task of each tenant has not run"
-            time.sleep(0.2)
-        beside_ms = statistics.median(cost_ms(made) for _ in range(ROUNDS))
-    print(f"{kind}: an unrelated task: {alone_ms:.2f} ms alone, {beside_ms:.2f} ms beside waiting tenants")
-    print(f"{kind}: beside {WAITING_TENANTS:,} waiting tenants / alone: {beside_ms / alone_ms:.2f}")
-
-
-FIGURES = {"wait": wait, "claims": claims, "limited": limited, "beside": beside}
+FIGURES = {"wait": wait, "claims": claims, "limited": limited}
 
 if __name__ == "__main__":
     for figure in sys.argv[2:] or FIGURES:

@@ -68,7 +68,8 @@ class System:
     Args:
         library: The NAME of a module `on_NAME`.
         source: For Celeriac, the tree to run.
-        store: "redis", "sqlite", "postgres", "pgbouncer", or a RabbitMQ server. With RabbitMQ, results are in Redis.
+        store: "redis", "sqlite", "postgres", "pgbouncer", "mariadb", or a RabbitMQ server. With RabbitMQ, results are
+            in Redis.
         workers: The worker commands, if they are not those in `WORKERS`.
         variables: Further environment variables.
     """
@@ -102,6 +103,12 @@ class System:
             front = stack.enter_context(PgBouncer(postgres)) if store == "pgbouncer" else postgres
             self._env["BENCH_STORE"] = front.new_database()
             self.servers.append(postgres.pid)
+        elif store == "mariadb":
+            from support.servers.sql import MariaDbServer
+
+            mariadb = stack.enter_context(MariaDbServer())
+            self._env["BENCH_STORE"] = mariadb.new_database()
+            self.servers.append(mariadb.pid)
         else:
             redis = stack.enter_context(redis_server(folder))
             self._env["BENCH_STORE"] = self._env["BENCH_RESULTS"] = redis.url

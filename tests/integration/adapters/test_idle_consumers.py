@@ -571,7 +571,7 @@ def test_a_consumer_that_has_emptied_the_lanes_does_not_poll(store, quiet, count
 
 @on_postgres
 @pytest.mark.parametrize("obstacle", ["paused", "skipped", "ordered"])
-def test_a_lane_that_opens_needs_no_probe_and_is_polled_only_until_then(store, quiet, obstacle):
+def test_a_lane_that_opens_needs_no_probe_and_only_one_that_is_held_up_is_polled(store, quiet, obstacle):
     wakeups = quiet.broker.wakeups
     other = store.open()
     fields = {"lane": "a", "ordered": obstacle == "ordered"}
@@ -583,13 +583,16 @@ def test_a_lane_that_opens_needs_no_probe_and_is_polled_only_until_then(store, q
         store.send("q4", **fields)
         (ahead,) = other.take(["q4"], 1, 0)
     sent = store.send("q4", **fields)
-    eventually(lambda: (quiet.run(), not wakeups.is_claiming())[-1])
+    eventually(wakeups.woken_queues)
+    eventually(lambda: (quiet.run(), not wakeups.woken_queues())[-1])
     assert not quiet.has(sent)
+    assert wakeups.is_claiming() == (obstacle != "ordered")
 
     if obstacle == "paused":
         other.lanes.resume_lanes("q4", ["a"])
     elif obstacle == "skipped":
         quiet.broker.lanes.skip_lanes(frozenset())
+        quiet.consumer.take_again()
     else:
         other.settle([Settlement(ahead.receipt, Ack())])
     eventually(lambda: quiet.has(sent))
@@ -600,14 +603,43 @@ def test_a_lane_that_opens_needs_no_probe_and_is_polled_only_until_then(store, q
 
 
 @on_postgres
-def test_a_probe_renews_the_polling_of_a_lane_that_stays_closed(store, quiet):
+def test_a_probe_renews_the_polling_of_a_lane_that_stays_held_up(store, quiet):
     wakeups = quiet.broker.wakeups
-    quiet.broker.lanes.skip_lanes(frozenset({"a"}))
-    store.send("q4", lane="a")
+    store.send("q4", lane="a", ordered=True)
+    assert store.open().take(["q4"], 1, 0)
+    store.send("q4", lane="a", ordered=True)
     eventually(lambda: (quiet.run(), not wakeups.is_claiming())[-1])
     wakeups._polls_until = 0
     wakeups.probe()
     assert not wakeups.is_claiming()
+
+
+@on_postgres
+@pytest.mark.parametrize("obstacle", ["paused", "skipped"])
+@pytest.mark.parametrize("ordered", [False, True], ids=["fair", "ordered"])
+@pytest.mark.parametrize("count", [1, 100])
+def test_closed_lanes_are_not_polled_and_a_probe_finds_an_unannounced_message_beside_them(
+    store, quiet, obstacle, ordered, count
+):
+    wakeups = quiet.broker.wakeups
+    closed = [f"closed{number}" for number in range(count)]
+    if obstacle == "paused":
+        store.sender.lanes.pause_lanes("q4", closed, "")
+    else:
+        quiet.broker.lanes.skip_lanes(frozenset(closed))
+    store.sender.publish([message("q4", lane=name, ordered=ordered) for name in closed])
+    eventually(wakeups.woken_queues)
+    eventually(lambda: (quiet.run(), not wakeups.woken_queues())[-1])
+
+    for _ in range(2):
+        run_probe(store, quiet)
+        quiet.run()
+        assert wakeups.is_claiming()
+    assert quiet.got == []
+
+    store_unannounced(store, sent := message("q4", lane="open", ordered=ordered))
+    run_probe(store, quiet)
+    eventually(lambda: quiet.has(sent))
 
 
 @on_postgres

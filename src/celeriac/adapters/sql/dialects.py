@@ -248,6 +248,21 @@ NOW = _Now()
 """The database's clock in POSIX seconds. Leases, delays and lifetimes use it, so that all machines agree."""
 
 
+class _TransactionId(FunctionElement[int]):
+    type = sa.BigInteger()
+    inherit_cache = True
+
+
+def _compile_transaction_id(_element: _TransactionId, compiler: Any, **_: Any) -> str:
+    return "txid_current()" if compiler.dialect.name == POSTGRESQL else "NULL"
+
+
+compiles(_TransactionId)(_compile_transaction_id)
+
+TRANSACTION_ID = _TransactionId()
+"""On PostgreSQL, the id of the current transaction, which does not wrap around. Elsewhere it is NULL."""
+
+
 def expiry(ttl_s: float | None) -> Any:
     """Return the SQL value of the time `ttl_s` seconds from now, or `NEVER` for None."""
     return NEVER if ttl_s is None else NOW + float(ttl_s)

@@ -23,21 +23,20 @@ A *level* is a precedence, and a lane's *head* is its first ready message. An or
 message of it is claimed, parked or delayed. A *walk* goes through the lanes of one precedence in the order of their
 names, starting after the lane that was served last. It reads their heads a *page* at a time.
 
-A consumer that has had to pass over many lanes that are held up, paused or skipped keeps a *shortlist* for a while: the
-names of the lanes that are not held up. Its walks then read only those lanes, and the ones that get new messages.
+A walk does not read the lanes that its consumer already knows to be closed or held up, if those are many
+(`shortlists.py`).
 
 A claim that returns fewer messages than it asked for has usually taken all that no other claim has locked. It may have
-*left* some if it has met ordered lanes, passed over paused or skipped ones, or read a shortlist. Only then is the queue polled.
+*left* some if it has met ordered lanes that are not closed. Only then is the queue polled. A closed lane needs no poll,
+because this consumer itself ends a skip, and a notification announces the end of a pause.
 """
 
 # ruff: noqa: S608 - the statements hold only our own names
 
 from __future__ import annotations
 
-import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from functools import cached_property, partial
 from itertools import groupby, islice, starmap
 from operator import attrgetter
@@ -61,6 +60,7 @@ from celeriac.adapters.sql.schema import (
     paused_lane,
     paused_queue,
 )
+from celeriac.adapters.sql.shortlists import CLOSED_MAX, HELD_UP_MAX, ClosedLanes, ReadPoint, Shortlist
 from celeriac.adapters.sql.statements import StatementReply, fetch, fetch_and_commit, is_pipelined, submit
 
 m = message.c
@@ -71,10 +71,6 @@ unindexed_queue = sa.func.coalesce(m.queue, "")
 A comparison with the column itself would imply that the queue is not NULL. That is the condition of a partial index,
 and PostgreSQL might then read the whole of that index.
 """
-PASSED_MAX = 500
-"""A claim that passes over more lanes than this makes a shortlist."""
-SHORTLIST_PER_LANE_S = 0.0002
-"""The life of a shortlist for each lane that it leaves out: about twenty times as long as it takes to pass over one."""
 _LISTED_MIN = 50
 _PAGE_MIN = 4
 _PAGE_MAX = 20_000
@@ -94,19 +90,24 @@ _FROM_LEVEL = f"BETWEEN :level AND {LEVELS - 1}"
 _LEVELS = [
     "SELECT EXISTS (SELECT 1 FROM {paused} WHERE queue = :source) AS is_paused",
     "EXISTS (SELECT 1 FROM {paused_lanes} WHERE queue = :source) AS has_paused_lanes",
-    "(SELECT max(id) FROM {table}) AS last_id",
     _LEVEL.format(name="first_in_lanes", state=IN_LANE, range=_FROM_LEVEL, order="ASC"),
     _LEVEL.format(name="first_plain", state=READY, range=_FROM_LEVEL, order="ASC"),
     _LEVEL.format(name="last_in_lanes", state=IN_LANE, range=_FROM_LEVEL, order="DESC"),
     _LEVEL.format(name="last_plain", state=READY, range=_FROM_LEVEL, order="DESC"),
-    f"""(SELECT id FROM {{table}} {{by_order}} WHERE state = {IN_LANE} AND queue = :source AND precedence {_FROM_LEVEL}
-    ORDER BY precedence DESC, {{position}} DESC LIMIT 1) AS last_id_in_lanes""",
     _LEVEL.format(name="ordered", state=IN_LANE, range=f">= {ORDERED_PRECEDENCE}", order="ASC"),
 ]
 """One row with the first and last precedence, from ``level`` on, that has ready messages with and without a lane.
 
-``last_id_in_lanes`` is the newest in the lanes of ``last_in_lanes``. ``ordered`` is NULL unless an ordered lane has one.
+``ordered`` is NULL unless an ordered lane has one.
 """
+_SNAPSHOT = ["CAST(txid_current_snapshot() AS text) AS snapshot", "CAST(pg_postmaster_start_time() AS text) AS started"]
+"""PostgreSQL's further columns of `_LEVELS`, for a `ReadPoint`."""
+_LAST_IDS = [
+    "(SELECT max(id) FROM {table}) AS last_id",
+    f"""(SELECT id FROM {{table}} {{by_order}} WHERE state = {IN_LANE} AND queue = :source AND precedence {_FROM_LEVEL}
+    ORDER BY precedence DESC, {{position}} DESC LIMIT 1) AS last_id_in_lanes""",
+]
+"""The same for other databases. ``last_id_in_lanes`` is the newest message in the lanes of ``last_in_lanes``."""
 # Statistics describe the average lane. A plan that sorts is good for that one, and reads the whole of a long one.
 _PLAN_SETTINGS = {"enable_sort": "off", "enable_seqscan": "off", "jit": "off", "plan_cache_mode": "force_generic_plan"}
 
@@ -150,8 +151,20 @@ if the lane is held up. The three arguments of ``coalesce`` are the three cases:
 - A delayed message precedes the head, so the lane is held up.
 - Otherwise the head can be claimed.
 """
-_NEW = f"""SELECT id, lane FROM {{table}} {{by_order}} WHERE state = {IN_LANE} AND {_AT_LEVEL} AND {{position}} > :last_id
-ORDER BY {{position}} LIMIT {BATCH_ROWS}"""
+_WRITTEN_SINCE_SNAPSHOT = f"""SELECT found.lane FROM (
+    SELECT running AS low, running AS high FROM txid_snapshot_xip(CAST(:snapshot AS txid_snapshot)) AS running
+    UNION ALL SELECT txid_snapshot_xmax(CAST(:snapshot AS txid_snapshot)),
+        greatest(txid_snapshot_xmax(txid_current_snapshot()), txid_current_if_assigned())
+) AS span, LATERAL (
+    SELECT lane FROM {_IN_LANES} AND written_by BETWEEN span.low AND span.high ORDER BY written_by LIMIT :count
+) AS found LIMIT :count"""
+"""PostgreSQL's query for the lane of each ready message whose transaction was running at `snapshot`, or began later.
+
+The upper bound leaves out the rows of a restored dump, whose transaction ids are those of another server.
+"""
+_WRITTEN_SINCE_ID = f"""SELECT lane FROM {{table}} {{by_order}} WHERE state = {IN_LANE} AND {_AT_LEVEL} AND id > :last_id
+ORDER BY id LIMIT :count"""
+"""What the other databases use in its place."""
 
 _OF_LANE = f"SELECT id FROM {_IN_LANES} AND lane = {{name}} AND lane_rank >= {UNORDERED} ORDER BY lane_rank, id"
 _OF_NO_LANE = f"SELECT id FROM {{table}} {{by_order}} WHERE state = {READY} AND {_AT_LEVEL} ORDER BY {{position}}"
@@ -183,47 +196,52 @@ class _PageStart(NamedTuple):
         return {"level": self.level, "after": self.after, "count": self.count_max}
 
 
-@dataclass
-class _Shortlist:
-    """The lanes that are not known to be empty or held up."""
-
-    names: set[str]
-    until: float
-    """The monotonic time at which all lanes are read again, because others may have freed one or returned a message."""
-    last_id: int
-    """The lanes of later messages have yet to be added."""
-
-
 class _Walk:
-    """One pass through the lanes of a precedence, which notes what it has seen."""
+    """One pass through the lanes of a precedence, which notes what it has seen.
 
-    def __init__(self, lanes: Iterator[_Head], skipped: frozenset[str]) -> None:
+    Args:
+        lanes: The lanes with ready messages. They are read only as far as they are needed.
+        shortlist: The list from which they come, or None if they are all lanes.
+    """
+
+    def __init__(self, lanes: Iterator[_Head], closed: ClosedLanes, shortlist: Shortlist | None = None) -> None:
         self._lanes = lanes
-        self._skipped = skipped
-        self._offering = 0
-        """The number of lanes seen from which a message can be claimed."""
-        self.passed = 0
-        """The number of lanes seen that are held up or skipped."""
-        self.not_held: set[str] = set()
-        """The lanes seen that are not held up, including skipped ones. They would make up a shortlist."""
+        self.closed = closed
+        self.shortlist = shortlist
 
-    def _offers(self, head: _Head) -> bool:
-        """Return whether a message can be claimed from a lane, and record the lane in the counts and in `not_held`."""
-        is_held_up = head.first_id == _HELD_UP
-        if not is_held_up:
-            self.not_held.add(head.name)
-        offers = not is_held_up and head.name not in self._skipped
-        self._offering += offers
-        self.passed += not offers
-        return offers
+        self.offering_names: set[str] = set()
+        """The lanes seen from which a message can be claimed."""
+        self.held_up: set[str] = set()
+        """The lanes seen that are held up, and not closed."""
+        self.closed_count = 0
+        self._has_ended = False
+
+    @property
+    def passed_count(self) -> int:
+        """The number of lanes seen that offer no message."""
+        return self.closed_count + len(self.held_up)
+
+    @property
+    def has_only_closed(self) -> bool:
+        """Whether all lanes with ready messages are known to be closed."""
+        has_open = self.offering_names or self.held_up or (self.shortlist is not None and self.shortlist.held_up)
+        return self._has_ended and not has_open
 
     def offering(self) -> Iterator[_Head]:
-        """Yield the lanes from which a message can be claimed."""
-        return filter(self._offers, self._lanes)
+        """Yield the remaining lanes from which a message can be claimed."""
+        for head in self._lanes:
+            if self.closed.has(head.name):
+                self.closed_count += 1
+            elif head.first_id == _HELD_UP:
+                self.held_up.add(head.name)
+            else:
+                self.offering_names.add(head.name)
+                yield head
+        self._has_ended = True
 
     def finish(self) -> bool:
         """Read the remaining lanes for a shortlist. Give up and return False once most of them offer a message."""
-        return all(not self._offers(head) or self._offering <= self.passed for head in self._lanes)
+        return all(len(self.offering_names) <= self.passed_count for _ in self.offering())
 
 
 class _NamelessTurn:
@@ -354,25 +372,30 @@ class LaneClaims:
         """The queues in which a claim may have left messages. The caller removes a queue before it claims from it."""
         self.skipped: frozenset[str] = frozenset()
         """The lanes that this consumer leaves out of its claims. `SqlLanes.skip_lanes` sets them."""
+        self._with_paused: set[str] = set()
+        """The queues that had paused lanes when they were last read."""
 
         self._last: dict[tuple[str, int], str] = {}
         """By queue and precedence, the lane that was served last."""
         self._given_back: set[tuple[str, int]] = set()
         """The keys of `_last` in which a turn was given back since the last claim."""
         self._sides: defaultdict[tuple[str, int], Alternation] = defaultdict(Alternation)
-        self._shortlists: dict[tuple[str, int], _Shortlist] = {}
-        self._paged: dict[str, set[int]] = {}
+        self._shortlists: dict[tuple[str, int], Shortlist] = {}
+        self._walked: dict[str, set[int]] = {}
         """By queue, the precedences whose lanes the last claim has read."""
         self._read_ahead: dict[_PageStart, StatementReply] = {}
-        """The pages that `_submit_first_pages` has asked for before the claim knew whether it needs them."""
+        """The pages that `_submit_first_reads` has asked for before the claim knew whether it needs them."""
+        self._written_ahead: dict[int, StatementReply] = {}
+        """By precedence, the same for the lanes that a shortlist has to add."""
 
         self._ordered_level = LEVELS - 1 - priority_level(ordered_priority)
         """The ordinary precedence together with which the ordered lanes are served."""
+        self._db = db
         self._is_postgresql = db.family == POSTGRESQL
         self._names = _names(db)
 
         settings = [f"set_config('{name}', '{value}', true)" for name, value in _PLAN_SETTINGS.items()]
-        self._levels = self._text(", ".join([*_LEVELS, *(settings if self._is_postgresql else ())]))
+        self._levels = self._text(", ".join(_LEVELS + (_SNAPSHOT + settings if self._is_postgresql else _LAST_IDS)))
         steps = partial((_STEPS if self._is_postgresql else _GROUPS).format, limit="LIMIT :count", **self._names)
         later = steps(among="lane > :after", bound="true")
         earlier = steps(among=_EARLIER, bound=_EARLIER)
@@ -384,7 +407,7 @@ class LaneClaims:
         )
 
         self._unlocked = self._text("SELECT " + _CHOSEN.replace("{lock}", ""))
-        self._new = self._text(_NEW)
+        self._written = self._text(_WRITTEN_SINCE_SNAPSHOT if self._is_postgresql else _WRITTEN_SINCE_ID)
         self._paused = self._text("SELECT lane FROM {paused_lanes} WHERE queue = :source")
         self._plain_ids = self._text(f"{_OF_NO_LANE} LIMIT :limit")
 
@@ -398,6 +421,11 @@ class LaneClaims:
         self._mark = mark.where(db.among(m.id, "ids"))
         self._delivered = sa.select(m.lane, *delivered).where(db.among(m.id, "ids"))
 
+    @property
+    def has_closed(self) -> bool:
+        """Whether some lanes are closed, so that ready messages may remain after a claim with room for more."""
+        return bool(self.skipped or self._with_paused)
+
     def _text(self, statement: str, **parts: str) -> sa.TextClause:
         return sa.text(statement.format(**self._names, **parts))
 
@@ -407,20 +435,25 @@ class LaneClaims:
         `values` are those of `messages.claim_parameters`. With `is_last`, the caller runs no further statement, so that
         the claim may commit.
         """
-        # Each pass finds the first precedence from `level` on that has ready messages, and claims there.
-        rows: list[Any] = []
+        queue = values["source"]
         level = 0
-        while level < LEVELS and len(rows) < values["limit"]:
-            reply = submit(conn, self._levels, values | {"level": level})
-            if level == 0:
-                self._submit_first_pages(conn, values)
-            (found,) = reply.all()
+        reply = submit(conn, self._levels, values | {"level": level})
+        self._submit_first_reads(conn, values)
+        (found,) = reply.all()
 
-            has_lanes = found.first_in_lanes is not None or found.ordered is not None
-            if level == 0 and not has_lanes:
-                self.queues.discard(values["source"])
-                return None
+        self._with_paused.discard(queue)
+        if found.first_in_lanes is None and found.ordered is None:
+            self.queues.discard(queue)
+            return None
+        if found.has_paused_lanes:
+            self._with_paused.add(queue)
 
+        # Only this first row was read before all lanes of the claim, so only its snapshot can be relied on.
+        snapshot = found.snapshot if self._is_postgresql else ""
+
+        # Each pass claims at the first precedence from `level` on that has ready messages.
+        rows: list[Any] = []
+        while True:
             ends = (found.first_in_lanes, found.first_plain, found.last_in_lanes, found.last_plain)
             levels: set[int] = {each for each in ends if each is not None}
             if found.ordered is not None and level <= self._ordered_level:
@@ -429,27 +462,39 @@ class LaneClaims:
                 break
 
             level = min(levels)
-            at_level = values | {"level": level, "limit": values["limit"] - len(rows), "last_id": found.last_id or 0}
+            at_level = values | {"level": level, "limit": values["limit"] - len(rows), "snapshot": snapshot}
             rows += self._claim_at_level(conn, at_level, found, is_last=is_last and level == max(levels))
-            if level == max(levels):
+            if level == max(levels) or len(rows) >= values["limit"]:
                 break
+
             level += 1
+            (found,) = fetch(conn, self._levels, values | {"level": level})
         return rows
 
-    def _submit_first_pages(self, conn: sa.Connection, values: Row) -> None:
-        """Ask for the pages that a claim like the last one needs, if that takes no round trip."""
+    def _submit_first_reads(self, conn: sa.Connection, values: Row) -> None:
+        """Ask for what a claim like the last one needs to begin its walks, if that takes no round trip."""
         queue = values["source"]
-        levels = self._paged.pop(queue, ())
+        levels = self._walked.pop(queue, ())
         self._read_ahead = {}
+        self._written_ahead = {}
         if not is_pipelined(conn):
             return
 
         for level in levels:
+            if shortlist := self._shortlists.get((queue, level)):
+                self._written_ahead[level] = self._submit_written(conn, values | {"level": level}, shortlist)
+                continue
+
             limit = values["limit"]
             if level == ORDERED_PRECEDENCE:
                 limit += HEADS_COMPARED
             start = _first_page(level, self._last.get((queue, level), ""), limit)
             self._read_ahead[start] = submit(conn, self._page, values | start.values())
+
+    def _submit_written(self, conn: sa.Connection, values: Row, shortlist: Shortlist) -> StatementReply:
+        """Ask for the lanes of the messages that have become ready since a shortlist was last brought up to date."""
+        since = {"snapshot": shortlist.point.snapshot, "last_id": shortlist.point.last_id}
+        return submit(conn, self._written, values | since | {"count": shortlist.left_out_count + 1})
 
     def note_freed(self, lanes: Iterable[tuple[str, str]]) -> None:
         """Make the next claims look at these ordered lanes, each given with its queue."""
@@ -481,12 +526,11 @@ class LaneClaims:
         has_plain = found.first_plain == level
         has_ordered = found.ordered is not None and level == self._ordered_level
         of_ordered = values | {"level": ORDERED_PRECEDENCE, "limit": values["limit"] + HEADS_COMPARED}
-        if found.last_in_lanes == level:
-            values = values | {"last_id": found.last_id_in_lanes}
 
-        closed = self.skipped.union(conn.scalars(self._paused, values)) if found.has_paused_lanes else self.skipped
-        walk = self._begin_walk(conn, values, closed, has_lanes=found.first_in_lanes == level)
-        ordered_walk = self._begin_walk(conn, of_ordered, closed, has_lanes=has_ordered)
+        paused = frozenset(conn.scalars(self._paused, values) if found.has_paused_lanes else ())
+        closed = ClosedLanes(self.skipped, paused)
+        walk = self._begin_walk(conn, values, found, closed, has_lanes=found.first_in_lanes == level)
+        ordered_walk = self._begin_walk(conn, of_ordered, found, closed, has_lanes=has_ordered)
         nameless = _NamelessTurn(
             heads=islice(ordered_walk.offering(), of_ordered["limit"]),
             read_plain_ids=partial(conn.scalars, self._plain_ids, values) if has_plain else None,
@@ -507,37 +551,69 @@ class LaneClaims:
             self._given_back.discard((queue, level))
         if nameless.last_compared is not None:
             self._last[queue, ORDERED_PRECEDENCE] = nameless.last_compared
-        self._end_walk(walk, values)
-        self._end_walk(ordered_walk, of_ordered)
+        self._end_walk(walk, values, found)
+        self._end_walk(ordered_walk, of_ordered, found)
 
-        has_passed_closed_lanes = walk.passed > 0
-        has_shortlist = (queue, level) in self._shortlists
-        if has_ordered or has_passed_closed_lanes or has_shortlist:
+        if has_ordered and not ordered_walk.has_only_closed:
             self.left_in.add(queue)
         return sides.take_turns(plain, keyed)
 
-    def _begin_walk(self, conn: sa.Connection, values: Row, closed: frozenset[str], *, has_lanes: bool) -> _Walk:
-        """Begin a pass through the lanes of a precedence. `closed` has those that are skipped or paused."""
-        key = values["source"], values["level"]
-        start = self._last.get(key, "")
-        if key in self._shortlists and time.monotonic() >= self._shortlists[key].until:
-            del self._shortlists[key]
+    def _read_point(self, values: Row, found: Any) -> ReadPoint:
+        """Return what a walk can see at least. `found` is the row of `_LEVELS`."""
+        connections = self._db.pool.generation
+        if self._is_postgresql:
+            return ReadPoint(values["snapshot"], last_id=0, server=(connections, found.started))
+
+        # With the newest id in these lanes, fewer late commits are missed than with the newest in the table.
+        last_id = found.last_id_in_lanes if found.last_in_lanes == values["level"] else found.last_id
+        return ReadPoint(snapshot="", last_id=last_id or 0, server=connections)
+
+    def _begin_walk(
+        self, conn: sa.Connection, values: Row, found: Any, closed: ClosedLanes, *, has_lanes: bool
+    ) -> _Walk:
+        """Begin a pass through the lanes of a precedence: those of its shortlist, or else all."""
         if not has_lanes:
             return _Walk(iter(()), closed)
-        if key in self._shortlists:
-            return _Walk(self._listed(conn, values, start, self._shortlists[key]), closed)
+
+        queue = values["source"]
+        level = values["level"]
+        self._walked.setdefault(queue, set()).add(level)
+        start = self._last.get((queue, level), "")
+
+        shortlist = self._shortlists.get((queue, level))
+        if shortlist and self._update(conn, values, shortlist, closed, self._read_point(values, found)):
+            return _Walk(self._listed(conn, values, start, shortlist), closed, shortlist)
+
+        self._shortlists.pop((queue, level), None)
         return _Walk(self._all(conn, values, start), closed)
 
-    def _end_walk(self, walk: _Walk, values: Row) -> None:
-        """Make a shortlist if the walk has passed over many lanes."""
-        key = values["source"], values["level"]
-        if key not in self._shortlists and walk.passed > PASSED_MAX and walk.finish():
-            until = time.monotonic() + walk.passed * SHORTLIST_PER_LANE_S
-            self._shortlists[key] = _Shortlist(walk.not_held, until, values["last_id"])
+    def _update(
+        self, conn: sa.Connection, values: Row, shortlist: Shortlist, closed: ClosedLanes, point: ReadPoint
+    ) -> bool:
+        """Bring a shortlist up to date, and return whether it can be used."""
+        if not shortlist.is_current(point):
+            return False
+
+        written: list[str] = []
+        may_have_written = self._is_postgresql or point.last_id > shortlist.point.last_id
+        if may_have_written:
+            reply = self._written_ahead.pop(values["level"], None) or self._submit_written(conn, values, shortlist)
+            written = [name for (name,) in reply.all()]
+        return shortlist.update(written, closed, point)
+
+    def _end_walk(self, walk: _Walk, values: Row, found: Any) -> None:
+        """Make a shortlist if the walk has passed over many lanes, and leave out of it those that were held up."""
+        has_passed_many = walk.closed_count > CLOSED_MAX or len(walk.held_up) > HELD_UP_MAX
+        if walk.shortlist is None and has_passed_many and walk.finish():
+            point = self._read_point(values, found)
+            walk.shortlist = Shortlist(set(walk.offering_names), walk.closed, point, walk.passed_count)
+            self._shortlists[values["source"], values["level"]] = walk.shortlist
+
+        if walk.shortlist is not None:
+            walk.shortlist.note_held_up(walk.held_up)
 
     def _all(self, conn: sa.Connection, values: Row, start: str) -> Iterator[_Head]:
         """Yield each lane that has a ready message, once around from `start`. The pages grow, so that there are few."""
-        self._paged.setdefault(values["source"], set()).add(values["level"])
         wanted = _first_page(values["level"], start, values["limit"])
         after = start
         has_wrapped = False
@@ -558,18 +634,16 @@ class LaneClaims:
                 return
             wanted = _PageStart(wanted.level, after, min(wanted.count_max * _PAGE_GROWTH, _PAGE_MAX))
 
-    def _listed(self, conn: sa.Connection, values: Row, start: str, shortlist: _Shortlist) -> Iterator[_Head]:
-        """Yield the lanes of a shortlist and those with new messages. Those that offer nothing leave the list."""
-        if values["last_id"] > shortlist.last_id:
-            for key, name in conn.execute(self._new, values | {"last_id": shortlist.last_id}):
-                shortlist.names.add(name)
-                shortlist.last_id = key
-        names = sorted(shortlist.names - self.skipped, key=lambda name: (name <= start, name))
-        for some in batched(names, max(values["limit"], _LISTED_MIN)):
-            page = fetch(conn, self._named, values | {"after": start, "names": list(some)})
+    def _listed(self, conn: sa.Connection, values: Row, start: str, shortlist: Shortlist) -> Iterator[_Head]:
+        """Yield the lanes of a shortlist, once around from `start`. Those that are empty leave the list."""
+        names = iter(shortlist.in_turn_order(start))
+        count = max(values["limit"], _LISTED_MIN)
+        while some := list(islice(names, count)):
+            page = fetch(conn, self._named, values | {"after": start, "names": some})
             heads = dict(_heads(_in_turn_order(page, start)))
-            shortlist.names.difference_update([name for name in some if heads.get(name, _HELD_UP) == _HELD_UP])
+            shortlist.names.difference_update(name for name in some if name not in heads)
             yield from starmap(_Head, heads.items())
+            count = min(count * _PAGE_GROWTH, BATCH_ROWS)
 
     def _take(
         self, conn: sa.Connection, values: Row, nameless: _NamelessTurn, may_commit: bool, shares: Mapping[str, int]

@@ -40,6 +40,7 @@ from celeriac.adapters.sql.dialects import (
     SECONDS,
     SERIAL,
     STALL_S,
+    TRANSACTION_ID,
     family_of,
     name_type,
 )
@@ -165,6 +166,7 @@ message = sa.Table(
     sa.Column("lane", _LANE),
     sa.Column("lane_rank", sa.SmallInteger),
     sa.Column("held_lane", _LANE),  # the lane of an ordered message, from its first claim until it ends; see `lanes`
+    sa.Column("written_by", sa.BigInteger, server_default=TRANSACTION_ID, onupdate=TRANSACTION_ID),  # see `shortlists`
     # The conditions on the queue and the state always hold. They reserve each index for the statements that name these
     # columns. Once the table has been analyzed while empty, PostgreSQL considers all indexes equally cheap, and would
     # read the whole of one to find a few rows.
@@ -191,6 +193,12 @@ message = sa.Table(
         "queue",
         unique=True,
         postgresql_where=sa.text("held_lane IS NOT NULL"),
+    ),
+    sa.Index(
+        "celeriac_message_written",
+        *("queue", "precedence", "written_by"),
+        postgresql_where=sa.text(f"state = {IN_LANE} AND written_by IS NOT NULL"),
+        info={"only_on": POSTGRESQL},
     ),
     sqlite_autoincrement=True,
 )
@@ -534,7 +542,8 @@ def _creation(conn: sa.Connection, tables: Sequence[sa.Table], storage: str = ""
     dialect = conn.dialect
     for table in tables:
         schema = conn.schema_for_object(table)
-        indexes = sorted(table.indexes, key=lambda index: str(index.name))
+        indexes = [index for index in table.indexes if index.info.get("only_on", dialect.name) == dialect.name]
+        indexes.sort(key=lambda index: str(index.name))
         if not has_table(conn, table):
             for each in (column.default for column in table.c if dialect.supports_sequences):
                 if isinstance(each, sa.Sequence) and not dialect.has_sequence(conn, each.name, schema):

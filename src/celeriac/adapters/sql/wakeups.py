@@ -11,7 +11,7 @@ While notifications arrive, one rare statement, the *probe*, asks whether anythi
   stopped after its commit (`commits.py`), and this consumer claims. Each of these faults therefore delays a message by at
   most the time between two probes.
 - Are there messages in lanes in which the last claim has left some (`lanes.py`)? They can become available without a
-  notification, so the consumer polls.
+  notification, so the consumer polls. Messages in lanes that it skips, or that are paused, cause only one claim.
 - Will a lease or a revocation end before the next probe, or were the tables upgraded? If not, the consumer is *quiet*, and
   leaves out its sweeps. That also holds while it polls or is full.
 
@@ -396,8 +396,10 @@ class SqlWakeups(Wakeups):
         found = self._read_probe()
 
         is_ready = found.has_ready or found.has_in_lanes
-        # If the last claim has left messages in lanes, the consumer polls by now, and they are no sign of a fault.
-        is_unanswered = is_ready and now - self._notified_at > _ANSWER_S
+        # Messages in lanes are no sign of a fault if some lanes are closed, or if the last claim has left some. In the
+        # second case, the consumer polls by now.
+        is_unexplained = found.has_ready or (found.has_in_lanes and not self._lanes.has_closed)
+        is_unanswered = is_unexplained and now - self._notified_at > _ANSWER_S
         if is_unanswered and self.is_claiming():
             if now - self._notified_at > self._probe_each_s + _PROBE_LATE_S:
                 # The listener's connection is silent, or a sender has stopped after its commit.

@@ -10,8 +10,8 @@ import pytest
 import sqlalchemy as sa
 from msgspec.structs import replace
 
-from celeriac._core.model.message import Ack, Claim, Message, Release, Settlement
-from celeriac.adapters.sql import bounds, lanes
+from celeriac._core.model.message import Ack, Bury, Claim, Message, Release, Settlement
+from celeriac.adapters.sql import bounds, shortlists
 from celeriac.exceptions import BrokerRejected
 from support.databases import new_url, variants
 from support.reruns import never_rerun
@@ -188,8 +188,9 @@ def test_the_cost_of_a_claim_does_not_grow_with_a_backlog_whatever_the_statistic
     broker.publish([message("a", ordered=ordered)] * 500 + [message("p", "", False)] * 500)
     check()
     columns = "state, queue, precedence, task_id, task, data, lane, lane_rank"
+    lock = "FOR UPDATE SKIP LOCKED"  # MySQL would wait for the rows of the open transaction
     for _ in range(6):
-        sql(url, f"INSERT INTO celeriac_message ({columns}) SELECT {columns} FROM celeriac_message")
+        sql(url, f"INSERT INTO celeriac_message ({columns}) SELECT {columns} FROM celeriac_message {lock}")
     if not is_mysql:  # there the plan depends on the statistics, which InnoDB renews by itself
         check()
     sql(url, analyze)
@@ -217,8 +218,8 @@ def test_a_claim_from_many_lanes_takes_three_statements_and_one_from_none_takes_
 
 @pytest.mark.never_rerun
 def test_blocked_and_skipped_lanes_are_not_read_again_for_each_claim(url, opened, monkeypatch):
-    monkeypatch.setattr(lanes, "SHORTLIST_PER_LANE_S", 1)
-    broker, other, many = opened(url), opened(url), range(lanes.PASSED_MAX + 100)
+    monkeypatch.setattr(shortlists, "LIFE_PER_LANE_S", 1)
+    broker, other, many = opened(url), opened(url), range(shortlists.HELD_UP_MAX + 100)
     other.publish([message(f"{n}-{place}", f"blocked{n}") for n in many for place in (0, 1)])
     held = take(other, len(many))
     other.publish([message(f"s{n}", f"skipped{n}", False) for n in many])
@@ -238,9 +239,135 @@ def test_blocked_and_skipped_lanes_are_not_read_again_for_each_claim(url, opened
     broker.lanes.skip_lanes(skipped - {"skipped7"})
     assert names(cheaply(lambda: take(broker))) == ["s7"]
 
-    monkeypatch.setattr(lanes, "SHORTLIST_PER_LANE_S", 0.0002)
+    monkeypatch.setattr(shortlists, "LIFE_PER_LANE_S", 0.0002)
     broker = opened(url)
     broker.lanes.skip_lanes(skipped)
     assert not take(broker)
     other.settle(acks(held[:1]))
     assert names(broker.take(["q"], 10, WAIT_S)) == [f"{names(held)[0][:-1]}1"]
+
+
+WAITING = frozenset(f"waiting{number}" for number in range(1000))
+
+
+@pytest.fixture
+def beside_waiting(postgres_server, opened):
+    """Return a consumer that has passed over many skipped lanes, and another client of its database."""
+    url = postgres_server.new_database_with_tables()
+    sql(url, "ALTER TABLE celeriac_message SET (autovacuum_enabled = off)")
+    broker, other = opened(url), opened(url)
+    other.publish([message(name, name, False) for name in WAITING])
+    broker.lanes.skip_lanes(WAITING)
+    assert not take(broker)
+    return url, broker, other
+
+
+def take_cheaply(broker):
+    """Return the ids from a claim that reads far fewer pages than there are waiting lanes."""
+    got, _, reads = cost_of(broker, lambda: take(broker))
+    assert 0 < reads < 100
+    return names(got)
+
+
+@pytest.mark.parametrize("statistics", ["none", "of an empty table", "current"])
+def test_a_claim_never_reads_the_lanes_that_wait(postgres_server, opened, monkeypatch, statistics):
+    monkeypatch.setattr(shortlists, "LIFE_PER_LANE_S", 0)
+    url = postgres_server.new_database_with_tables()
+    sql(url, "ALTER TABLE celeriac_message SET (autovacuum_enabled = off)")
+    if statistics == "of an empty table":
+        sql(url, "ANALYZE celeriac_message")
+    broker = opened(url)
+    broker.publish([message(name, name, ordered) for name in WAITING for ordered in (False, True)])
+    if statistics == "current":
+        sql(url, "ANALYZE celeriac_message")
+    broker.lanes.skip_lanes(WAITING)
+    assert not take(broker)
+
+    for number in range(7):  # the server may change its plan after five runs
+        assert take_cheaply(broker) == []
+        for sent in message("plain", "", False), message("fair", "f", False), message("ordered", f"o{number}"):
+            broker.publish([sent])
+            assert take_cheaply(broker) == [sent.id]
+
+
+@pytest.mark.parametrize("begins", ["before the list", "after the list"])
+def test_a_late_commit_beside_waiting_lanes_is_found_by_the_next_claim(beside_waiting, opened, begins):
+    url, broker, other = beside_waiting
+    with transaction(url) as conn:
+        other.transactions.publish_in(conn, [message("late", ordered=False)])
+        other.publish([message("next", ordered=False)])
+        if begins == "before the list":
+            broker = opened(url)
+            broker.lanes.skip_lanes(WAITING)
+        assert names(take(broker)) == ["next"]
+        assert take_cheaply(broker) == []
+    assert take_cheaply(broker) == ["late"]
+
+
+@pytest.mark.parametrize("cause", ["released", "delayed", "lease ended", "revived", "resumed", "reopened"])
+def test_a_message_that_becomes_ready_beside_waiting_lanes_is_found_by_the_next_claim(beside_waiting, opened, cause):
+    url, broker, other = beside_waiting
+    holder = opened(url, lease_s=0.001) if cause == "lease ended" else other
+    holder.lanes.skip_lanes(WAITING)
+    other.publish([message("again", "a", False)])
+    if cause == "resumed":
+        other.lanes.pause_lanes("q", ["a"], "")
+    elif cause == "reopened":
+        broker.lanes.skip_lanes(WAITING | {"a"})
+    else:
+        (held,) = take(holder)
+    assert take_cheaply(broker) == []
+
+    if cause == "released":
+        other.settle([Settlement(held.receipt, Release())])
+    elif cause == "delayed":
+        other.settle([Settlement(held.receipt, Release(0.001))])
+        eventually(lambda: other.wakeups.delays.promote_if_due(is_notified=False))
+    elif cause == "lease ended":
+        eventually(other.sweep)
+    elif cause == "revived":
+        other.settle([Settlement(held.receipt, Bury("no"))])
+        other.admin.revive(["again"])
+    elif cause == "resumed":
+        other.lanes.resume_lanes("q", ["a"])
+    else:
+        broker.lanes.skip_lanes(WAITING)
+    assert take_cheaply(broker) == ["again"]
+
+
+def test_a_follow_up_beside_waiting_lanes_is_claimed_in_its_own_transaction(beside_waiting):
+    _, broker, other = beside_waiting
+    other.publish([message("first", ordered=False)])
+    (first,) = take(broker)
+    settlement = Settlement(first.receipt, Ack(), follow_ups=(message("second", ordered=False),))
+    assert names(broker.settle([settlement], Claim(("q",), 10)).deliveries) == ["second"]
+
+
+def test_more_new_messages_than_waiting_lanes_hide_no_lane(beside_waiting):
+    _, broker, other = beside_waiting
+    other.publish([message("more", "waiting7", False)] * (2 * len(WAITING)))
+    other.publish([message("last", ordered=False)])
+    assert names(take(broker)) == ["last"]
+    assert take_cheaply(broker) == []
+
+
+@pytest.mark.parametrize("cause", ["time", "new connections"])
+def test_all_lanes_are_read_again_in_case_a_row_has_an_old_transaction_id(beside_waiting, opened, monkeypatch, cause):
+    url, broker, _ = beside_waiting
+    if cause == "time":
+        monkeypatch.setattr(shortlists, "EXACT_LIFE_S", 0)
+        broker = opened(url)
+        broker.lanes.skip_lanes(WAITING)
+        assert not take(broker)
+    sql(url, "UPDATE celeriac_message SET lane = 'other' WHERE lane = 'waiting7'")
+
+    if cause == "new connections":
+        assert not take(broker)
+        sql(url, "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()")
+    assert names(take(broker)) == ["waiting7"]
+
+
+def test_the_rows_of_a_restored_dump_are_not_taken_for_new_ones(beside_waiting):
+    url, broker, _ = beside_waiting
+    sql(url, "UPDATE celeriac_message SET written_by = written_by + 1000000000")
+    assert take_cheaply(broker) == []

@@ -1,0 +1,140 @@
+"""What lets a claim leave out the lanes that have nothing to offer, without reading each of them.
+
+Thousands of lanes may wait at once, such as one for each customer that has used up its limit. A consumer that has had
+to pass over many keeps a *shortlist* of the others, and its claims read only those. A lane that was left out returns to
+the list as follows:
+
+============================================  =========================================================================
+The lane was                                  It returns
+============================================  =========================================================================
+*closed*, which means skipped or paused       with the first claim after it has opened
+empty                                         with the first claim after a message of it has become ready
+an ordered lane that is held up               when this consumer frees it, and otherwise after `LIFE_PER_LANE_S` for
+                                              each such lane, because nothing is written to the lane when it is freed
+============================================  =========================================================================
+
+On PostgreSQL, each row has the id of the transaction that wrote it last. A snapshot tells which transactions had not
+ended when it was taken, so a claim finds exactly the rows that have appeared since the previous one, however late they
+were committed. Other databases offer only the ids of the messages, which miss a late commit and a returned message.
+There, the whole list ends after `LIFE_PER_LANE_S` for each lane that it leaves out.
+
+A list is also dropped when it no longer saves work: if it is longer than the number of lanes that it leaves out, or if
+more messages than that have appeared.
+"""
+
+from __future__ import annotations
+
+import time
+from bisect import bisect_right
+from collections.abc import Collection, Iterable
+from math import inf
+from typing import NamedTuple
+
+CLOSED_MAX = 20
+"""A claim that passes over more closed lanes than this makes a shortlist."""
+HELD_UP_MAX = 500
+"""The same for ordered lanes that are held up. It is larger because a list finds those late once they are freed."""
+LIFE_PER_LANE_S = 0.0002
+"""About twenty times as long as it takes to pass over a lane."""
+EXACT_LIFE_S = 300.0
+"""The life of a list on PostgreSQL. Reading all lanes then finds rows that somebody has changed by hand."""
+
+
+class ClosedLanes(NamedTuple):
+    """The lanes of a queue from which a consumer must not claim."""
+
+    skipped: frozenset[str]
+    paused: frozenset[str]
+
+    def has(self, name: str) -> bool:
+        """Return whether a lane is closed."""
+        return name in self.skipped or name in self.paused
+
+    def opened_since(self, earlier: ClosedLanes) -> frozenset[str]:
+        """Return the lanes that are no longer skipped, or no longer paused."""
+        opened = earlier.paused - self.paused
+        # The skipped lanes may be very many, and between most claims they are the same object.
+        if self.skipped is not earlier.skipped:
+            opened |= earlier.skipped - self.skipped
+        return opened
+
+
+class ReadPoint(NamedTuple):
+    """How much of what has been written to the table a claim can see."""
+
+    snapshot: str
+    """On PostgreSQL, a snapshot in its text form. Otherwise empty."""
+    last_id: int
+    """On other databases, the id of the newest message. Otherwise 0."""
+    server: object
+    """Changes if the server may have been restarted or replaced. The new one may use the same ids again."""
+
+
+class Shortlist:
+    """The lanes of one queue and precedence that are not known to be empty, closed or held up.
+
+    Args:
+        names: The lanes that have offered a message in a walk through all lanes.
+        closed: The lanes that were closed during that walk.
+        point: What the walk could see at least.
+        passed_count: The number of lanes that the walk has passed over.
+    """
+
+    def __init__(self, names: set[str], closed: ClosedLanes, point: ReadPoint, passed_count: int) -> None:
+        self.names = names
+        self.point = point
+        """The lanes of the messages that have appeared since then have yet to be added."""
+        self._closed = closed
+
+        life_s = EXACT_LIFE_S if point.snapshot else passed_count * LIFE_PER_LANE_S
+        self._until = time.monotonic() + life_s
+
+        self.held_up: set[str] = set()
+        """The ordered lanes that are left out because they were held up."""
+        self._held_up_since = inf
+
+    @property
+    def left_out_count(self) -> int:
+        """The most lanes with ready messages that the list may be leaving out."""
+        return len(self._closed.skipped) + len(self._closed.paused) + len(self.held_up)
+
+    def is_current(self, point: ReadPoint) -> bool:
+        """Return whether the list can be brought up to date for a claim that sees `point`."""
+        return point.server == self.point.server and time.monotonic() < self._until
+
+    def update(self, written: Collection[str], closed: ClosedLanes, point: ReadPoint) -> bool:
+        """Add the lanes that may offer a message again. Return whether the list is complete and still saves work.
+
+        Args:
+            written: The lane of each ready message that has appeared since `Shortlist.point`. The caller need not read
+                more than one beyond `left_out_count`.
+            closed: The lanes that are closed now.
+            point: What was visible before `written` was read.
+        """
+        if len(written) > self.left_out_count:
+            return False
+
+        self.names.update(written)
+        self.names.update(closed.opened_since(self._closed))
+        if time.monotonic() >= self._held_up_since + len(self.held_up) * LIFE_PER_LANE_S:
+            self.names |= self.held_up
+            self.held_up = set()
+            self._held_up_since = inf
+
+        self.names = {name for name in self.names if not closed.has(name)}
+        self._closed = closed
+        self.point = point
+        return len(self.names) <= self.left_out_count
+
+    def in_turn_order(self, after: str) -> list[str]:
+        """Return the lanes after the one with this name, and then the others."""
+        names = sorted(self.names)
+        first = bisect_right(names, after)
+        return names[first:] + names[:first]
+
+    def note_held_up(self, names: Iterable[str]) -> None:
+        """Leave out ordered lanes that are held up."""
+        for name in names:
+            self.names.discard(name)
+            self.held_up.add(name)
+            self._held_up_since = min(self._held_up_since, time.monotonic())
