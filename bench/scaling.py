@@ -32,9 +32,12 @@ from bench.rabbit_server import RabbitServer, rabbit_server
 _WORKER = "-m celeriac -A bench.ordinary.on_scaling worker -c 2 -l critical"
 _ARRIVALS = 60
 _ARRIVALS_PER_S = 10
+_SERIAL = 200
 _BACKLOG = 3000
 _BACKLOG_WARM_UP = 300
 _IDLE_S = 10
+_BUSY_US = 100_000
+_RETURN_MAX_S = 30
 _RETURNS_SETTLE_S = 10
 _RETURNS_IDLE_S = 300
 """The time in which every waiting call returns on RabbitMQ."""
@@ -52,6 +55,13 @@ def idle_second(system: System, idle_s: float) -> Costs:
     return meter.per_unit(idle_s)
 
 
+def wait_until_returned(system: System) -> None:
+    """Wait until the worker has looked at the waiting calls, which it does once when they arrive."""
+    deadline = time.monotonic() + _RETURN_MAX_S
+    while idle_second(system, 1)[WORKER_CPU] > _BUSY_US and time.monotonic() < deadline:
+        pass
+
+
 def waiting_tenants(system: System, counts: Sequence[int], *, settle_s: float, idle_s: float) -> Rows:
     """Yield the costs beside no waiting tenant, and beside each of these numbers of them."""
     waiting = 0
@@ -59,12 +69,15 @@ def waiting_tenants(system: System, counts: Sequence[int], *, settle_s: float, i
         if count > waiting:
             call_costs(system, "tenants", count - waiting, waiting, runs=count - waiting)
         waiting = count
+        wait_until_returned(system)
         time.sleep(settle_s)
 
         subject = f"{count:,} tenants wait" if count else "guard: no tenant waits"
         yield from rows(f"{subject}, an idle second", idle_second(system, idle_s if count else _IDLE_S))
-        for call, kind in ("arrivals", "a plain task"), ("metered arrivals", "a task under another limit"):
-            yield from rows(f"{subject}, {kind}", call_costs(system, call, _ARRIVALS, _ARRIVALS_PER_S, runs=_ARRIVALS))
+        arrivals = call_costs(system, "arrivals", _ARRIVALS, _ARRIVALS_PER_S, runs=_ARRIVALS)
+        yield from rows(f"{subject}, a plain task", arrivals)
+        serial = call_costs(system, "serial", _SERIAL, runs=_SERIAL)
+        yield from rows(f"{subject}, a task of a backlog under concurrency=1", serial)
 
 
 def backlog(system: System, call: str, count: int, first_key: int) -> Costs:

@@ -119,7 +119,8 @@ class Node:
             elif isinstance(effect, fx.RequestMessages):
                 self.want = effect.limit
             elif isinstance(effect, fx.SkipLanes):
-                self.broker.lanes.skip_lanes(effect.names)
+                self.broker.lanes.skip_lanes(effect.skipped)
+                self.broker.lanes.reopen_lanes(effect.reopened)
             elif isinstance(effect, fx.RequestPermits):
                 self.cluster.requests += 1
                 self.answers.append((self.cluster.clock.monotonic() + self.answer_s, self.permits.request(effect)))

@@ -509,7 +509,8 @@ class SandboxNode:
             elif isinstance(effect, fx.RequestMessages):
                 self._demand = effect.limit
             elif isinstance(effect, fx.SkipLanes):
-                self._broker.lanes.skip_lanes(effect.names)
+                self._broker.lanes.skip_lanes(effect.skipped)
+                self._broker.lanes.reopen_lanes(effect.reopened)
             elif isinstance(effect, fx.RequestPermits):
                 self._events.append(self._permits.request(effect))
                 self._permits.flush()

@@ -591,7 +591,7 @@ def test_a_lane_that_opens_needs_no_probe_and_only_one_that_is_held_up_is_polled
     if obstacle == "paused":
         other.lanes.resume_lanes("q4", ["a"])
     elif obstacle == "skipped":
-        quiet.broker.lanes.skip_lanes(frozenset())
+        quiet.broker.lanes.reopen_lanes(frozenset({"a"}))
         quiet.consumer.take_again()
     else:
         other.settle([Settlement(ahead.receipt, Ack())])

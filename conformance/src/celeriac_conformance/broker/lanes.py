@@ -235,7 +235,7 @@ class BrokerLaneTests(BrokerTestBase):
         self.fair("a2", "b0", eta_at=time.time() + 0.1)
         self.admin.revive(["a0"])
         self.only("b0")
-        self.lanes.skip_lanes(frozenset())
+        self.lanes.reopen_lanes(frozenset("a"))
         assert set(_lanes_of(self.only("a0", "a1", "a2"))) == {"a"}
 
     def test_a_delayed_message_does_not_hold_up_a_lane_that_is_not_ordered(self) -> None:
@@ -245,18 +245,19 @@ class BrokerLaneTests(BrokerTestBase):
 
     # ---------------------------------------------------------------- skipping
 
-    def test_skipped_lanes_are_left_to_other_owners_until_the_set_is_replaced(self) -> None:
+    def test_skipped_lanes_are_left_to_other_owners_until_they_are_reopened(self) -> None:
         self.fair("a0", "a1", "p0")
         self.ordered("b0", "c0")
         self.fair("a2", queue="other")
-        self.lanes.skip_lanes(frozenset("ab"))
+        self.lanes.skip_lanes(frozenset("a"))
+        self.lanes.skip_lanes(frozenset("b"))
         self.only("c0", "p0")
         self.only(queue="other")
         assert not self.broker.settle([], Claim(("q",), 10)).deliveries
-        self.lanes.skip_lanes(frozenset("a"))
+        self.lanes.reopen_lanes(frozenset("bz"))
         assert ids_of(self.take()) == ["b0"]
         assert ids_of(take_as_worker(self.open_broker(), ["q"], 1, prompt_s())) == ["a0"]
-        self.lanes.skip_lanes(frozenset())
+        self.lanes.reopen_lanes(frozenset("a"))
         assert ids_of(self.take()) == ["a1"]
 
     def test_a_skipped_lane_does_not_hide_a_lower_priority(self) -> None:

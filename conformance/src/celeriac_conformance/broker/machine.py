@@ -159,6 +159,7 @@ class BrokerMachine(RuleBasedStateMachine):
         """Replace the lanes that takes leave out."""
         assert self.broker.lanes is not None
         self.broker.lanes.skip_lanes(names)
+        self.broker.lanes.reopen_lanes(frozenset(_LANES) - names)
         self.model.skipped_lanes = names
 
     @precondition(_has_lanes)

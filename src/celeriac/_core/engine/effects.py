@@ -110,9 +110,10 @@ class RequestMessages(Struct, frozen=True, gc=False):
 
 
 class SkipLanes(Struct, frozen=True, gc=False):
-    """Leave these lanes (parts of a queue, one for each key) out of later claims. This replaces the previous set."""
+    """Change which lanes (parts of a queue, one for each key) are left out of later claims."""
 
-    names: frozenset[str]
+    skipped: frozenset[str]
+    reopened: frozenset[str]
 
 
 class BucketRequest(Struct, frozen=True, gc=False):

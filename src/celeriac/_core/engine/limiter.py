@@ -279,12 +279,12 @@ class LimitState:
     __slots__ = (
         "buckets",
         "changed",
+        "changed_lanes",
         "claim_max",
         "costs_of",
         "crowds",
         "defers_cheaply",
         "has_lanes",
-        "has_new_skips",
         "holder_lanes",
         "holders",
         "is_active",
@@ -363,10 +363,10 @@ class LimitState:
 
         The node claims from them even if they are in `skipped`, because only that message's run frees the place.
         """
-        self.has_new_skips = False
-        """Whether `skipped` or `holder_lanes` has changed since the last `SkipLanes` effect.
+        self.changed_lanes: set[str] = set()
+        """The lanes that have entered or left `skipped` or `holder_lanes` since the last `SkipLanes` effect.
 
-        `update_lanes` in `celeriac._core.engine.admission` then emits a new one, and resets this flag.
+        `update_lanes` in `celeriac._core.engine.admission` emits the next one for them, and empties this set.
         """
 
         self.refilling: set[Limiter] = set()
@@ -392,8 +392,7 @@ class LimitState:
 
     def keep_open(self, bucket: str, lanes: frozenset[str]) -> None:
         """Replace the `holder_lanes` of a bucket."""
-        if lanes != self.holder_lanes.pop(bucket, frozenset()):
-            self.has_new_skips = True
+        self.changed_lanes |= lanes ^ self.holder_lanes.pop(bucket, frozenset())
         if lanes:
             self.holder_lanes[bucket] = lanes
 

@@ -279,10 +279,16 @@ def _holds_longer(state: EngineState, job: InFlightJob, limiter: Limiter, now_s:
     """
     is_refused = limiter.is_contended or limiter.is_blocked
     would_come_back = state.limits.has_lanes and is_refused
-    if not would_come_back or now_s >= job.held_at + _REFUSED_HOLD_MAX_S:
+    if not would_come_back or _outlasts_hold(job, limiter, now_s):
         return False
     job.release_at = now_s + HOLD_MAX_S
     return True
+
+
+def _outlasts_hold(job: InFlightJob, limiter: Limiter, now_s: float) -> bool:
+    """Return whether a job cannot get its permit within the longest time for which a refused job is held."""
+    ask_at = max((bucket.ask_at for bucket in limiter.buckets), default=now_s)
+    return max(now_s, ask_at) >= job.held_at + _REFUSED_HOLD_MAX_S
 
 
 def _try_start(state: EngineState, job: InFlightJob, limiter: Limiter, runs: Runs, now: Now, out: StepOutput) -> bool:
@@ -465,6 +471,7 @@ def on_permits(state: EngineState, event: PermitsAnswered, now: Now, out: StepOu
         if answer.limit.concurrency_max:
             counting_buckets.append(bucket)
     if not event.starts:
+        _end_futile_holds(state, limiter, now_s)
         return
 
     limiter.served_at = now_s
@@ -496,6 +503,16 @@ def on_permits(state: EngineState, event: PermitsAnswered, now: Now, out: StepOu
             state.limits.rare_turns[seqs[last]] = event.rare_turns
         else:
             out.effects.append(ReturnTurns(event.rare_turns))
+
+
+def _end_futile_holds(state: EngineState, limiter: Limiter, now_s: float) -> None:
+    """Let the jobs of a refused limiter go back now, if they would have to before they can get a permit.
+
+    A new worker asks once for each key that waits, and there may be thousands. Every step would scan their jobs.
+    """
+    for job in state.limited:
+        if job.limiter is limiter and job.permit_at is None and _outlasts_hold(job, limiter, now_s):
+            job.release_at = now_s
 
 
 def _note_answer(bucket: Bucket, answer: BucketAnswer, now: Now) -> None:

@@ -97,15 +97,30 @@ class RedisLanes(Lanes):
     def __init__(self, shared: SharedRedisConnection, keys: RedisKeys) -> None:
         self._shared = shared
         self._keys = keys
-        self.skipped = frozenset[str]()
+        self.skipped: set[str] = set()
         """The lanes that this broker's claims leave out."""
+        self._changed: set[str] = set()
+        """The lanes that have entered or left `skipped` since the last `pop_changed`."""
         self.has_skipped = False
         """Whether `skip_lanes` has ever been called. If so, the broker calls `list_backlog` when it closes."""
 
     def skip_lanes(self, names: frozenset[str]) -> None:
         """Leave these lanes out of later claims. The next claim tells the server."""
-        self.skipped = names
+        self.skipped |= names
+        self._changed |= names
         self.has_skipped = True
+
+    def reopen_lanes(self, names: frozenset[str]) -> None:
+        """Stop skipping these lanes. The next claim tells the server."""
+        reopened = names & self.skipped
+        self.skipped -= reopened
+        self._changed |= reopened
+
+    def pop_changed(self) -> set[str]:
+        """Return the lanes that have been skipped or reopened since the last call."""
+        changed = self._changed.copy()
+        self._changed -= changed
+        return changed
 
     def largest_lanes(self, queue: str, limit: int) -> list[Lane]:
         """Return up to `limit` lanes, the longest first."""

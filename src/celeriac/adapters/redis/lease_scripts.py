@@ -234,8 +234,6 @@ class ClaimDemand(NamedTuple):
 
 
 NO_DEMAND = ClaimDemand((), 0)
-NONE_SKIPPED = 0, frozenset[str]()
-"""The value of `RedisLeaseOwner.skipped` while the server is not known to have a set for the owner."""
 
 
 class StepReply(NamedTuple):
@@ -365,7 +363,7 @@ class RedisLeaseOwner:
         name: A random, unique name.
     """
 
-    __slots__ = ("held", "is_registered", "last_key", "last_wait", "lease_s", "name", "skipped")
+    __slots__ = ("held", "is_registered", "last_key", "last_wait", "lease_s", "name", "skipped_version")
 
     def __init__(self, name: str, last_key: int, lease_s: float) -> None:
         self.name = name
@@ -380,8 +378,8 @@ class RedisLeaseOwner:
         """Whether the server has registered this owner. From then on, being unknown there means the lease is lost."""
         self.held: dict[int | str, HeldClaim] = {}
         """The claims of this owner, by the key of their receipts."""
-        self.skipped: tuple[int, frozenset[str]] = NONE_SKIPPED
-        """The version and the members of the set of skipped lanes that the server has for this owner."""
+        self.skipped_version = 0
+        """The version of the set of skipped lanes that the server has for this owner, or 0 if that is not known."""
 
 
 def parse_step_reply(reply: Any) -> StepReply:

@@ -79,10 +79,13 @@ class SqlLanes(Lanes):
 
     def skip_lanes(self, names: frozenset[str]) -> None:
         """Leave these lanes out of later claims."""
-        previous = self._claims.skipped
-        self._claims.skipped = names
+        self._claims.skipped |= names
+
+    def reopen_lanes(self, names: frozenset[str]) -> None:
+        """Stop skipping these lanes."""
         # A lane that is no longer skipped may have messages, which no further notification announces.
-        if not previous <= names:
+        if reopened := names & self._claims.skipped:
+            self._claims.reopen(reopened)
             self._wakeups.poll_now()
 
     def largest_lanes(self, queue: str, limit: int) -> Sequence[Lane]:

@@ -370,8 +370,8 @@ class LaneClaims:
         """The queues that had ready messages in lanes when they were last read."""
         self.left_in: set[str] = set()
         """The queues in which a claim may have left messages. The caller removes a queue before it claims from it."""
-        self.skipped: frozenset[str] = frozenset()
-        """The lanes that this consumer leaves out of its claims. `SqlLanes.skip_lanes` sets them."""
+        self.skipped: set[str] = set()
+        """The lanes that this consumer leaves out of its claims. `SqlLanes.skip_lanes` adds them."""
         self._with_paused: set[str] = set()
         """The queues that had paused lanes when they were last read."""
 
@@ -495,6 +495,14 @@ class LaneClaims:
         """Ask for the lanes of the messages that have become ready since a shortlist was last brought up to date."""
         since = {"snapshot": shortlist.point.snapshot, "last_id": shortlist.point.last_id}
         return submit(conn, self._written, values | since | {"count": shortlist.left_out_count + 1})
+
+    def reopen(self, names: frozenset[str]) -> None:
+        """Stop skipping these lanes."""
+        self.skipped -= names
+        for key, shortlist in list(self._shortlists.items()):
+            shortlist.names |= names
+            if not shortlist.saves_work:
+                del self._shortlists[key]
 
     def note_freed(self, lanes: Iterable[tuple[str, str]]) -> None:
         """Make the next claims look at these ordered lanes, each given with its queue."""

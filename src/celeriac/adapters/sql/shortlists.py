@@ -26,7 +26,7 @@ from __future__ import annotations
 
 import time
 from bisect import bisect_right
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Set
 from math import inf
 from typing import NamedTuple
 
@@ -43,20 +43,13 @@ EXACT_LIFE_S = 300.0
 class ClosedLanes(NamedTuple):
     """The lanes of a queue from which a consumer must not claim."""
 
-    skipped: frozenset[str]
+    skipped: Set[str]
+    """The consumer's own set, which changes. A copy for each claim would cost as much as there are lanes."""
     paused: frozenset[str]
 
     def has(self, name: str) -> bool:
         """Return whether a lane is closed."""
         return name in self.skipped or name in self.paused
-
-    def opened_since(self, earlier: ClosedLanes) -> frozenset[str]:
-        """Return the lanes that are no longer skipped, or no longer paused."""
-        opened = earlier.paused - self.paused
-        # The skipped lanes may be very many, and between most claims they are the same object.
-        if self.skipped is not earlier.skipped:
-            opened |= earlier.skipped - self.skipped
-        return opened
 
 
 class ReadPoint(NamedTuple):
@@ -98,12 +91,17 @@ class Shortlist:
         """The most lanes with ready messages that the list may be leaving out."""
         return len(self._closed.skipped) + len(self._closed.paused) + len(self.held_up)
 
+    @property
+    def saves_work(self) -> bool:
+        """Whether the list is no longer than what it leaves out."""
+        return len(self.names) <= self.left_out_count
+
     def is_current(self, point: ReadPoint) -> bool:
         """Return whether the list can be brought up to date for a claim that sees `point`."""
         return point.server == self.point.server and time.monotonic() < self._until
 
     def update(self, written: Collection[str], closed: ClosedLanes, point: ReadPoint) -> bool:
-        """Add the lanes that may offer a message again. Return whether the list is complete and still saves work.
+        """Add the lanes that are written, resumed or due. Return whether the list is complete and still saves work.
 
         Args:
             written: The lane of each ready message that has appeared since `Shortlist.point`. The caller need not read
@@ -115,7 +113,7 @@ class Shortlist:
             return False
 
         self.names.update(written)
-        self.names.update(closed.opened_since(self._closed))
+        self.names.update(self._closed.paused - closed.paused)
         if time.monotonic() >= self._held_up_since + len(self.held_up) * LIFE_PER_LANE_S:
             self.names |= self.held_up
             self.held_up = set()
@@ -124,7 +122,7 @@ class Shortlist:
         self.names = {name for name in self.names if not closed.has(name)}
         self._closed = closed
         self.point = point
-        return len(self.names) <= self.left_out_count
+        return self.saves_work
 
     def in_turn_order(self, after: str) -> list[str]:
         """Return the lanes after the one with this name, and then the others."""

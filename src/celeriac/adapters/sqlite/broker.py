@@ -201,11 +201,11 @@ class SqliteBroker(Broker):
         try:
             while True:
                 # A worker can tell its broker to skip some lanes (parts of a queue), and passing over many of them is
-                # slow. While lanes are skipped, the search is therefore repeated only if the database or those lanes
-                # have changed since the last search, whose state is in `searched`, or if a delayed message is about to
-                # be due.
-                skipped = self._owner.turns.skipped
-                state = (self._store.data_version(), skipped) if skipped else None
+                # slow. While lanes are skipped, the search is therefore repeated only if the database has changed or a
+                # lane has reopened since the last search, whose state is in `searched`, or if a delayed message is
+                # about to be due.
+                turns = self._owner.turns
+                state = (self._store.data_version(), turns.reopenings) if turns.skipped else None
                 is_unchanged = state is not None and state == searched
                 if not is_unchanged or self._next_poll_s(request.queues) < POLL_INTERVAL_S:
                     deliveries = self._claim_if_available(request)

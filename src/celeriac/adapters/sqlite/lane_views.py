@@ -62,6 +62,10 @@ class SqliteLanes(Lanes):
         """Leave these lanes out of this broker's later claims."""
         self._turns.skip(names)
 
+    def reopen_lanes(self, names: frozenset[str]) -> None:
+        """Stop skipping these lanes."""
+        self._turns.reopen(names)
+
     def largest_lanes(self, queue: str, limit: int) -> Sequence[Lane]:
         """Return up to `limit` named lanes, the longest first."""
         return self._handle.connection().read(_largest_lanes, queue, limit)

@@ -137,13 +137,14 @@ class LaneTurns:
         """Whether the owner may hold a message of a lane."""
         self.ordered_rank = LEVELS - 1 - priority_level(ordered_priority)
         """The rank of the messages without a lane with which ordered lanes share a turn."""
-        self.skipped = frozenset[float]()
+        self.skipped: set[float] = set()
         """The fractions of the lanes that get no turn."""
+        self.reopenings = 0
+        """How often lanes have left `skipped`."""
         self.sides: defaultdict[tuple[int, int], Alternation] = defaultdict(Alternation)
         """By queue and whole rank, whether the lanes or the other messages go next."""
 
         self._connection = connection
-        self._fractions: dict[str, float] = {}
         self._last: dict[tuple[int, int], float] = {}
         """By queue and whole rank, the rank of the lane that was served last."""
         self._given_back: set[tuple[int, int]] = set()
@@ -160,13 +161,18 @@ class LaneTurns:
         """
 
     def skip(self, names: Iterable[str]) -> None:
-        """Replace the set of lanes that get no turn."""
-        before = self.skipped
-        self._fractions = {name: self._fractions.get(name) or fraction_of(name) for name in names if name}
-        self.skipped = frozenset(self._fractions.values())
-        # The lanes that are no longer skipped may have ready messages, so they return to the shortlists.
+        """Give these lanes no turn."""
+        self.skipped.update(fraction_of(name) for name in names if name)
+
+    def reopen(self, names: Iterable[str]) -> None:
+        """Give these lanes turns again. They may have ready messages, so they return to the shortlists."""
+        fractions = self.skipped.intersection(map(fraction_of, names))
+        if not fractions:
+            return
+        self.skipped -= fractions
+        self.reopenings += 1
         for (_, priority), shortlist in self._shortlists.items():
-            shortlist.update(priority + fraction for fraction in before - self.skipped)
+            shortlist.update(priority + fraction for fraction in fractions)
 
     def turn_of(self, rank: float) -> float:
         """Return the rank in whose turn a message with this rank is claimed. It differs only for an ordered lane."""

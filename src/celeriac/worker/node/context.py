@@ -115,7 +115,7 @@ class NodeContext:
         claimed.update(job.arrival.delivery.message.queue for job in jobs if job.acked)
 
         limited = Counter(job.arrival.delivery.message.queue for job in list(state.limited))
-        limiters = list(state.limits.limiters.values())
+        limiters = [limiter for limiter in list(state.limits.limiters.values()) if limiter.deferred]
         deferrals = (deferral for limiter in limiters for deferral in list(limiter.deferred.values()))
         deferred = Counter(deferral.queue for deferral in deferrals if deferral.due_at > now)
 

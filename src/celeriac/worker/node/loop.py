@@ -730,7 +730,8 @@ class Node:
             self._services.kept_places.submit(effect)
         elif isinstance(effect, fx.SkipLanes):
             assert self._context.broker.lanes is not None, "the engine skips lanes only on a broker that has them"
-            self._context.broker.lanes.skip_lanes(effect.names)
+            self._context.broker.lanes.skip_lanes(effect.skipped)
+            self._context.broker.lanes.reopen_lanes(effect.reopened)
             self._consumer.take_again()
         elif isinstance(effect, fx.SpawnChild):
             self._pool.start(effect.child, effect.pool, alone=effect.alone)

@@ -126,12 +126,13 @@ def test_the_server_follows_a_set_of_skipped_lanes(open_broker, outside, proxy, 
         assert outside.ttl(key) > 0
         outside.delete(key)
     elif fault == "a reply is lost":
-        broker.lanes.skip_lanes(frozenset("bc"))
+        broker.lanes.reopen_lanes(frozenset("a"))
         proxy.cut_after(0)
         with pytest.raises(BrokerUnavailable):
             broker.take(Q, 2, 0.0)
     for skipped, free in (("ac", "b"), ("c", "a"), ("", "c")):
         broker.lanes.skip_lanes(frozenset(skipped))
+        broker.lanes.reopen_lanes(frozenset(free))
         assert ids(broker.take(Q, 9, 0.0)) == [f"{free}{number}" for number in range(3)]
 
 
@@ -238,7 +239,7 @@ def test_a_full_server_refuses_messages_for_lanes_and_lets_them_be_drained(make_
     broker.sweep()
     broker.backlog.change("q", None, "lanes,", 10, Change(lambda each: "delete" if each.message.id == "c0" else "keep"))
     assert drain(broker) == ["a0", "a1"]
-    broker.lanes.skip_lanes(frozenset("d"))
+    broker.lanes.reopen_lanes(frozenset("bc"))
     assert (drain(broker), broker.admin.purge("q")) == (["b0"], 1)
 
 

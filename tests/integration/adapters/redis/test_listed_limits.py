@@ -51,7 +51,7 @@ def test_the_oldest_message_is_in_the_list_and_keeps_its_place_in_the_lane(held_
     broker.publish([message("plain", "")])
     assert (take(broker, 5), listed(outside)) == (["plain"], ["m0"])
 
-    broker.lanes.skip_lanes(frozenset())
+    broker.lanes.reopen_lanes(frozenset([LANE]))
     first, second = broker.take(Q, 2, 0.0)
     assert (first.message.id, second.message.id, listed(outside)) == ("m0", "m1", ["m2"])
     broker.settle([Settlement(first.receipt, Ack()), Settlement(second.receipt, Release())])

@@ -236,7 +236,7 @@ def test_blocked_and_skipped_lanes_are_not_read_again_for_each_claim(url, opened
     first = cheaply(lambda: take(broker))
     assert (names(first), cheaply(lambda: take(broker))) == (["a0"], [])
     assert names(cheaply(lambda: broker.settle(acks(first), Claim(("q",), 10))).deliveries) == ["a1"]
-    broker.lanes.skip_lanes(skipped - {"skipped7"})
+    broker.lanes.reopen_lanes(frozenset({"skipped7"}))
     assert names(cheaply(lambda: take(broker))) == ["s7"]
 
     monkeypatch.setattr(shortlists, "LIFE_PER_LANE_S", 0.0002)
@@ -313,7 +313,7 @@ def test_a_message_that_becomes_ready_beside_waiting_lanes_is_found_by_the_next_
     if cause == "resumed":
         other.lanes.pause_lanes("q", ["a"], "")
     elif cause == "reopened":
-        broker.lanes.skip_lanes(WAITING | {"a"})
+        broker.lanes.skip_lanes(frozenset("a"))
     else:
         (held,) = take(holder)
     assert take_cheaply(broker) == []
@@ -331,7 +331,7 @@ def test_a_message_that_becomes_ready_beside_waiting_lanes_is_found_by_the_next_
     elif cause == "resumed":
         other.lanes.resume_lanes("q", ["a"])
     else:
-        broker.lanes.skip_lanes(WAITING)
+        broker.lanes.reopen_lanes(frozenset("a"))
     assert take_cheaply(broker) == ["again"]
 
 

@@ -105,7 +105,7 @@ def test_skipped_lanes_cost_a_claim_nothing_and_hide_no_lane_that_becomes_ready(
     with closing(SqliteBroker(f"sqlite:///{tmp_path}/queue.db", {})) as other:
         other.open()
         (held,) = other.take(["q"], 1, 0.0)
-        broker.lanes.skip_lanes(names - {held.message.lane, "l7"})
+        broker.lanes.reopen_lanes(frozenset({held.message.lane, "l7"}))
         assert {each.message.lane for each in broker.take(["q"], 8, 0.0)} == {"l7"} - {held.message.lane}
         other.settle([Settlement(held.receipt, Release())])
         assert [each.message.lane for each in broker.take(["q"], 8, 0.0)] == [held.message.lane]

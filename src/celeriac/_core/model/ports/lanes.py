@@ -78,10 +78,17 @@ class Lanes(ABC):
 
     @abstractmethod
     def skip_lanes(self, names: frozenset[str]) -> None:
-        """Leave these lanes, in any queue, out of this broker's later claims and waits. Replaces the previous set.
+        """Leave these lanes, in any queue, out of this broker's later claims and waits, besides those skipped before.
 
-        It makes no request to the store. Other lease owners are not affected, and are still woken for these lanes. A
-        lane that leaves the set is considered by the next claim, without a further wakeup.
+        It makes no request to the store. Other lease owners are not affected, and are still woken for these lanes.
+        Thousands of lanes may be skipped, so the cost of a call should depend only on `names`.
+        """
+
+    @abstractmethod
+    def reopen_lanes(self, names: frozenset[str]) -> None:
+        """Stop skipping those of these lanes that are skipped. The next claim considers them, without a wakeup.
+
+        It makes no request to the store either.
         """
 
     @abstractmethod

@@ -74,7 +74,7 @@ class RemoteStore(BaseAdapter):
         keep_s = self.options.get("dead_expires_s")
         self._session = calls.Session(uuid.uuid4().hex, self._address.store, lease_s, self._durability, keep_s)
         self._idle: list[calls.RemoteConnection] = []
-        self.skipped_lanes: frozenset[str] | None = None
+        self.skipped_lanes = frozenset[str]()
         """The lanes that this session's claims leave out. Their names are sent with each request that claims."""
 
     def _after_fork(self) -> None:
@@ -326,7 +326,11 @@ class RemoteLanes(RemotePart, Lanes):
 
     def skip_lanes(self, names: frozenset[str]) -> None:
         """Leave these lanes out of this broker's later claims."""
-        self._store.skipped_lanes = names
+        self._store.skipped_lanes |= names
+
+    def reopen_lanes(self, names: frozenset[str]) -> None:
+        """Stop skipping these lanes."""
+        self._store.skipped_lanes -= names
 
     def largest_lanes(self, queue: str, limit: int) -> Sequence[Lane]:
         """Return up to `limit` named lanes, the longest first."""

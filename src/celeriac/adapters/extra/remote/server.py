@@ -55,7 +55,15 @@ class _Session:
         self.used_at = time.monotonic()
         self._subscriptions: dict[str, tuple[Subscription, float]] = {}
         """By name, each subscription and the monotonic time of its last use."""
+        self._skipped_lanes = frozenset[str]()
         self._lock = threading.Lock()
+
+    def skip_only(self, lanes: frozenset[str]) -> None:
+        """Make the broker skip these lanes and no others."""
+        with self._lock:
+            self.broker.lanes.skip_lanes(lanes - self._skipped_lanes)
+            self.broker.lanes.reopen_lanes(self._skipped_lanes - lanes)
+            self._skipped_lanes = lanes
 
     def ping(self) -> None:
         pass
@@ -168,7 +176,7 @@ class StoreServer:
 
         with self._using(request.session) as session:
             if request.skipped_lanes is not None:
-                session.broker.lanes.skip_lanes(request.skipped_lanes)
+                session.skip_only(request.skipped_lanes)
             target = session.targets[calls.METHODS[method].target]
             return getattr(target, method)(**arguments)
 
