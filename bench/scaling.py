@@ -77,7 +77,7 @@ def waiting_tenants(system: System, counts: Sequence[int], *, settle_s: float, i
         arrivals = call_costs(system, "arrivals", _ARRIVALS, _ARRIVALS_PER_S, runs=_ARRIVALS)
         yield from rows(f"{subject}, a plain task", arrivals)
         serial = call_costs(system, "serial", _SERIAL, runs=_SERIAL)
-        yield from rows(f"{subject}, a task of a backlog under concurrency=1", serial)
+        yield from rows(f"{subject}, a task of a backlog under max_concurrency=1", serial)
 
 
 def backlog(system: System, call: str, count: int, first_key: int) -> Costs:
