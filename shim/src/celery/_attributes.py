@@ -48,3 +48,34 @@ class derived:  # noqa: N801 - used like `property`
 
     def __get__(self, instance: Any, owner: type | None = None) -> Any:
         return self if instance is None else self._read(instance)
+
+
+def undoable(attribute: Any, field: str) -> property:
+    """Return the property `attribute` with a deleter that undoes its setter, as ``mock.patch.object`` needs.
+
+    The setter changes the instance's attribute `field`. The first assignment keeps the earlier value of that field, and
+    each one puts its value into the instance's dictionary. That tells a further patch to undo itself by assigning.
+    """
+    name = attribute.fget.__name__
+    earlier = f"_{name}_before_assignment"
+
+    def assign(self: Any, value: Any) -> None:
+        own = vars(self)
+        own.setdefault(earlier, getattr(self, field, None))
+        attribute.fset(self, value)
+        own[name] = value
+
+    def undo(self: Any) -> None:
+        own = vars(self)
+        if earlier in own:
+            setattr(self, field, own[earlier])
+            del own[earlier], own[name]
+
+    return property(attribute.fget, assign, undo, attribute.__doc__)
+
+
+def refuse_arguments(method: str, advice: str, **given: Any) -> None:
+    """Raise ValueError for the first of these arguments that is not None. Celery acts on them, and Celeriac cannot."""
+    for name, value in given.items():
+        if value is not None:
+            raise ValueError(f"{method}: {name}={value!r} is not supported; {advice}")

@@ -26,6 +26,8 @@ from celery._refused import RULES, Rule, first_rule, rule_for
 
 _IMPORTED_AFTER = {
     "celeriac.app.control": "celery._patches.control",
+    "celeriac.cli.commands.worker": "celery._patches.worker_options",
+    "celeriac.schedules": "celery._patches.schedules",
     "celeriac.events.receiver": "celery._patches.events",
     "celeriac._core.logs.setup": "celery._patches.streams",
     "celeriac._core.logs.tasks": "celery._patches.task_lines",

@@ -6,7 +6,7 @@ one current `Run`, which holds a task and its request, and whose `parent` is the
 """
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from celeriac._core.model.runs.context import Context, Run, enter_run, get_current_run, set_current_run
@@ -101,20 +101,43 @@ class RequestStack:
     @property
     def top(self) -> Context | None:
         """The task's current request, or None if it is not running."""
-        run = get_current_run()
-        while run is not None and run.task is not self._task:
-            run = run.parent
-        return None if run is None else run.context
+        return next(self.requests(), None)
 
-    def push(self, request: Context) -> None:
-        """Make `request` the task's current request."""
-        enter_run(Run(self._task, request))
+    @property
+    def stack(self) -> list[Context]:
+        """The task's requests, with the current one last."""
+        return _Requests(self)
+
+    def requests(self) -> Iterator[Context]:
+        """Yield the task's requests, beginning with the current one."""
+        run = get_current_run()
+        while run is not None:
+            if run.task is self._task:
+                yield run.context
+            run = run.parent
+
+    def push(self, obj: Context) -> None:
+        """Make `obj` the task's current request."""
+        enter_run(Run(self._task, obj))
 
     def pop(self) -> Context | None:
         """Undo the last `push`, and return its request."""
         request = self.top
         _leave_run()
         return request
+
+
+class _Requests(list[Context]):
+    """``request_stack.stack``: a copy of the requests, whose `clear` also pops them. Tests call it to clean up."""
+
+    def __init__(self, stack: RequestStack) -> None:
+        super().__init__(reversed([*stack.requests()]))
+        self._stack = stack
+
+    def clear(self) -> None:
+        while self._stack.top is not None:
+            self._stack.pop()
+        super().clear()
 
 
 class _TaskStack:

@@ -48,7 +48,7 @@ from celeriac._core.model.errors import (
 from celeriac._core.model.marks.durable import DurableControl, RetryTerms
 from celeriac._core.model.marks.retry_rounds import ROUND_HEADER, grant_key, is_granted, round_of
 from celeriac._core.model.marks.ticks import TICK_HEADER
-from celeriac._core.model.runs.context import Context, Run, amend_fields, get_current_run
+from celeriac._core.model.runs.context import Context, Run, amend_fields, get_current_run, stored_attributes
 from celeriac._core.model.runs.shield import shielded
 from celeriac._core.rules.prepare import prepare_retry
 from celeriac._core.runtime.off_loop import call_with_queries
@@ -94,9 +94,10 @@ def counted_retries(task: TaskLike, limit: int | None) -> int:
     request = task.request
     if not limit or request.retries < limit:
         return request.retries
-    if "_begins_round" not in vars(request):
-        vars(request)["_begins_round"] = _has_grant(task, request)  # not with `update`, which a test may have mocked
-    return 0 if vars(request)["_begins_round"] else request.retries
+    notes = stored_attributes(request)
+    if "_begins_round" not in notes:
+        notes["_begins_round"] = _has_grant(task, request)  # not with `update`, which a test may have mocked
+    return 0 if notes["_begins_round"] else request.retries
 
 
 @shielded  # a time limit must not leave the shared connection in the middle of a request
@@ -106,7 +107,7 @@ def _has_grant(task: TaskLike, request: Context) -> bool:
     # Protocol 1 may lose the header of the round, and the same grant would then match again and again.
     if fields is None or fields.protocol == 1:
         return False
-    if request.is_eager or "_is_store_down" in vars(request):
+    if request.is_eager or "_is_store_down" in stored_attributes(request):
         return False
 
     try:
@@ -159,7 +160,7 @@ def collect_retry(
 
     # `received` is the message as it was delivered, and `fields` has the changes that the task has made to its request.
     received = fields
-    begins_round = vars(request).get("_begins_round", False)
+    begins_round = stored_attributes(request).get("_begins_round", False)
     fields = amend_fields(fields, request)
     # A durable task has begun and may have had effects, so its retry must not expire.
     if task._celeriac.is_durable:

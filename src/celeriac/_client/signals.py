@@ -50,7 +50,7 @@ def before_publish(
     Raises:
         EncodeError: A receiver gave a standard header or the priority an invalid value.
     """
-    args = list(call.args) if isinstance(call.args, list) else tuple(call.args)
+    args = list(call.args) if call.args and isinstance(call.args, list) else tuple(call.args)
     kwargs = dict(call.kwargs)
     call = replace(call, args=args, kwargs=kwargs, stamps=dict(call.stamps))  # the caller's objects stay as they are
 

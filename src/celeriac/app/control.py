@@ -546,10 +546,11 @@ class Inspect:
         self.matcher = matcher
 
     def _ask(self, command: str, **arguments: Any) -> Any:
-        answers = self.app.control.ask(
+        replies = self.app.control.broadcast(
             command,
             arguments={name: value for name, value in arguments.items() if value is not None},
             destination=self.destination,
+            reply=True,
             timeout=self.timeout,
             limit=self.limit,
             callback=self.callback,
@@ -558,9 +559,9 @@ class Inspect:
             connection=self.connection,
         )
 
-        if not answers.replies:
+        if not replies:
             return None
-        answers_by_node = {reply.node: reply.answer for reply in answers.replies}
+        answers_by_node = {node: answer for reply in replies for node, answer in reply.items()}
         return answers_by_node.get(self.destination) if isinstance(self.destination, str) else answers_by_node
 
     def ping(self, destination: str | Sequence[str] | None = None) -> Any:

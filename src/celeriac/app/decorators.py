@@ -159,7 +159,6 @@ def task_class(
         "__name__": short_name,  # for the instance; the class gets its name from type() below
         "__qualname__": getattr(function, "__qualname__", short_name),
         "__task_options__": options,  # for ``doctor``
-        "abstract": False,
         **{option: value for option, value in options.items() if option not in ignored},
     }
 

@@ -84,6 +84,7 @@ from celeriac._core.model.runs.context import (
     get_current_run,
     get_worker_run,
     leave_run,
+    stored_attributes,
 )
 from celeriac._core.model.runs.exception_groups import soft_limit_in
 from celeriac._core.model.runs.streams import STREAMS_PROPERTY
@@ -777,7 +778,7 @@ class TaskInternals:
         request = self.task.request
         # `retry` stores its argument `max_retries` on the request. It is read with `vars`, because a mock of the
         # request has every attribute.
-        requested_max_retries = vars(request).get("_max_retries")
+        requested_max_retries = stored_attributes(request).get("_max_retries")
         if requested_max_retries is not None:
             options["max_retries"] = requested_max_retries
 

@@ -162,8 +162,8 @@ class EmbeddedBeat:
 
     def __init__(self, app: Celeriac, schedule_filename: str | None = None, scheduler_cls: Any = None) -> None:
         app.now()  # raises for an unknown time zone, for which the scheduler's process would be restarted without end
-        cls = scheduler_class(scheduler_cls or app.conf["beat_scheduler"])
-        self._new_service = partial(Service, app, None, schedule_filename, cls)
+        scheduler_class(scheduler_cls or app.conf["beat_scheduler"])  # raises now, for the same reason
+        self._new_service = partial(Service, app, None, schedule_filename, scheduler_cls)
         self.service = self._new_service()
         self._stopping = threading.Event()
 

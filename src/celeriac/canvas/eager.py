@@ -316,7 +316,8 @@ class _EagerSession:
         links.
         """
         context = context_of(fields, resolved.policy, self.environment)
-        context.update(is_eager=True, delivery_info={**(context.delivery_info or {}), "is_eager": True})
+        context.is_eager = True
+        context.delivery_info = {**(context.delivery_info or {}), "is_eager": True}
         run = Run(task, context, collects=True, propagates=_ENDS_CALLER)
         if not task.store_eager_result:
             run.eager_pages = self.metas.streams.setdefault(fields.id, [])
@@ -331,7 +332,7 @@ class _EagerSession:
 
             try:
                 # The task may have changed the links in its request, such as its chain, so they are read again.
-                if not LINKS.isdisjoint(vars(context)):
+                if not LINKS.isdisjoint(context._celeriac):
                     workflow = read_workflow(self, self.tasks, run, amend_fields(fields, context))
                 if workflow is not None and encoded.state == states.SUCCESS:
                     workflow.succeed(encoded.value)

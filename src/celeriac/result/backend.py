@@ -147,6 +147,7 @@ def make_record_head(app: AppLike, task_id: str, request: Any) -> RecordHead:
         task_id,
         request.group if request is not None else None,
         request.parent_id if request is not None else None,
+        children=None if request is None and follows_celery() else (),
         extended=extended,
         expires_s=conf.seconds("result_expires"),
         reply_to=(request.reply_to or "") if request is not None else "",
@@ -387,7 +388,8 @@ class ResultStore(MissingAttributeHints):
     def reload_task_result(self, task_id: str) -> None:
         """Do nothing, because results are not cached."""
 
-    reload_group_result = reload_task_result
+    def reload_group_result(self, group_id: str) -> None:
+        """Do nothing, because groups are not cached."""
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__}: {self.as_uri()}>"

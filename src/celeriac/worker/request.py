@@ -138,6 +138,12 @@ class Request:
 
 
 _HOOKS = {name: method for name, method in vars(Request).items() if name.startswith("on_")}
+_DEFAULT_REQUEST = (None, "celery.worker.request:Request", "celery.worker.request.Request", Request)
+
+
+def names_own_request(task: object) -> bool:
+    """Return whether the attribute `Request` of a task is anything but this module's class or Celery's name for it."""
+    return getattr(task, "Request", None) not in _DEFAULT_REQUEST
 
 
 def has_replaced_hooks() -> bool:

@@ -26,7 +26,6 @@ from celeriac import Task, chain, chord, group, shared_task
 
 @shared_task(bind=True, max_retrie=3, once={})  # warning: did you mean max_retries
 def pay(self, eta=None, countdown=None):
-    vars(self.request)  # warning: read them by name
     self.update_state(state="HALF")
     pay.apply_async(countdwn=3)  # warning: did you mean countdown
     pay.s().set(queue="")  # warning: write queue=None
@@ -45,7 +44,6 @@ def pay(self, eta=None, countdown=None):
 @task(max_retrie=3)
 @invoke.task(names=[])
 def view(self, members):
-    vars(self.request)
     members.tasks.append(1)
     multiprocessing.Pool().apply_async(print, kwds={}, callback=print, error_callback=print)
 

@@ -3,4 +3,4 @@
 The import hook imports the other modules after those that they change, so that a client does not load the worker.
 """
 
-from celery._patches import app, canvas, lenient_signatures, loggers, results, tasks  # noqa: F401 - for their effect
+from celery._patches import app, canvas, lenient_signatures, loggers, requests, results, tasks  # noqa: F401 - for their effect

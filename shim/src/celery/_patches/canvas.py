@@ -28,7 +28,7 @@ from celeriac.canvas.chord_signature import build_header_group
 from celeriac.canvas.mapping import ObservedList, as_node
 from celeriac.canvas.sending import send_node
 from celeriac.canvas.sources import add_source, rearrange
-from celery._attributes import extends
+from celery._attributes import derived, extends, undoable
 
 _apply = Signature.apply
 _freeze = Signature.freeze
@@ -94,7 +94,10 @@ def _tasks(attribute: Any, field: str, build: Callable[[Any], Any]) -> property:
 @extends(Signature)
 class _Signature:
     TYPES = ChainMap(Signature._by_kind, _BUILT_IN_TYPES)  # noqa: RUF012, SLF001
-    task, subtask_type = _key("task", Signature.task), _key("subtask_type", Signature.subtask_type)
+    app = undoable(Signature.app.setter(lambda self, app: setattr(self, "_app", app)), "_app")  # type: ignore[attr-defined]
+    type = derived(Signature.type.fget)  # type: ignore[attr-defined]
+    task = undoable(_key("task", Signature.task), "task")
+    subtask_type = _key("subtask_type", Signature.subtask_type)
     id = _option("task_id", Signature.id)
     parent_id, root_id = _option("parent_id", Signature.parent_id), _option("root_id", Signature.root_id)
     _was_frozen = False

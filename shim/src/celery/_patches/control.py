@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import time
+from contextvars import ContextVar
+from functools import wraps
 from typing import Any
 
 from celeriac._core.control.client import ControlChannel, ControlReplies, request_replies
@@ -12,6 +14,27 @@ from celery._attributes import extends
 
 _make_request = control.Control._request  # noqa: SLF001 - extended below
 _revoke = control.Control.revoke
+_broadcast = control.Control.broadcast
+_LATER_PARAMETERS = ("connection", "reply", "timeout", "limit", "callback", "channel", "pattern", "matcher")
+"""The parameters of `broadcast` after ``destination``."""
+_revoking: ContextVar[Any] = ContextVar("celery_revoking", default=None)
+"""The `Control` whose `revoke` is calling a replaced `broadcast`."""
+
+
+class _DirectControl(control.Control):
+    """A `Control` with Celeriac's own `broadcast`, whatever a program puts in its place."""
+
+    broadcast = _broadcast
+
+
+def _store_and_send(
+    sender: Any, task_id: Any, destination: Any, terminate: bool = False, signal: Any = None, **options: Any
+) -> Any:
+    """Call Celeriac's `revoke`. Celery's results pass None for the options that are not given."""
+    if isinstance(task_id, (list, tuple, set)):
+        task_id = [member for member in task_id if member is not None]
+    given = {name: value for name, value in options.items() if value is not None}
+    return _revoke(sender, [] if task_id is None else task_id, destination, terminate, signal or "SIGTERM", **given)
 
 
 @extends(control.Control)
@@ -20,11 +43,55 @@ class _Control:
         """Take an empty destination for all nodes."""
         return _make_request(self, command, arguments, destination or None, *args, **options)
 
-    def revoke(self: Any, task_id: Any, *args: Any, **options: Any) -> Any:
-        """Revoke tasks, as Celeriac's method does. An id of None, as of a job that was never sent, is left out."""
-        if isinstance(task_id, (list, tuple, set)):
-            task_id = [member for member in task_id if member is not None]
-        return _revoke(self, [] if task_id is None else task_id, *args, **options)
+    def inspect(
+        self: Any,
+        destination: Any = None,
+        timeout: float = control.TIMEOUT_S,
+        callback: Any = None,
+        connection: Any = None,
+        app: Any = None,
+        limit: int | None = None,
+        pattern: str | None = None,
+        matcher: Any = None,
+    ) -> control.Inspect:
+        """Return an `Inspect` object for the workers of `app`, by default of this app."""
+        return control.Inspect(destination, timeout, callback, connection, app or self.app, limit, pattern, matcher)
+
+    def revoke(
+        self: Any,
+        task_id: Any,
+        destination: Any = None,
+        terminate: bool = False,
+        signal: Any = "SIGTERM",
+        **options: Any,
+    ) -> Any:
+        """Revoke tasks, as Celeriac's method does. An id of None, as of a job that was never sent, is left out.
+
+        Celery only broadcasts a revocation, so a test that mocks `broadcast` needs no broker. Celeriac also stores it.
+        If `broadcast` has been replaced, it is therefore called first, and all the work is left to the original.
+        """
+        if getattr(self.broadcast, "__func__", None) is _own_broadcast:
+            return _store_and_send(self, task_id, destination, terminate, signal, **options)
+
+        arguments = {"task_id": task_id, "terminate": terminate, "signal": signal}
+        token = _revoking.set(self)
+        try:
+            return self.broadcast("revoke", destination=destination, arguments=arguments, **options)
+        finally:
+            _revoking.reset(token)
+
+    @wraps(_broadcast)
+    def broadcast(
+        self: Any, command: str, arguments: Any = None, destination: Any = None, *args: Any, **options: Any
+    ) -> Any:
+        if command != "revoke" or _revoking.get() is not self:
+            return _broadcast(self, command, arguments, destination, *args, **options)
+
+        options.update(zip(_LATER_PARAMETERS, args, strict=False))
+        return _store_and_send(_DirectControl(self.app), destination=destination, **arguments, **options)
+
+
+_own_broadcast = control.Control.broadcast
 
 
 def _request_replies(

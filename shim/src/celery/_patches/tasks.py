@@ -1,9 +1,8 @@
-"""The attributes of Celery's `Task` and `Context` that exist only for programs and packages that extend them.
+"""The attributes of Celery's `Task` that exist only for programs and packages that extend them.
 
 Each class with ``@extends(target)`` is only a list of attributes, which the decorator moves to `target`. An attribute
 that is `derived` is computed on each read, until the instance is given a value of its own.
 
-`Context` is the class of ``task.request``. Its ``__getattr__`` computes each attribute from the message on first use.
 `TaskInternals` is the class of ``task._celeriac``, which holds the logic that is not part of a task's public API.
 """
 
@@ -16,7 +15,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from celeriac import Task, signature
+from celeriac import Task
 from celeriac._client.options import (
     AUTORETRY_DEFAULTS,
     FROM_SETTINGS,
@@ -27,10 +26,7 @@ from celeriac._client.options import (
 from celeriac._client.retry import raise_original
 from celeriac._core.model.calls.introspection import is_function_proxy, passes_arguments_on
 from celeriac._core.model.calls.options import ADDED_OPTIONS
-from celeriac._core.model.marks.cancel_scope import decode_scope
-from celeriac._core.model.message import strip_broker_headers
-from celeriac._core.model.runs.context import WITHOUT_MESSAGE, Context, queue_of_request
-from celeriac._core.model.workflows.canvas import as_signatures
+from celeriac._core.model.runs.context import Context, queue_of_request
 from celeriac._core.runtime.off_loop import call_with_queries
 from celeriac._features.batches.task import refuse_replace_in_batch
 from celeriac._state import get_current_app
@@ -42,78 +38,19 @@ from celery._attributes import derived, extends
 from celery._state import RequestStack
 from celery._values import convert_task_options
 
-_PICKLE = "application/x-python-serialize"
-_SAME_NAME = (
-    "root_id", "parent_id", "group_index", "shadow", "chord", "chain", "expires", "reply_to", "retries",
-    "replaced_task_nesting", "origin",
-)  # fmt: skip
-"""The attributes of a request that have the same name as their call option."""
 _CALL_OPTIONS = (  # in Celery's order
     "queue", "routing_key", "exchange", "priority", "expires", "serializer", "delivery_mode", "compression",
     "time_limit", "soft_time_limit", "immediate", "mandatory",
 )  # fmt: skip
+_WITHOUT_DEFAULT = frozenset({"compression"})
+"""The options that default to a setting, and that Celery's task has as an attribute only if a program sets them."""
 # Celeriac's original methods, which the code below calls.
-_compute_attribute = Context.__getattr__
 _bind = Task.bind
+_from_settings = TaskInternals.from_settings
 _read_options = TaskInternals.read_options
 _apply_eagerly = TaskInternals.apply_eagerly
 _pydantic_options = TaskInternals.pydantic_options
 _runs_on_loop = vars(TaskInternals)["runs_on_loop"].fget
-
-
-@extends(Context)
-class _Context:
-    _protected = 0  # read and set by overrides of `__call__` that began as copies of Celery's
-    _children = derived(lambda self: self.children)
-
-    @derived
-    def stamps(self: Any) -> dict[str, Any] | None:
-        """The stamps by name. As in Celery, an eager run has a list for each name, and None if there are no stamps."""
-        stamps = self.__getattr__("stamps")
-        if self.is_eager:
-            self.stamps = {name: list(as_signatures(value)) for name, value in (stamps or {}).items()} or None
-        return self.stamps
-
-    @derived
-    def chain(self: Any) -> list[Any] | None:
-        """The later steps in reverse order. As in Celery, those of a pickled message are signatures."""
-        steps = self.__getattr__("chain")
-        if steps and self.fields.content_type == _PICKLE:
-            steps = self.chain = [signature(step) for step in steps]
-        return steps
-
-    def as_execution_options(self: Any) -> dict[str, Any]:
-        """Return the call options that repeat this request, with its id and its place in its workflow."""
-        options = {name: getattr(self, name) for name in _SAME_NAME}
-        options["time_limit"], options["soft_time_limit"] = self.timelimit or (None, None)
-        options.update(task_id=self.id, group_id=self.group, link=self.callbacks, link_error=self.errbacks)
-        options["headers"] = strip_broker_headers(self.headers or {})
-        # The owners are the other calls whose revocation also ends this one. The repeated call has to keep them.
-        if decode_scope(self.cancel_scope).owners:
-            options["cancel_scope"] = self.cancel_scope
-        if self.stamps:
-            options.update(self.stamps, stamped_headers=self.stamped_headers)
-        return options
-
-
-class _RequestDefault:
-    """The class attribute for one field of `Context`, such as ``id`` or ``retries``.
-
-    In Celery, the defaults of a request are class attributes, and tests replace them there with mocks. Celeriac's class
-    has no such attributes, so these descriptors add them. `WITHOUT_MESSAGE` has the default of each field.
-    """
-
-    def __init__(self, name: str) -> None:
-        self._name = name
-
-    def __get__(self, request: Any, cls: Any = None) -> Any:
-        if request is None:
-            return WITHOUT_MESSAGE[self._name]
-
-        # A request without a message, which has no `_source`, lasts from test to test. `_compute_attribute` would store
-        # the default on that request, where it would hide a mock that a later test puts on the class.
-        has_shared_default = "_source" not in request.__dict__ and self._name != "children"
-        return WITHOUT_MESSAGE[self._name] if has_shared_default else _compute_attribute(request, self._name)
 
 
 class _App:
@@ -133,6 +70,14 @@ class _Setting:
         if task is not None:
             raise AttributeError(self._setting)  # the task has not set the option, so its `__getattr__` answers
         return cls._app and cls._app.conf[self._setting]
+
+
+class _Typing:
+    """The option ``typing`` of a task that has not set it: the app's `strict_typing`, or None until there is an app."""
+
+    def __get__(self, task: Any, cls: Any) -> bool | None:
+        app = cls._app if task is None else task.app
+        return None if app is None else app.strict_typing
 
 
 class _Bind:
@@ -208,6 +153,11 @@ class _TaskInternals:
         if passes_arguments_on(self.task.run):  # Celery checks against the wrapper, which may supply arguments
             self.checks_arguments = False
 
+    def from_settings(self: Any, name: str) -> Any:
+        if name in _WITHOUT_DEFAULT:
+            raise AttributeError(missing_attribute_message(self.task, name))
+        return _from_settings(self, name)
+
     def apply_eagerly(self: Any, *args: Any) -> Any:
         # This is `delay()` in eager mode, which stands for a run in a worker. So the task must not wait for results,
         # although it may in a direct `apply()`.
@@ -242,8 +192,22 @@ class _Task:
     __bound__ = derived(lambda self: self._app is not None)
     app, bind = _App(), _Bind()
     _orig_run = _OriginalRun()
-    from_config = tuple(FROM_SETTINGS.items())
-    request_stack = property(RequestStack)
+    _backend = _exec_options = None  # Celery's caches, which programs save and reset
+    from_config = tuple(sorted(FROM_SETTINGS.items(), key=lambda pair: pair[0] != "serializer"))  # first in Celery
+    request_stack = derived(RequestStack)
+
+    @property
+    def _default_request(self: Any) -> Context | None:
+        """The request while the task is not running, or None until it has been read. Tests assign their own."""
+        return vars(self).get("_idle_request")
+
+    @_default_request.setter
+    def _default_request(self: Any, request: Context | None) -> None:
+        vars(self)["_idle_request"] = Context() if request is None else request
+
+    @_default_request.deleter
+    def _default_request(self: Any) -> None:
+        vars(self).pop("_idle_request", None)
 
     @classmethod
     def _get_app(cls: Any) -> Any:
@@ -299,15 +263,17 @@ class _Task:
 
 _default_on_replace = Task.on_replace
 
-for _name in WITHOUT_MESSAGE.keys() - vars(Context).keys():
-    setattr(Context, _name, _RequestDefault(_name))
 
-# Celeriac's `request.due_at` is the current time for a call that no schedule has sent. But a program for Celery may use
-# an optional header of its own with that name, and expects None without it.
-Context._unscheduled_due_time = lambda _: None  # type: ignore[assignment, return-value]  # noqa: SLF001 - our own class
+@extends(TaskOptions)
+class _TaskOptions:
+    abstract = True
+    Request = "celery.worker.request:Request"
+    typing = _Typing()
+
 
 for _option, _setting in FROM_SETTINGS.items():
-    setattr(Task, _option, _Setting(_setting))
+    if _option not in _WITHOUT_DEFAULT:
+        setattr(Task, _option, _Setting(_setting))
 
 # Celery's `Task` has no class attributes for these options, so Celeriac's defaults are deleted. Such a default would
 # hide the attribute of a program's mixin, and ``getattr(self, "queue", "default")`` would return it instead.

@@ -30,6 +30,7 @@ from celeriac.worker.bootsteps.messages import ConsumerStep
 from celeriac.worker.control.handlers import CommandHandlers
 from celeriac.worker.request import Request
 from celery._attributes import derived, extends
+from celery._patches.requests import is_on_redis
 from celery._state import get_current_app
 from celery.utils.time import maybe_iso8601
 
@@ -226,6 +227,19 @@ class _ConsumerStep:
 _answer = CommandHandlers.answer
 
 
+def _complete_stats(stats: dict[str, Any], conf: Any) -> None:
+    """Add the settings of the broker's connection to the reply to ``stats``, and name the default pool by Celery's class."""
+    from celery.concurrency import ALIASES
+
+    broker = stats["broker"]
+    broker["connect_timeout"] = conf["broker_connection_timeout"]
+    broker["failover_strategy"] = conf["broker_failover_strategy"] or "round-robin"
+    broker["heartbeat"] = conf["broker_heartbeat"]
+
+    pool = stats["pool"]
+    pool["implementation"] = ALIASES.get(pool["pools"][0]["name"]) or pool["implementation"]
+
+
 @extends(CommandHandlers)
 class _CommandHandlers:
     def answer(self: Any, command: str, arguments: Any, snapshot: Any) -> Any:
@@ -233,6 +247,8 @@ class _CommandHandlers:
         reply = _answer(self, command, arguments, snapshot)
         if command == "conf":
             reply.setdefault("deprecated_settings", None)
+        elif command == "stats":
+            _complete_stats(reply, self._worker_app.conf)
         elif command in {"active", "query_task"}:
             # The reply to "active" is a list of requests, and that to "query_task" has a state and a request by id.
             for info in reply if command == "active" else [info for _, info in reply.values()]:
@@ -281,7 +297,8 @@ class _Request:
     body, content_type = _path("message.body"), _path("message.content_type")
     content_encoding = _path("message.content_encoding")
     chord, errbacks, group_index = _path("context.chord"), _path("context.errbacks"), _path("context.group_index")
-    replaced_task_nesting, utc = _path("context.replaced_task_nesting"), _path("context.utc")
+    replaced_task_nesting = _path("context.replaced_task_nesting")
+    utc = True
     stamps = derived(lambda self: dict(self.context.stamps or {}))
     stamped_headers = derived(lambda self: list(self.context.stamped_headers or ()))
     store_errors = derived(lambda self: not self.ignore_result or self.task.store_errors_even_if_ignored)
@@ -307,6 +324,8 @@ class _Request:
         # Celeriac's worker passes a `Delivery`. A test for Celery passes an object like kombu's message.
         if isinstance(message, Delivery):
             self._init_from_delivery(message, **options)
+            if self.delivery_info["priority"] is None and is_on_redis(self.app):
+                self.delivery_info["priority"] = 0
         else:
             _init_from_message(self, message, **options)
 

@@ -247,7 +247,7 @@ class AMQP:
     Consumer = kombu.Consumer
     Producer = kombu.Producer
     queues_cls = Queues
-    autoexchange = None
+    autoexchange = _producer_pool = None
     argsrepr_maxsize = kwargsrepr_maxsize = CHARS_MAX
     utc = derived(lambda self: self.app.conf["enable_utc"])
     task_protocols = derived(lambda self: {1: self.as_task_v1, 2: self.as_task_v2})
@@ -262,6 +262,9 @@ class AMQP:
         super().__setattr__(name, value)
         if name in {"argsrepr_maxsize", "kwargsrepr_maxsize"}:  # only `as_task_v2` applies them
             send_through_amqp(self.app)
+        elif name in {"default_queue", "default_exchange"} and type(value) in {kombu.Queue, kombu.Exchange}:
+            text = f"assigning app.amqp.{name} has no effect on where tasks are sent; set task_{name}"
+            warnings.warn(text, NoEffectWarning, stacklevel=2)
 
     @property
     def queues(self) -> Queues:
@@ -292,7 +295,7 @@ class AMQP:
     @property
     def routes(self) -> Any:
         """The setting `task_routes`."""
-        return self.app.conf["task_routes"]
+        return self.app.conf["task_routes"] or ()
 
     def Router(self, *_args: Any, **_options: Any) -> Any:  # noqa: N802 - Celery's name
         """Return the app's router."""
@@ -301,12 +304,12 @@ class AMQP:
     def flush_routes(self) -> None:
         """Do nothing, because a change of `task_routes` applies from the next call."""
 
-    @property
+    @derived
     def default_queue(self) -> kombu.Queue:
         """The queue of calls that match no route."""
         return self.queues[self.app.conf["task_default_queue"]]
 
-    @property
+    @derived
     def default_exchange(self) -> kombu.Exchange:
         """The exchange of queues that name none."""
         exchange = self.app.conf.derived(make_entities).default_exchange

@@ -59,6 +59,7 @@ DEFAULTS = {
 _MINGLING_BROKERS = ("amqp", "redis")
 """The brokers on which a running Celery worker can say which tasks it has revoked."""
 _DEFAULT_AMQP = "celery.app.amqp:AMQP"
+_DEFAULT_TASK = "celery.app.task:Task"
 _DEFAULT_LOADER = "celery.loaders.app:AppLoader"
 _DEFAULT_LOG = "celery.app.log:Logging"
 _STORE_MODULES = {"redis": "celery.backends.redis", "rpc": "celery.backends._rpc", "sql": "celery.backends.database"}
@@ -92,7 +93,7 @@ class PendingConfiguration:
 class _BackendCache:
     """The type of ``app._local``, where Celery keeps its backend. Tests empty it, so that changed settings apply.
 
-    They do that with ``__dict__.clear()``, or by assigning None to ``backend``.
+    They do that with ``clear`` or ``pop`` of its ``__dict__``, or by deleting ``backend`` or assigning None to it.
     """
 
     __slots__ = ("clear",)
@@ -104,12 +105,16 @@ class _BackendCache:
     def __dict__(self) -> Any:  # type: ignore[override]
         return self
 
-    def _set_backend(self, backend: None) -> None:
+    def pop(self, _name: str, default: Any = None) -> Any:
+        self.clear()
+        return default
+
+    def _set_backend(self, backend: None = None) -> None:
         if backend is not None:
             raise ValueError("only None can be assigned to app._local.backend; override the app's _get_backend()")
         self.clear()
 
-    backend = property(fset=_set_backend)
+    backend = property(fset=_set_backend, fdel=_set_backend)
 
 
 def _import_store_class(conf: Settings) -> None:
@@ -226,6 +231,9 @@ class Celery(celeriac.Celeriac):
     queue_selection = derived(attrgetter("_celeriac.queue_selection"))
     schedules = derived(attrgetter("_celeriac.schedules"))
 
+    # A property in Celeriac, and in Celery an attribute that tests replace.
+    timezone = derived(vars(celeriac.Celeriac)["timezone"].fget)
+
     amqp_cls: Any = _DEFAULT_AMQP
     backend_cls: Any = None
     control_cls: Any = "celery.app.control:Control"
@@ -233,7 +241,8 @@ class Celery(celeriac.Celeriac):
     loader_cls: Any = None
     log_cls: Any = _DEFAULT_LOG
     registry_cls: Any = "celery.app.registry:TaskRegistry"
-    task_cls: Any = None
+    task_cls: Any = _DEFAULT_TASK
+    builtin_fixups = frozenset({"celery.fixups.django:fixup"})
 
     def __init__(
         self,
@@ -269,7 +278,8 @@ class Celery(celeriac.Celeriac):
         self.add_defaults(DEFAULTS)
         self._celeriac.has_own_results = type(self).AsyncResult is not Celery.AsyncResult
 
-        registry = tasks if hasattr(tasks, "register") else resolve(self.registry_cls)(tasks or {})
+        self.registry_cls = resolve(self.registry_cls)
+        registry = tasks if hasattr(tasks, "register") else self.registry_cls(tasks or {})
         registry.update(self._tasks)
         self._tasks = registry
 
@@ -282,8 +292,10 @@ class Celery(celeriac.Celeriac):
 
             call_overrides(self)
 
-        self.fixups = set(fixups or ())
-        self._fixups = [resolve(fixup)(self) for fixup in self.fixups]
+        self.fixups = set(self.builtin_fixups if fixups is None else fixups)
+        # Every app of Celeriac does what the built-in fixup does, so that one is called only if the program names it.
+        called = self.fixups - Celery.builtin_fixups if fixups is None else self.fixups
+        self._fixups = [resolve(fixup)(self) for fixup in called]
         self.on_init()
 
     @property
@@ -311,6 +323,14 @@ class Celery(celeriac.Celeriac):
         return partial(type(self), self.main, set_as_current=False, **options), ()
 
     # Tasks
+
+    @derived
+    def tasks(self) -> Any:
+        """The registry of tasks by name. Reading it finalizes the app."""
+        registry = super().tasks
+        if self.finalized:  # it is not while `finalize` is still creating the tasks
+            vars(self)["tasks"] = registry
+        return registry
 
     @cached_property
     def Task(self) -> Any:  # noqa: N802 - Celery's public name
@@ -419,11 +439,31 @@ class Celery(celeriac.Celeriac):
         """The logging setup."""
         return resolve(self.log_cls)(app=self)
 
+    @cached_property
+    def Worker(self) -> Any:  # noqa: N802 - Celery's public name
+        """The class of workers, with this app as the default. Programs subclass it to override its hooks."""
+        from celeriac.app.worker import AppWorker
+
+        return bound_class(AppWorker, self)
+
+    WorkController = derived(lambda self: self.Worker)
+
+    @cached_property
+    def Beat(self) -> Any:  # noqa: N802 - Celery's public name
+        """The class of the scheduler's program, with this app as the default."""
+        from celeriac.beat.program import Beat
+
+        return bound_class(Beat, self)
+
     def config_from_object(self, obj: Any, *args: Any, **options: Any) -> Any:
         """Replace the configuration, as `Celeriac.config_from_object` does. Return `conf` if it had been read."""
         was_read = self.configured
         super().config_from_object(obj.without_defaults() if obj is self.conf else obj, *args, **options)
         return self.conf if was_read or self.configured else None
+
+    def add_defaults(self, fun: Any) -> None:  # type: ignore[override]
+        """Add default settings, given as a mapping or as a function that returns one."""
+        super().add_defaults(fun)
 
     def prepare_config(self, c: Any) -> Any:
         """Return the settings to use, given those that were read. Returns them unchanged unless overridden."""
@@ -435,7 +475,29 @@ class Celery(celeriac.Celeriac):
 
     _conf = derived(lambda self: self.conf)
     _local = derived(lambda self: _BackendCache(self._celeriac.result_consumer.close))
-    _preconf = property(attrgetter("conf"), doc="Where Celery keeps the settings that were given as arguments.")
+    _preconf = derived(attrgetter("conf"))  # where Celery keeps the settings that were given as arguments
+
+    # Celery's other caches of connections. Tests assign None to them so that a changed URL applies, or assign a mock.
+
+    def __set_backend(self, backend: Any = None) -> None:
+        if issubclass(type(backend), ResultStore):  # not `isinstance`, which a mock with a spec passes
+            raise ValueError("a backend cannot be assigned to app._backend_cache; override the app's _get_backend()")
+        vars(self)["_backend_cache"] = backend
+        if backend is None:
+            self._local.clear()
+
+    def __set_pool(self, pool: Any = None) -> None:
+        vars(self)["_pool"] = pool
+        if pool is None:
+            self._celeriac.producer.close()
+
+    _backend_cache = property(lambda self: vars(self).get("_backend_cache"), __set_backend, __set_backend)
+    _pool = property(lambda self: vars(self).get("_pool"), __set_pool, __set_pool)
+
+    @property
+    def pool(self) -> Any:
+        """The connection pool, as in ``with app.pool.acquire(block=True) as connection:``."""
+        return self._pool or super().pool
 
     # Results
 
@@ -471,7 +533,7 @@ class Celery(celeriac.Celeriac):
     def backend(self) -> Any:
         """The result store. On Redis, it is a `celery.backends.redis.RedisBackend`."""
         self.conf.derived(_import_store_class)  # `derived` calls the function again only after a setting has changed
-        return super().backend
+        return vars(self).get("_backend_cache") or super().backend
 
     def _get_backend(self) -> Any:
         """Return a new result backend for the settings. An override may return a backend of another class."""
@@ -518,12 +580,12 @@ class Celery(celeriac.Celeriac):
             raise SystemExit(code)
         return code
 
-    @property
+    @derived
     def configured(self) -> bool:
         """Whether the configuration has been read."""
         return self.conf.is_loaded
 
-    @property
+    @derived
     def oid(self) -> str:
         """An id of this app in this process."""
         return str(uuid3(NAMESPACE_OID, f"{self._celeriac.producer.origin}-{id(self)}"))

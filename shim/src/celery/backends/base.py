@@ -26,6 +26,7 @@ from celeriac._core.model.stores.urls import mask_url
 from celeriac._core.model.workflows.canvas import as_signatures
 from celeriac._core.wire.exceptions import exception_from
 from celeriac._core.wire.records import stored_error
+from celeriac._core.wire.serialization.registry import SERIALIZERS
 from celeriac._core.wire.serialization.serializers import load_body, serializer_named
 from celeriac._settings.adapters import result_formats
 from celeriac._state import get_current_app, get_current_task
@@ -61,6 +62,11 @@ class _NoCache(dict[str, Any]):
         return default
 
 
+def _content_type_of(name: str) -> str:
+    """Return the content type of a serializer. Anything else, such as a content type, is returned as it is."""
+    return SERIALIZERS[name].content_type if name in SERIALIZERS else name
+
+
 @extends(ResultStore)
 class _ResultStore:
     """The attributes of Celery's backends that do not depend on the store.
@@ -78,7 +84,7 @@ class _ResultStore:
     compression = derived(lambda self: self.app.conf["result_compression"])
     content_type = derived(lambda self: serializer_named(self.serializer).content_type)
     content_encoding = derived(lambda self: serializer_named(self.serializer).content_encoding)
-    accept = derived(lambda self: result_formats(self.app.conf).accepted)
+    accept = derived(lambda self: {*map(_content_type_of, result_formats(self.app.conf).accepted)})
     expires = derived(lambda self: self.prepare_expires(None))
 
     def prepare_expires(self: Any, value: Any, type: Any = None) -> Any:  # noqa: A002 - Celery's name
@@ -235,6 +241,9 @@ class _ResultStore:
 
 @extends(DisabledBackend)
 class _DisabledBackend:
+    supports_native_join = False
+    url = None
+
     @classmethod
     def as_adapter(cls, url: str, options: Mapping[str, Any]) -> None:
         """Return no adapter, so that an app which names this class stores no results."""
@@ -378,9 +387,9 @@ class BaseKeyValueStoreBackend(BaseBackend):
         for name in "task_keyprefix", "group_keyprefix", "chord_keyprefix":
             setattr(self, name, self._key(prefix, getattr(self, name)))
 
-    def key_t(self, key: str | bytes) -> Any:
+    def key_t(self, s: str | bytes) -> Any:
         """Convert a key to the type that the store needs."""
-        return _text(key).encode()
+        return _text(s).encode()
 
     def _key(self, *parts: Any) -> Any:
         if None in parts:

@@ -22,6 +22,7 @@ from celeriac.adapters.redis.client.url import RedisAddress
 from celeriac.app.base import Celeriac
 from celeriac.result.backend import STORE_CLASSES, ResultStore
 from celeriac.result.outcomes import as_dict
+from celery._attributes import derived
 from celery._overrides.origin import has_foreign
 from celery._overrides.results import celery_class
 from celery._state import get_current_app
@@ -30,6 +31,10 @@ from celery.backends.base import KeyValueStoreBackend
 __all__ = ["RedisBackend"]
 
 _RETRY_POLICY = {"max_retries": 20, "interval_start": 0, "interval_step": 1, "interval_max": 1}
+_ALWAYS_PASSED = ("client_name", "max_connections", "password", "socket_connect_timeout")
+_PASSED_IF_SET = ("host", "port", "db", "username")
+_SOCKET_TIMEOUT_S = 120.0
+"""Celery's default for `redis_socket_timeout`."""
 _CLIENT_OPTIONS = frozenset({
     "client_name", "decode_responses", "encoding", "encoding_errors", "health_check_interval", "max_connections",
     "protocol", "retry_on_timeout", "socket_keepalive", "socket_timeout",
@@ -37,15 +42,27 @@ _CLIENT_OPTIONS = frozenset({
 """The query parameters of a URL that configure redis-py's client, as opposed to saying where the server is."""
 
 
+class _ResultListener:
+    """``backend.result_consumer``, which tests stop before they shut their server down."""
+
+    def __init__(self, backend: RedisBackend) -> None:
+        self._app = backend.app
+
+    def stop(self) -> None:
+        """Close the connections through which the app waits for results. They are reopened on the next use."""
+        self._app._celeriac.result_consumer.close()
+
+
 class RedisBackend(KeyValueStoreBackend):
     """A result backend on redis-py. Clients poll a subclass for results, so the built-in ``redis://`` is faster."""
 
     supports_autoexpire = supports_native_join = True
+    result_consumer = derived(_ResultListener)
 
     def __init__(self, app: Celeriac, url: str | None = None, **options: Any) -> None:
         super().__init__(app, url=url, expires_type=int, **options)
 
-    @property
+    @derived
     def redis(self) -> Any:
         """The module ``redis``."""
         import redis
@@ -56,8 +73,13 @@ class RedisBackend(KeyValueStoreBackend):
     def connparams(self) -> dict[str, Any]:
         """The arguments of the client's connection pool."""
         conf = self.app.conf
-        names = ("host", "port", "db", "username", "password", "socket_timeout", "socket_connect_timeout")
-        params = {name: conf[f"redis_{name}"] for name in names if conf[f"redis_{name}"] is not None}
+        params = {name: conf.get(f"redis_{name}") for name in _ALWAYS_PASSED}
+        params["retry_on_timeout"] = bool(conf.get("redis_retry_on_timeout"))
+        params["socket_timeout"] = conf.without_defaults().get("redis_socket_timeout", _SOCKET_TIMEOUT_S)
+        params |= {name: conf[f"redis_{name}"] for name in _PASSED_IF_SET if conf[f"redis_{name}"] is not None}
+        if hasattr(self.redis, "DriverInfo"):  # how newer versions of redis-py name themselves to the server
+            params["driver_info"] = self.redis.DriverInfo()
+
         if conf["redis_backend_use_ssl"]:
             params.update(conf["redis_backend_use_ssl"], connection_class=self.redis.SSLConnection)
         return self._params_from_url(self.url, params) if self.url else params

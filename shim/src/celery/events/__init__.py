@@ -5,49 +5,124 @@ from __future__ import annotations
 import os
 from typing import Any
 
+from celeriac._core.model.advice.tolerance import warn_no_effect
 from celeriac.app.base import Celeriac
-from celeriac.events.dispatcher import Dispatcher
+from celeriac.events.dispatcher import BUFFER_LIMIT, Dispatcher
 from celeriac.events.receiver import Receiver
+from celery._attributes import refuse_arguments
 from celery.app import app_or_default
 from celery.events.event import Event, event_exchange, get_exchange, group_from
 
 __all__ = ["Event", "EventDispatcher", "EventReceiver", "event_exchange", "get_exchange", "group_from"]
 
+_CLIENT_CLOCK_SKEW = -1
+"""Celery's default for the parameter of that name."""
+
 
 class EventReceiver(Receiver):
-    """The equivalent of ``app.events.Receiver`` that takes the app as an argument."""
+    """The base class of ``app.events.Receiver``. It takes the app as an argument.
+
+    Raises:
+        ValueError: An argument asks for a shared or durable queue, or for other lifetimes than those of the settings.
+    """
 
     def __init__(
         self,
-        channel: Any,
+        channel: Any = None,
         handlers: Any = None,
         routing_key: str = "#",
         node_id: str | None = None,
         app: Celeriac | None = None,
         queue_prefix: str | None = None,
         accept: Any = None,
-        **_queue_options: Any,
+        queue_ttl: float | None = None,
+        queue_expires: float | None = None,
+        queue_exclusive: bool | None = None,
+        queue_durable: bool | None = None,
     ) -> None:
         app = app_or_default(app or self.app)
+        for name, seconds in ("queue_ttl", queue_ttl), ("queue_expires", queue_expires):
+            if seconds != app.conf[f"event_{name}"]:
+                refuse_arguments("Receiver", f"set event_{name}, which applies to all receivers", **{name: seconds})
+        refuse_arguments(
+            "Receiver",
+            "leave it out, because each receiver has a temporary queue of its own",
+            queue_exclusive=None if queue_exclusive else queue_exclusive,
+            queue_durable=queue_durable or None,
+        )
+
         super().__init__(channel, handlers, routing_key, node_id, app.events.through(channel), queue_prefix, accept)
         self.app, self.connection, self.queue_prefix = app, channel, queue_prefix or app.conf["event_queue_prefix"]
         self.clock, self.adjust_clock, self.forward_clock = app.clock, app.clock.adjust, app.clock.forward
 
+    def event_from_message(
+        self,
+        body: Any,
+        localize: bool = True,
+        now: Any = None,
+        tzfields: Any = None,
+        adjust_timestamp: Any = None,
+        CLIENT_CLOCK_SKEW: int = _CLIENT_CLOCK_SKEW,  # noqa: N803 - Celery's name
+    ) -> tuple[str, Any]:
+        """Return the type and the event, as Celeriac's method does. `now` returns the time at which it was received.
+
+        Raises:
+            ValueError: An argument asks for another timestamp or clock value.
+        """
+        refuse_arguments(
+            "event_from_message",
+            "change the event that the method returns",
+            tzfields=tzfields,
+            adjust_timestamp=adjust_timestamp,
+            CLIENT_CLOCK_SKEW=None if CLIENT_CLOCK_SKEW == _CLIENT_CLOCK_SKEW else CLIENT_CLOCK_SKEW,
+        )
+        return super().event_from_message(body, localize, now() if callable(now) else now)
+
 
 class EventDispatcher(Dispatcher):
-    """The equivalent of ``app.events.Dispatcher`` that takes the app as an argument."""
+    """The base class of ``app.events.Dispatcher``. It takes the app as an argument."""
+
+    app: Any = None
 
     def __init__(
         self,
         connection: Any = None,
         hostname: str | None = None,
         enabled: bool = True,
+        channel: Any = None,
+        buffer_while_offline: bool = True,
         app: Celeriac | None = None,
-        **options: Any,
+        serializer: str | None = None,
+        groups: Any = None,
+        delivery_mode: int = 1,
+        buffer_group: Any = None,
+        buffer_limit: int = BUFFER_LIMIT,
+        on_send_buffered: Any = None,
     ) -> None:
-        channel = options.pop("channel", None)
-        for name in ("serializer", "delivery_mode"):
-            options.pop(name, None)
-        self.app, self.connection = app_or_default(app), connection
-        super().__init__(self.app.events.through(connection or channel), hostname, enabled=enabled, **options)
+        if serializer not in {None, "json"} or delivery_mode != 1:
+            warn_no_effect("Dispatcher: serializer and delivery_mode have no effect, because events are transient JSON")
+
+        self.app, self.connection = app_or_default(app or self.app), connection
+        super().__init__(
+            self.app.events.through(connection or channel),
+            hostname,
+            enabled=enabled,
+            buffer_while_offline=buffer_while_offline,
+            groups=groups,
+            buffer_group=buffer_group,
+            buffer_limit=buffer_limit,
+        )
+        self.on_send_buffered = on_send_buffered
         self.pid, self.serializer, self.headers = os.getpid(), "json", {"hostname": self.hostname}
+
+    def publish(
+        self,
+        type: str,  # noqa: A002 - Celery's name
+        fields: dict[str, Any],
+        producer: Any = None,
+        blind: bool = False,
+        Event: Any = Event,  # noqa: N803 - Celery's name
+    ) -> None:
+        """Send the event that ``Event(type, **fields)`` returns. The sender's own fields are added to those given."""
+        event = self._event(type, fields, blind=blind)
+        self._publish_events(Event(event.pop("type"), **event))

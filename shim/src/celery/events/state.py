@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from typing import Any
 
 from celeriac.events import state
 from celeriac.events.state import Task, Worker
 from celeriac.events.task_state import STATE_OF as TASK_EVENT_TO_STATE
 from celeriac.events.worker_state import FREQ_S, HEARTBEATS_MAX, LATE_FREQS
+from celery._attributes import derived
 
 __all__ = ["TASK_EVENT_TO_STATE", "State", "Task", "Worker", "heartbeat_expires"]
 
@@ -44,10 +47,47 @@ class _Limited(OrderedDict[str, Any]):
             self.popitem(last=False)
 
 
+class _TaskIndex(Mapping[str, set[Task]]):
+    """A method of `State` that selects tasks by a name, and that is also a mapping from each name to its tasks."""
+
+    def __init__(self, cluster: State, method: Callable[..., Any], name_of: Callable[[Task], str | None]) -> None:
+        self._cluster = cluster
+        self._select = partial(method, cluster)
+        self._name_of = name_of
+
+    def __call__(self, *args: Any, **options: Any) -> Any:
+        return self._select(*args, **options)
+
+    def __getitem__(self, name: str) -> set[Task]:
+        return {task for _, task in self._select(name)}
+
+    def _names(self) -> set[str]:
+        return set(filter(None, map(self._name_of, [*self._cluster.tasks.values()])))
+
+    def __contains__(self, name: object) -> bool:
+        return name in self._names()
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._names())
+
+    def __len__(self) -> int:
+        return len(self._names())
+
+
 class State(state.State):
     """The workers and tasks of a cluster. It can be pickled, without its callbacks."""
 
     Task, Worker = Task, Worker
+
+    @derived
+    def tasks_by_type(self) -> Any:
+        """The tasks by their name: a mapping to sets, which can also be called as Celeriac's method."""
+        return _TaskIndex(self, state.State.tasks_by_type, lambda task: task.name)
+
+    @derived
+    def tasks_by_worker(self) -> Any:
+        """The tasks by the name of their worker, in the same form as `tasks_by_type`."""
+        return _TaskIndex(self, state.State.tasks_by_worker, lambda task: task.worker and task.worker.hostname)
 
     def __init__(
         self, callback: Any = None, workers: Any = None, tasks: Any = None, taskheap: Any = None, *args: Any, **kw: Any

@@ -9,8 +9,9 @@ from __future__ import annotations
 import importlib
 import json
 import os
+import re
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from datetime import datetime, timezone
 from types import ModuleType
@@ -21,9 +22,20 @@ from celeriac import Celeriac, signals
 from celeriac._settings.sources import parse_text, resolve
 from celeriac.app.internals import AppInternals
 from celeriac.app.loader import TaskDiscovery
+from celery._attributes import derived
 from celery.utils.collections import force_mapping
 
 __all__ = ["BaseLoader", "autodiscover_tasks", "find_related_module"]
+
+_TYPE_PREFIX = re.compile(r"\((\w+)\)")
+_PARSERS: Mapping[str, Callable[[str], Any]] = {
+    "any": str,
+    "bool": lambda text: celery.utils.serialization.strtobool(text),  # type: ignore[attr-defined]  # noqa: PLW0108 - imports lazily
+    "float": float,
+    "int": int,
+    "string": str,
+    "tuple": tuple,
+}
 
 
 class BaseLoader:
@@ -72,8 +84,11 @@ class BaseLoader:
 
     @property
     def conf(self) -> Any:
-        """What `config_from_object` has read, or else the app's settings."""
-        return self.app.conf if self._conf is None else self._conf
+        """What `config_from_object` has read, or else the app's settings. None if the app has no source for them."""
+        if self._conf is not None:
+            return self._conf
+        has_source = self.app._config_source is not None or self.read_configuration() is not None  # noqa: SLF001 - Celery's name
+        return self.app.conf if has_source else None
 
     def config_from_object(self, obj: Any, silent: bool = False) -> bool:
         """Make an object, or the one with that name, the loader's `conf`. With `silent`, return False if there is none."""
@@ -85,25 +100,50 @@ class BaseLoader:
             raise
         return True
 
-    def cmdline_config_parser(self, args: Iterable[str], namespace: str = "celery") -> dict[str, Any]:
-        """Return the settings in arguments such as ``worker.concurrency=4``. A leading dot stands for `namespace`."""
+    def cmdline_config_parser(
+        self,
+        args: Iterable[str],
+        namespace: str = "celery",
+        re_type: re.Pattern[str] = _TYPE_PREFIX,
+        extra_types: Mapping[str, Callable[[str], Any]] | None = None,
+        override_types: Mapping[str, str] | None = None,
+    ) -> dict[str, Any]:
+        """Return the settings in arguments such as ``worker.concurrency=4`` or ``worker.concurrency=(int)4``.
+
+        Args:
+            args: The arguments.
+            namespace: What a leading dot stands for.
+            re_type: Matches the beginning of a value that names its type. The first group is that name.
+            extra_types: Further parsers by the name of their type, in place of the one for ``json``.
+            override_types: For the name of a type, the name whose parser reads it. By default, containers are JSON.
+
+        Raises:
+            KeyError: A value names an unknown type.
+        """
+        parsers = {**_PARSERS, **(extra_types or {"json": json.loads})}
+        read_as = override_types or dict.fromkeys(("dict", "list", "tuple"), "json")
+
         settings = {}
         for argument in args:
             key, _, text = argument.partition("=")
             if key.startswith((".", "_")):
                 key = namespace + key
             name = key.replace(".", "_").lower()
-            settings[name] = json.loads(text[6:]) if text.startswith("(json)") else parse_text(name, text)
+            if prefix := re_type.match(text):
+                parse = parsers[read_as.get(prefix[1], prefix[1])]
+                settings[name] = parse(text[prefix.end() :])
+            else:
+                settings[name] = parse_text(name, text)
         return settings
 
     def now(self, utc: bool = True) -> datetime:
         """Return the current time in UTC, or else as a naive local time."""
         return datetime.now(timezone.utc if utc else None)
 
-    @property
-    def default_modules(self) -> list[str]:
+    @derived
+    def default_modules(self) -> tuple[str, ...]:
         """The `builtin_modules`, and those that the settings `imports` and `include` name."""
-        return [*self.builtin_modules, *self.app.conf["imports"], *self.app.conf["include"]]
+        return (*self.builtin_modules, *self.app.conf["imports"], *self.app.conf["include"])
 
     def import_module(self, module: str, package: str | None = None) -> ModuleType:
         """Import a module."""

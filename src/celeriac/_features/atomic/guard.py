@@ -20,7 +20,7 @@ from celeriac._core.model.calls.result_handle import tuple_if_handle
 from celeriac._core.model.errors import EncodeError, ImproperlyConfigured, OperationalError
 from celeriac._core.model.message import Receipt, Record, Release
 from celeriac._core.model.runs.atomic import AtomicCall
-from celeriac._core.model.runs.context import LINKS, Run
+from celeriac._core.model.runs.context import Run, stored_links
 from celeriac._core.model.runs.run import JobResult
 from celeriac._core.wire.exceptions import format_exception
 from celeriac._core.wire.records import RecordHead, decode_record, encode_success
@@ -65,7 +65,6 @@ class AtomicRun:
         and error callbacks of the request, as far as the body may have changed them.
         """
         env = self._env
-        attributes = vars(self._context)
         children = [*map(tuple_if_handle, self._context.children)]
         head = RecordHead(self.call.task_id, children=children, serializer=env.serializer)
 
@@ -73,8 +72,7 @@ class AtomicRun:
         try:
             if dump is not None and self._needs_value:
                 value = dump(value, env.serializer)
-            links = {name: attributes[name] for name in LINKS & attributes.keys()}
-            record = encode_success(head, [value, links], env.clock.wall())
+            record = encode_success(head, [value, stored_links(self._context)], env.clock.wall())
         except EncodeError:
             raise
         except Exception as error:  # serializers call user code

@@ -30,14 +30,13 @@ from celeriac._core.wire.records import decode_record
 from celeriac.worker.bootsteps.messages import ReceivedMessage
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.control.snapshot import HeldTask
-from celeriac.worker.request import Request, has_replaced_hooks, safe_formats
+from celeriac.worker.request import Request, has_replaced_hooks, names_own_request, safe_formats
 
 _REQUESTS_MAX = 10_000
 """The most requests that are kept between their hooks.
 
 The limit is needed because a task may go on to another worker, and nothing then removes its request on this node.
 """
-_DEFAULT_REQUEST = ("celery.worker.request:Request", "celery.worker.request.Request")
 
 
 def request_classes(tasks: Mapping[str, Runnable]) -> dict[str, type[Request]]:
@@ -48,10 +47,10 @@ def request_classes(tasks: Mapping[str, Runnable]) -> dict[str, type[Request]]:
     """
     classes = dict.fromkeys(tasks if has_replaced_hooks() else (), Request)
     for name, task in tasks.items():
-        given = getattr(task, "Request", None)
-        if given is None or given is Request or given in _DEFAULT_REQUEST:
+        if not names_own_request(task):
             continue
 
+        given = getattr(task, "Request", None)
         try:
             cls = pkgutil.resolve_name(given) if isinstance(given, str) else given
         except (ImportError, AttributeError, ValueError) as exc:

@@ -590,7 +590,7 @@ class JobSlot(ExecutionSlot):
         has_work_left = run.is_copy or run.retry_calls or run.interrupted_by or UNFINISHED_LINES
         if has_work_left:
             return outcome
-        may_have_changed_links = not LINKS.isdisjoint(run.context.__dict__)
+        may_have_changed_links = not LINKS.isdisjoint(run.context._celeriac)
         if may_have_changed_links:
             return outcome
 

@@ -20,13 +20,14 @@ from celeriac._settings import Settings
 from celeriac._settings.adapters import backend_url
 from celeriac.app.base import Celeriac
 from celeriac.result.backend import STORE_CLASSES, ResultStore, write_state
+from celery._attributes import derived
 from celery._overrides.results import ENCODING, store_name
 from celery.app.base import Celery
 from celery.backends import base  # noqa: F401 - it extends `ResultStore`
 from celery.backends._adapter import CeleryBackendAdapter
 from celery.backends.database.models import Row, Task, TaskSet
 from celery.backends.database.session import SessionManager
-from celery.utils.time import maybe_iso8601, to_utc
+from celery.utils.time import maybe_iso8601, maybe_timedelta, to_utc
 
 __all__ = ["DatabaseBackend", "SessionManager", "Task", "TaskSet", "retry", "session_cleanup"]
 
@@ -88,8 +89,9 @@ class DatabaseBackend(ResultStore):
     A subclass that the app selects receives each state. Its inherited methods pass it on to Celeriac's adapter.
     """
 
-    supports_autoexpire = False
+    supports_autoexpire = supports_native_join = False
     taskset_cls = TaskSet
+    expires = derived(lambda self: maybe_timedelta(self.prepare_expires(None)))
 
     def __init__(self, app: Celeriac, url: str | None = None, dburi: str | None = None) -> None:
         super().__init__(app)
@@ -169,8 +171,14 @@ class DatabaseBackend(ResultStore):
     def _adapter(self) -> Any:
         return self.app._celeriac.result_consumer.backend()
 
-    def ResultSession(self) -> orm.Session:  # noqa: N802 - Celery's public name
-        """Return a new session on the result database, whose tables then exist."""
+    def ResultSession(self, session_manager: Any = None) -> orm.Session:  # noqa: N802 - Celery's public name
+        """Return a new session on the result database, whose tables then exist. `session_manager` creates it if given."""
+        if session_manager is not None:
+            conf = self.app.conf
+            options = {"short_lived_sessions": conf["database_short_lived_sessions"]}
+            options |= conf["database_engine_options"] or {}
+            return session_manager.session_factory(dburi=self.url, **options)
+
         database = self._adapter().database
         engine = database.check_open()
         # The default schema of Celeriac's own tables does not hold the results.

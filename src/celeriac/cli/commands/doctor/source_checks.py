@@ -351,8 +351,6 @@ class _Reader(ast.NodeVisitor):
             yield f"{name} only writes the record, and does not continue a workflow; return or raise from the task"
         if is_native and name in {"append", "extend", "insert"} and self._is_tasks_of_group(owner):
             yield "the tasks of a group are a tuple; create the group once its members are known"
-        if name == "vars" and self._takes_own_request(call):
-            yield "vars(self.request) lacks most attributes, which are computed on access; read them by name"
         if is_native and name in {"delay", "apply_async"} and _is_new_task(owner):
             yield "a new instance of a task is not bound to an app; use the task that app.register_task() returns"
         if self._is_chord_of_chain(call):
@@ -370,12 +368,6 @@ class _Reader(ast.NodeVisitor):
 
     def _is_tasks_of_group(self, node: ast.expr | None) -> bool:
         return isinstance(node, ast.Attribute) and node.attr == "tasks" and _last_name(node.value) in self._groups
-
-    def _takes_own_request(self, call: ast.Call) -> bool:
-        """Return whether a call is in a task, and its only argument is that task's request."""
-        if self._function is None or not any(map(self._is_task_decorator, self._function.decorator_list)):
-            return False
-        return [ast.unparse(one) for one in call.args] == ["self.request"]
 
     def _is_chord_of_chain(self, call: ast.Call) -> bool:
         if not call.args or not self._is_ours(call.func, "chord"):
