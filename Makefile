@@ -196,6 +196,10 @@ test-hosts: $(STAMP) ## failovers of real clusters on network namespaces; needs 
 test-ecosystem: $(STAMP) ## other projects' packages with ours, each installed in an environment of its own (ONLY=tryton for some)
 	$(RUN_FILES) -m '' tests/ecosystem $(if $(ONLY),-k '$(ONLY)')
 
+.PHONY: compare-objects
+compare-objects: peers ## list and count the differences between Celery's live objects and those of the shim
+	@PYTHONPATH=tests $(PY) -m shim.comparison
+
 .PHONY: interpreters
 interpreters: $(STAMP) ## unit tests and a real worker under every other Python from 3.10 on
 	$(NOX) -s interpreters
