@@ -149,29 +149,21 @@ print(celery.Celery("x").conf.task_keep_failures)
 
 
 def test_undocumented_names_that_other_packages_import_exist():
-    """Found in the sources of Flower, of result stores, progress bars, tracers and workflow tools for Celery."""
+    """Found in the sources of Flower, of result stores, progress bars, tracers and workflow tools for Celery.
+
+    The public names that Celery's modules define need no list here, because `test_comparison.py` reads them all.
+    """
     program = """
 from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
 from celery._state import current_app, get_current_task
 from celery.app import app_or_default
 from celery.app.base import Celery
-from celery.app.control import Control, Inspect
-from celery.app.registry import TaskRegistry
-from celery.app.task import Context, Task
-from celery.backends.base import DisabledBackend
-from celery.bin.celery import celery, main
-from celery.canvas import _chain, _chord, chain, group, maybe_signature
+from celery.canvas import _chain, _chord, chain
 from celery.events import EventReceiver
-from celery.events.state import State
-from celery.local import PromiseProxy, Proxy
 from celery.registry import tasks
-from celery.result import EagerResult, allow_join_result, result_from_tuple
-from celery.utils.imports import get_full_cls_name, instantiate, qualname, symbol_by_name
-from celery.utils.nodenames import gethostname, nodename
+from celery.utils.imports import get_full_cls_name, instantiate, symbol_by_name
 from celery.utils.objects import cached_property
-from celery.utils.saferepr import saferepr
 from celery.utils.serialization import b64decode, b64encode
-from celery.utils.time import maybe_make_aware, maybe_timedelta, timezone
 print(isinstance(chain(), _chain), isinstance(instantiate("celery.app.base:Celery", "x"), Celery), b64decode(b64encode("x")))
 """
     assert say(program) == ["True True b'x'"]

@@ -44,7 +44,9 @@ def _print_list(differences: list[Difference]) -> None:
 
 
 def _print_table(theirs: Facts, differences: list[Difference]) -> None:
-    names = Counter(area_of(path) for (question, path), answer in theirs.items() if question == "has" and answer is True)
+    names = Counter(
+        area_of(path) for (question, path), answer in theirs.items() if question == "has" and answer is True
+    )
     counts = Counter((difference.area, difference.kind) for difference in differences)
 
     rows = [["", "names", *KINDS]]

@@ -73,7 +73,12 @@ def _running(stage: str, python: Path, folder: Path, redis_url: str) -> Iterator
     log = folder / "probe.log"
     # A fork server has imported modules already, which would change the facts.
     process = start_python(
-        ["-m", "shim.comparison.probe", stage], cwd=folder, log=log, env=environment, python=python, new_interpreter=True
+        ["-m", "shim.comparison.probe", stage],
+        cwd=folder,
+        log=log,
+        env=environment,
+        python=python,
+        new_interpreter=True,
     )
     try:
         yield process

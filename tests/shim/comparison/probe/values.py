@@ -29,7 +29,7 @@ _VARYING_PATH = re.compile(
     r"""
     [.\[] (date_done | eta | last_run_at | runtime | startup_time | time_start | uptime) \]? $  # times
     | [.\[] (authkey | full_hostname | ident | pid | port | processes | sentinel | worker_pid) \]? $  # of one process
-    | \[ (clock | rusage | total | writes) \]  # counters
+    | \[ (clock | prefetch_count | rusage | total | writes) \]  # counters, and what adapts to the load
     | ^timer\.queue
     """,
     re.VERBOSE,
