@@ -26,6 +26,7 @@ from celery._refused import RULES, Rule, first_rule, rule_for
 
 _IMPORTED_AFTER = {
     "celeriac.app.control": "celery._patches.control",
+    "celeriac.app.worker": "celery._patches.program",
     "celeriac.events.receiver": "celery._patches.events",
     "celeriac._core.logs.setup": "celery._patches.streams",
     "celeriac._core.logs.tasks": "celery._patches.task_lines",

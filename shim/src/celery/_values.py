@@ -277,13 +277,19 @@ _NEEDLESS_WORKER_OPTIONS = frozenset(
     {"O", "optimization", "pool_putlocks", "quiet", "timer_precision", "use_eventloop", "without_gossip"}
 )
 """The worker options that are dropped. They tune a mechanism that Celeriac lacks, or ask for what it does anyway."""
+_OPTIONS_OF_THE_COMMAND = frozenset({"detach", "executable", "gid", "no_color", "pidfile", "uid", "umask"})
+"""Options that Celery's command also passes to its worker. The worker's `start` uses `pidfile`, and ignores the rest."""
 
 
 def native_worker_options(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the arguments of Celery's ``Worker(...)`` as Celeriac's worker takes them."""
-    native = {name: value for name, value in options.items() if name not in _NEEDLESS_WORKER_OPTIONS}
+    dropped = _NEEDLESS_WORKER_OPTIONS | _OPTIONS_OF_THE_COMMAND
+    native = {name: value for name, value in options.items() if name not in dropped}
     for alias, name in _WORKER_ALIASES.items():
         value = native.pop(alias, None)
         if value is not None and native.get(name) is None:
             native[name] = value
+
+    if "pool" in native:
+        native["pool"] = _class_path("pool", native["pool"])
     return native

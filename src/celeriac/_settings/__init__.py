@@ -75,6 +75,7 @@ class Settings(MutableMapping[str, Any]):
         own["_lock"] = threading.RLock()
         own["_is_loading"] = False
         own["_added"] = []  # for each call of `add_defaults`, a function that returns its defaults
+        own["_shown"] = {}  # the values of `show_when_unset`
         own["changes"] = {}  # the assigned settings, which take precedence over the configuration
         own["version"] = 0  # grows with every change, so that caches can tell that they are stale
         own["_derived"] = {}  # by the function given to `derived`, the version and its value
@@ -89,7 +90,7 @@ class Settings(MutableMapping[str, Any]):
     def defaults(self) -> Mapping[str, Any]:
         """The default of every known setting, and those added with `add_defaults`."""
         built_in = {name: row.default for name, row in SETTINGS.items()}
-        return {**built_in, **self._mutable_defaults, **self._added_defaults()}
+        return {**built_in, **self._shown, **self._mutable_defaults, **self._added_defaults()}
 
     @property
     def is_loaded(self) -> bool:
@@ -118,7 +119,7 @@ class Settings(MutableMapping[str, Any]):
             return checked_value(name, added[name])
 
         if name in SETTINGS:
-            default = SETTINGS[name].default
+            default = self._shown.get(name, SETTINGS[name].default)
             # Store a copy of a mutable default, so that changing it in place takes effect.
             if isinstance(default, dict):
                 return self._mutable_defaults.setdefault(name, dict(default))
@@ -153,6 +154,12 @@ class Settings(MutableMapping[str, Any]):
 
     def __len__(self) -> int:
         return sum(1 for _ in self)
+
+    def in_effect(self, name: str) -> Any:
+        """Return the value of a setting to act on. Unlike ``conf[name]``, it ignores `show_when_unset`."""
+        if name in self._shown and name not in self.without_defaults() and name not in self._added_defaults():
+            return SETTINGS[name].default
+        return self[name]
 
     def seconds(self, name: str) -> float | None:
         """Return a duration setting in seconds, or None if it is None or 0."""
@@ -239,6 +246,14 @@ class Settings(MutableMapping[str, Any]):
         self._touch()
         if self.is_loaded and not callable(defaults):
             self._report(defaults)
+
+    def show_when_unset(self, values: Mapping[str, Any]) -> None:
+        """Let these settings read as `values` while they are unset, for programs that compute with Celery's defaults.
+
+        Where such a value would act differently from the built-in default, Celeriac reads `in_effect`.
+        """
+        self._shown.update(values)
+        self._touch()
 
     def reload(self, load: Callable[[], Mapping[str, Any]]) -> None:
         """Discard the loaded configuration and later changes, and use `load` as the new configuration source.
@@ -339,6 +354,10 @@ class Settings(MutableMapping[str, Any]):
             merged.update({OLD_NAMES.get(key, key): value for key, value in given.items()})
         return merged
 
+    def _is_default(self, name: str) -> bool:
+        built_in = SETTINGS[name].default
+        return self[name] in (built_in, self._shown.get(name, built_in))
+
     def _touch(self) -> None:
         self.__dict__["version"] += 1
 
@@ -346,7 +365,8 @@ class Settings(MutableMapping[str, Any]):
         """Warn once of each of these names that is a setting without effect, or that only resembles a setting."""
         names = sorted(names)
         # A setting at its default asks for nothing, as when a program copies all settings of another app.
-        changed = (name for name in names if _no_effect_reason(name) and self[name] != SETTINGS[name].default)
+        ineffective = (name for name in names if _no_effect_reason(name))
+        changed = (name for name in ineffective if not self._is_default(name))
         # Parts of a URL, such as `broker_host`, normally have no effect, but do if they are what names the broker.
         findings = [(name, _no_effect_reason(name)) for name in changed if not is_used_part(self, name)]
         self.warn_once([*findings, *find_near_misses(names, self.without_defaults())])

@@ -46,7 +46,7 @@ from celeriac._core.model.errors import BrokerMisconfigured, CeleriacError, Cele
 from celeriac._core.model.message import Message, PeekedMessage, Record
 from celeriac._core.model.ports import Backend, Broker, StateBackend
 from celeriac._core.model.stores.blobs import BLOB
-from celeriac._core.model.times.clock import AppClock, SystemClock
+from celeriac._core.model.times.clock import AppClock, CallerClock
 from celeriac._core.model.workflows.canvas import Node
 from celeriac._core.rules.route import Router
 from celeriac._core.runtime.signals import import_modules
@@ -63,6 +63,7 @@ from celeriac._settings.adapters import (
     make_backend,
     make_broker,
     make_broker_at,
+    make_entities,
     make_state_store,
     result_formats,
 )
@@ -135,7 +136,7 @@ class AppInternals:
         """A cache of the accepted result formats, with the version of the settings that it is for. -1 means empty."""
         self.options_by_name: dict[str, ResolvedOptions] = {}  # cache of `resolve_options_by_name`
 
-        self.times: AppClock = SystemClock()
+        self.times: AppClock = CallerClock()
         """The clock that timestamps and schedules this app's calls."""
         self.producer = MessageProducer(
             self._make_open_broker, lambda: self.app.conf.derived(implicit_transactions), self._make_other_producer
@@ -152,6 +153,11 @@ class AppInternals:
     def router(self) -> Router:
         """Return the router for the current settings."""
         return self.app.conf.derived(make_router)
+
+    def binding_of(self, queue: str) -> tuple[str, str, str]:
+        """Return the exchange, its type and the routing key that the current settings give to a queue."""
+        declared = self.app.conf.derived(make_entities).queue(queue)
+        return declared.main_exchange.name, declared.main_exchange.type, declared.routing_key
 
     def worker_config(self, **options: Any) -> WorkerConfig:
         """Return the configuration of one worker.
@@ -229,6 +235,10 @@ class AppInternals:
         except SystemExit as exc:  # it would end a worker without a word, perhaps with status 0
             raise ImportError(f"a task module called exit({exc.code!r}) while it was imported") from exc
         return self.app.tasks
+
+    def prepare_program(self) -> None:
+        """Import the task modules at the start of a worker or of beat. The compatibility package adds a hook."""
+        self.load_tasks()
 
     def load_schedule(self) -> Mapping[str, Any]:
         """Import the task modules, which may declare periodic tasks, and return `beat_schedule` with all of those."""

@@ -2,43 +2,46 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 
 class QueueSelection:
     """The queues that a worker of this app consumes from, available as `app.queue_selection`.
 
-    A worker reads it once, after the signal `celeryd_after_setup`. It takes precedence over ``-Q`` and ``-X``.
+    A worker follows the changes that are made until its bootsteps have started. They take precedence over ``-Q`` and
+    ``-X``.
     """
 
     def __init__(self) -> None:
-        self._only: list[str] = []
-        self._added: list[str] = []
-        self._removed: set[str] = set()
+        self._changes: list[Callable[[Sequence[str]], Sequence[str]]] = []
+
+    @property
+    def version(self) -> int:
+        """The number of changes so far."""
+        return len(self._changes)
 
     def select(self, include: str | Iterable[str] | None) -> None:
         """Consume only from these queues. None or an empty list changes nothing."""
-        if include:
-            self._only = _names(include)
-            self._added = []
-            self._removed = set()
+        if names := _names(include or ()):
+            self._changes.append(lambda _: names)
 
     def select_add(self, queue: Any) -> None:
         """Also consume from this queue, given as a name or a `Queue`."""
         name = getattr(queue, "name", queue)
-        self._added.append(name)
-        self._removed.discard(name)
+        self._changes.append(lambda queues: (*queues, name))
 
     def deselect(self, exclude: str | Iterable[str] | None) -> None:
         """Do not consume from these queues."""
-        self._removed.update(_names(exclude or ()))
+        if names := _names(exclude or ()):
+            self._changes.append(lambda queues: [name for name in queues if name not in names])
 
-    def apply(self, queues: Iterable[str]) -> tuple[str, ...]:
-        """Return the names in `queues` with the changes applied."""
-        return tuple(
-            dict.fromkeys(name for name in (*(self._only or queues), *self._added) if name not in self._removed)
-        )
+    def apply(self, queues: Iterable[str], since: int = 0) -> tuple[str, ...]:
+        """Return the names in `queues` with the changes applied that were made after the `version` `since`."""
+        names: Sequence[str] = tuple(queues)
+        for change in self._changes[since:]:
+            names = change(names)
+        return tuple(dict.fromkeys(names))
 
 
 def _names(queues: str | Iterable[str]) -> list[str]:

@@ -1,4 +1,13 @@
-"""The worker that a program starts with ``app.Worker(...)``."""
+"""The worker that a program starts with ``app.Worker(...)``.
+
+Signal receivers, hooks and bootsteps may change the app while its worker starts. So that such a change is not lost,
+the worker reads nothing earlier than Celery does:
+
+1. Most settings are read after `celeryd_init`.
+2. `task_queues` is read after `on_after_init`.
+3. `accept_content` and ``app.queue_selection`` are read after `celeryd_after_setup`, and again when the bootsteps have
+   been created. The node follows the selection once more when they have started.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +30,7 @@ from celeriac._core.runtime.signals import celeryd_after_setup, celeryd_init, wo
 from celeriac._core.system.processes import exit_now, send_signal
 from celeriac._core.system.signals import Signals
 from celeriac._settings.adapters import import_shared_adapters
+from celeriac._settings.serializers import accepted_content
 from celeriac.app.review import review_app
 from celeriac.app.worker_options import check_single_process_tasks
 from celeriac.worker.agents import warn_of_unconnected_agents
@@ -68,6 +78,10 @@ class AppWorker(WorkController):
     """The worker that runs entirely in this process, if `start` was called on another thread than the main one."""
     _adapter_loggers: frozenset[logging.Logger] = frozenset()
     """The loggers that `_share_adapters` has created by its imports."""
+    _settings_version = 0
+    """The version of the settings when the worker last read them."""
+    _selection_version = 0
+    """The version of ``app.queue_selection`` whose changes the worker has applied."""
     _stop_signal: Signals | None = None
     """The last request to stop, which a worker that is still starting on another thread must not miss."""
 
@@ -82,7 +96,7 @@ class AppWorker(WorkController):
 
         if include:
             self.setup_includes(include)
-        app._celeriac.load_tasks()  # task modules connect receivers too
+        app._celeriac.prepare_program()  # task modules connect receivers too
         celeryd_init.send(self.hostname, instance=self, conf=app.conf, options=self.options)
 
         beat, filename, scheduler = (options.pop(name, None) for name in ("beat", "schedule_filename", "scheduler"))
@@ -94,9 +108,13 @@ class AppWorker(WorkController):
             warn_no_effect("--schedule and --scheduler have no effect without -B; add it to send periodic tasks")
 
         user_option_names = {option.name for command in ("worker", "preload") for option in app.user_options[command]}
-        self.config = app._celeriac.worker_config(
-            **{name: value for name, value in options.items() if name not in user_option_names}
-        )
+        own_options = {name: value for name, value in options.items() if name not in user_option_names}
+        self.config = app._celeriac.worker_config(**own_options)
+        self._settings_version = app.conf.version
+
+        self.on_after_init(**options)
+        if app.conf.version != self._settings_version:
+            self.config = replace(self.config, queues=app._celeriac.worker_config(**own_options).queues)
 
         try:
             _ = app.timezone
@@ -108,20 +126,22 @@ class AppWorker(WorkController):
             )
 
         worker_init.send(self)
-        self.on_after_init(**options)
 
     @classmethod
     def _restore(cls, app: Celeriac, hostname: str, options: dict[str, Any]) -> AppWorker:
         """Return the worker for a spawned node. The main process has sent the signals and called the hooks."""
         worker = cls.__new__(cls)
         WorkController.__init__(worker, app, hostname, options)
+        # The configuration from the main process already has what the import of the app has changed.
+        worker._settings_version = app.conf.version
+        worker._selection_version = app._celeriac.queue_selection.version
         return worker
 
     def on_before_init(self, **options: Any) -> None:
         """Hook for subclasses: called before the task modules are imported."""
 
     def on_after_init(self, **options: Any) -> None:
-        """Hook for subclasses: called when the worker has been created."""
+        """Hook for subclasses: called when the worker has its options, before `worker_init`."""
 
     def on_start(self) -> None:
         """Hook for subclasses: called by `start`, before any process or thread of the worker exists."""
@@ -187,10 +207,7 @@ class AppWorker(WorkController):
             log.warning("%s", remark.text, extra={"action": "likely_mistake"})
         copy_secret_to_new_keys(self.app)
 
-        queues = self.app._celeriac.queue_selection.apply(self.config.queues)
-        if not queues:
-            raise ImproperlyConfigured("app.queue_selection leaves the worker no queue to consume from")
-        self.config = replace(self.config, queues=queues)
+        self._follow_changes()
         if banner is not None:
             self.config = replace(self.config, banner=banner(self.config))
 
@@ -201,6 +218,23 @@ class AppWorker(WorkController):
         for logger in self._adapter_loggers:
             logger.disabled = False
         return self.config
+
+    def _follow_changes(self) -> None:
+        queues = self._reselect_queues(self.config.queues)
+        if not queues:
+            raise ImproperlyConfigured("app.queue_selection leaves the worker no queue to consume from")
+        self.config = replace(self.config, queues=queues)
+
+        conf = self.app.conf
+        if conf.version != self._settings_version:
+            self._settings_version = conf.version
+            results = replace(self.config.results, accept=tuple(sorted(accepted_content(conf))))
+            self.config = replace(self.config, results=results)
+
+    def _reselect_queues(self, queues: Iterable[str]) -> tuple[str, ...]:
+        selection = self.app._celeriac.queue_selection
+        since, self._selection_version = self._selection_version, selection.version
+        return selection.apply(queues, since)
 
     def _share_adapters(self) -> None:
         """Import slow adapters once, instead of in each forked process that uses a store. Idempotent.

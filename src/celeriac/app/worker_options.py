@@ -88,7 +88,7 @@ def worker_config(
         pools=pool_selection.pools,
         time_limit_s=_first(time_limit, conf.seconds("task_time_limit")) or None,
         soft_time_limit_s=_first(soft_time_limit, conf.seconds("task_soft_time_limit")) or None,
-        prefetch_multiplier=_first(prefetch_multiplier, conf["worker_prefetch_multiplier"]),
+        prefetch_multiplier=_first(prefetch_multiplier, conf.in_effect("worker_prefetch_multiplier")),
         task_unknown=conf["task_unknown"],
         unfit_wait_s=_unfit_wait_s(conf),
         records_describe_call=bool(conf["result_extended"]),

@@ -77,7 +77,7 @@ class Beat:
         received = stop_on_signals(self.service, Signals.SIGTERM, Signals.SIGINT, Signals.SIGHUP)
         unblock(Signals.SIGHUP)  # a restart blocks it
 
-        self.app._celeriac.load_schedule()  # first, because task modules connect to the logging signals
+        self.app._celeriac.prepare_program()  # first, because task modules connect to the logging signals
         logfile = file_pattern_in(self.app.conf.resolve_path(), get("logfile"))
         setup_logs(log_options(self.app.conf, level=get("loglevel"), file=logfile, hostname=node))
         name_process("celeriac-beat")

@@ -42,7 +42,7 @@ from celeriac._core.model.message import Message
 from celeriac._core.model.ports import Serializer
 from celeriac._core.model.runs.context import LINKS, Run, RunEnvironment, amend_fields, context_of
 from celeriac._core.model.runs.run import Outcome, ResultPolicy
-from celeriac._core.model.times.clock import SystemClock
+from celeriac._core.model.times.clock import CallerClock
 from celeriac._core.model.workflows.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac._core.wire.arguments import restore_result
 from celeriac._core.wire.local import LocalMessage, local_message
@@ -53,7 +53,7 @@ from celeriac._settings.serializers import accepted_content, app_serializer, key
 from celeriac.result import EagerResult
 from celeriac.result.eager import EagerOutcomes
 
-_CLOCK = SystemClock()
+_CLOCK = CallerClock()
 _ENDS_CALLER = (MemoryError, SystemExit, KeyboardInterrupt, CallRefused)
 """An eager task runs in its caller's process, so these reach the caller, as they would from a function."""
 

@@ -84,11 +84,11 @@ def run_worker(
     remember_launch(config.workdir)
     signals = MainSignals(prints_stages=not (config.quiet or config.log_json))
     install_debugger_signal()
-    require_descriptors(sum(pool.children for pool in config.policy.pools))
 
     setup_logs(config.log_options("MainProcess"))
     if after_logging is not None:
         config = after_logging()
+    require_descriptors(sum(pool.children for pool in config.policy.pools))
 
     name_process("celeriac-main")
     patch_late(config.green_pool)

@@ -36,6 +36,7 @@ from math import inf
 from typing import TYPE_CHECKING, NoReturn
 
 from celeriac._core.model.calls.policy import GREEN_POOLS
+from celeriac._core.model.errors import ImproperlyConfigured
 from celeriac._core.model.runs.run import Runnable
 from celeriac._core.pools.hosts import Sockets
 from celeriac._core.pools.slot_table import SlotTable
@@ -194,6 +195,7 @@ class Supervisor:
         self._announced = False
         """Whether any node has been ready."""
         self._has_announced_pools = False
+        self._has_started_child = False
         self._is_exit_chosen = False
         """Whether user code in the node has chosen the exit code, which then ends the worker whatever its value."""
 
@@ -266,6 +268,19 @@ class Supervisor:
         os.close(theirs)
         return pid, ProcessChannel(ours)
 
+    def _refuse_late_queues(self) -> None:
+        """Raise ImproperlyConfigured if user code in this process has selected queues, which the node cannot see.
+
+        Only the first child counts, because a running worker is not stopped for this.
+        """
+        is_first, self._has_started_child = not self._has_started_child, True
+        queues = self._config.queues
+        if is_first and set(self._worker._reselect_queues(queues)) != set(queues):  # noqa: SLF001 - not for applications
+            raise ImproperlyConfigured(
+                "the queues (app.amqp.queues, app.queue_selection) were changed in worker_before_create_process, when "
+                "the worker already consumes them; connect that receiver to celeryd_after_setup"
+            )
+
     def _start_child(self, message: SpawnRequest) -> None:
         """Start a child. A failure is reported to the node as an exit, and the node retries with backoff."""
         if self.slot_table is None or (self.main is not None and self.main.start(message)):
@@ -274,6 +289,7 @@ class Supervisor:
         child = message.child
         position = ChildPosition(child, message.pool, message.record, self._node_pid)
         worker_before_create_process.send(message.pool)
+        self._refuse_late_queues()
         try:
             with contextlib.ExitStack() as stack:
                 if self._starter is None:

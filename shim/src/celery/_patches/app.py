@@ -14,6 +14,7 @@ _SEND_TASK = """name args kwargs countdown eta task_id producer connection route
 link_error add_to_parent group_id group_index retries chord reply_to time_limit soft_time_limit root_id parent_id
 route_name shadow chain task_type replaced_task_nesting"""
 _send_task, _set_setting = Celeriac.send_task, Settings.__setitem__
+_add_defaults = Settings.add_defaults
 
 
 @extends(Celeriac)
@@ -44,6 +45,10 @@ class _Settings:
         if prefix != "_" and key.startswith(prefix) and key not in OLD_NAMES:
             self[key.removeprefix(prefix).lower()] = value
         _set_setting(self, key, value)
+
+    def add_defaults(self: Any, d: Any = None, **named: Any) -> None:
+        """Add defaults, which Celery names `d` and Celeriac `defaults`."""
+        _add_defaults(self, named.pop("defaults", d), **named)
 
     def value_set_for(self: Any, key: str) -> bool:
         """Return whether a setting was configured or changed."""

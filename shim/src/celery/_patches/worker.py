@@ -9,18 +9,23 @@ from __future__ import annotations
 import importlib
 import os
 import socket
+from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime, timezone
 from functools import cached_property
 from operator import attrgetter
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from celeriac._core.engine.prefetch import NOMINAL_MULTIPLIER
 from celeriac._core.logs.setup import level_of
+from celeriac._core.model.calls.policy import EnginePolicy
 from celeriac._core.model.errors import ImproperlyConfigured
 from celeriac._core.model.message import Delivery
 from celeriac._core.model.runs.context import Context
 from celeriac._core.runtime.signals import worker_process_init
+from celeriac._settings.validate import checked_value
 from celeriac.app.base import Celeriac
 from celeriac.app.events import send_from_task
 from celeriac.worker.autoscale import PoolSize
@@ -49,6 +54,62 @@ def _option(name: str, setting: str = "") -> derived:
     return derived(lambda self: self.options.get(name) or (self.app.conf[setting] if setting else None))
 
 
+class _Assignable(derived):
+    """An attribute that a program may assign while the worker starts, to override a setting.
+
+    As in Celery, a value that is assigned before the worker has read its options, as in `celeryd_init`, is dropped.
+
+    Args:
+        read: Returns the value of a worker to which none was assigned.
+        setting: The setting that has the same values.
+        change: Returns a worker's configuration with a new value.
+    """
+
+    def __init__(self, read: Callable[[Any], Any], setting: str, change: Callable[[Any, Any], Any]) -> None:
+        super().__init__(read)
+        self._setting = setting
+        self._change = change
+
+    def __get__(self, worker: Any, owner: type | None = None) -> Any:
+        if worker is not None and self._setting in vars(worker):
+            return vars(worker)[self._setting]
+        return super().__get__(worker, owner)
+
+    def __set__(self, worker: Any, value: Any) -> None:
+        if "config" not in vars(worker):
+            return
+        vars(worker)[self._setting] = value
+        if worker.node is None:
+            worker.config = self._change(worker, checked_value(self._setting, value))
+
+    def __delete__(self, worker: Any) -> None:
+        vars(worker).pop(self._setting, None)
+
+
+def _with_policy(worker: Any, **fields: Any) -> Any:
+    return replace(worker.config, policy=replace(worker.config.policy, **fields))
+
+
+def _with_concurrency(worker: Any, count: Any) -> Any:
+    """Return the configuration with another size of the default pool, unless that size is decided elsewhere."""
+    pool, *others = worker.config.policy.pools
+    is_resizable = pool.size_min is None and pool.name != "solo" and not worker._has_fixed_pools
+    if not (is_resizable and isinstance(count, int) and count):
+        return worker.config
+
+    resized = replace(pool, children=count) if pool.name == "prefork" else replace(pool, slots=count)
+    return _with_policy(worker, pools=(resized, *others))
+
+
+def _limit(field: str, setting: str) -> _Assignable:
+    """Return the attribute for a field of the worker's policy, or else of its configuration, in which 0 is no limit."""
+    if field in EnginePolicy.__struct_fields__:
+        read = attrgetter(f"config.policy.{field}")
+        return _Assignable(read, setting, lambda worker, limit: _with_policy(worker, **{field: limit or None}))
+    read = attrgetter(f"config.{field}")
+    return _Assignable(read, setting, lambda worker, limit: replace(worker.config, **{field: limit or None}))
+
+
 _create_steps = WorkController.create_steps
 
 
@@ -56,16 +117,23 @@ _create_steps = WorkController.create_steps
 class _WorkController:
     logfile, pool_restarts = _path("config.logfile"), _path("config.pool_restarts")
     task_events = _path("config.events.task_events")
-    time_limit, soft_time_limit = _path("config.policy.time_limit_s"), _path("config.policy.soft_time_limit_s")
-    max_tasks_per_child = _path("config.tasks_per_child_max")
-    max_memory_per_child = _path("config.memory_per_child_max_kib")
+    time_limit = _limit("time_limit_s", "task_time_limit")
+    soft_time_limit = _limit("soft_time_limit_s", "task_soft_time_limit")
+    max_tasks_per_child = _limit("tasks_per_child_max", "worker_max_tasks_per_child")
+    max_memory_per_child = _limit("memory_per_child_max_kib", "worker_max_memory_per_child")
+    concurrency = _Assignable(vars(WorkController)["concurrency"].fget, "worker_concurrency", _with_concurrency)
+    _has_fixed_pools = False
     disable_rate_limits = _path("app.conf.worker_disable_rate_limits")
     pidfile, optimization, statedb = _option("pidfile"), _option("optimization"), _option("statedb", "worker_state_db")
     scheduler = _option("scheduler", "beat_scheduler")
     schedule_filename = _option("schedule_filename", "beat_schedule_filename")
     autoscaler_cls = _option("autoscaler_cls", "worker_autoscaler")
     loglevel = derived(lambda self: level_of(self.config.loglevel))
-    prefetch_multiplier = derived(lambda self: self.config.policy.prefetch_multiplier or NOMINAL_MULTIPLIER)
+    prefetch_multiplier = _Assignable(
+        lambda self: self.config.policy.prefetch_multiplier or NOMINAL_MULTIPLIER,
+        "worker_prefetch_multiplier",
+        lambda self, multiplier: _with_policy(self, prefetch_multiplier=multiplier),
+    )
     startup_time = derived(lambda self: datetime.fromtimestamp(self.created_at, timezone.utc))
     state = derived(lambda _: importlib.import_module("celery.worker.state"))
     max_concurrency = derived(lambda self: self.autoscale and self.autoscale[0])
@@ -79,6 +147,7 @@ class _WorkController:
         """
         from celery._overrides.check import require_effect  # it imports this module's classes
 
+        self._has_fixed_pools = config.spawns_all  # then this is the node, and the main process has their sizes
         _create_steps(self, config, tasks)
         logged = require_effect(self, logged={})
 

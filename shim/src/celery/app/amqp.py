@@ -265,12 +265,18 @@ class AMQP:
 
     @property
     def queues(self) -> Queues:
-        """The app's queues. Assigning them changes `task_queues`."""
+        """The app's queues. Assigning them changes `task_queues`, and the queues of a worker that is starting."""
         return self.app.conf.derived(_queues_of)
 
     @queues.setter
     def queues(self, queues: Any) -> None:
-        self.app.conf["task_queues"] = list(self.Queues(queues).values())
+        assigned = self.Queues(queues)
+        self.app.conf["task_queues"] = list(assigned.values())
+
+        # A worker that has sent `worker_init` has read that setting, and has applied -Q, which the assignment undoes.
+        worker = workers.get(self.app)
+        if worker is not None and getattr(worker, "exitcode", 0) is None:
+            self.app._celeriac.queue_selection.select(assigned.consume_from)
 
     @partial(positional, names="queues create_missing create_missing_queue_type create_missing_queue_exchange_type")
     def Queues(self, queues: Any, **options: Any) -> Any:  # noqa: N802 - Celery's name

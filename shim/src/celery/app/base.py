@@ -38,6 +38,7 @@ from celery._overrides.origin import has_foreign
 from celery._overrides.results import celery_class, store_name, stores_through_class
 from celery._values import native_worker_options
 from celery.app._bound_results import bound_class
+from celery.app.defaults import SHOWN_DEFAULTS
 from celery.loaders import get_loader_cls
 from celery.local import PromiseProxy
 
@@ -129,9 +130,20 @@ class _Internals(AppInternals):
     follows_celery = True
 
     def load_tasks(self) -> Any:
-        """Import the task modules through `loader`, and return all tasks by name."""
-        self.app.loader.import_default_modules()
+        """Import the task modules through `loader`, and return all tasks by name.
+
+        As in Celery, a module that is added to the settings after `prepare_program` is not imported.
+        """
+        if not self.app.loader.worker_initialized:
+            self.app.loader.import_default_modules()
         return self.app.tasks
+
+    def prepare_program(self) -> None:
+        """Import the task modules, and call the loader's `on_worker_init` unless an earlier worker has."""
+        if self.app.loader.worker_initialized:
+            self.app.loader.import_default_modules()
+        self.app.loader.init_worker()
+        self.load_tasks()
 
     def make_backend(self) -> Any:
         """Return a new, unopened result backend. An override of `_get_backend` takes precedence over the settings."""
@@ -267,6 +279,7 @@ class Celery(celeriac.Celeriac):
 
         super().__init__(main, backend=backend or self.backend_cls, set_as_current=set_as_current, **options)
         self.add_defaults(DEFAULTS)
+        self.conf.show_when_unset(SHOWN_DEFAULTS)
         self._celeriac.has_own_results = type(self).AsyncResult is not Celery.AsyncResult
 
         registry = tasks if hasattr(tasks, "register") else resolve(self.registry_cls)(tasks or {})

@@ -11,6 +11,7 @@ call as a trial, and adds *corrections* in keys that Celery ignores:
 
 - ``exc_text``: the text of the error.
 - ``exc_absent``: the names of the attributes that would get a wrong value. The reader removes them.
+- ``exc_fields``: the fields of an exception that is a dataclass, except those with ``repr=False``.
 - ``exc_group``: the message of an exception group, and the records of its members.
 - ``exc_variant``: for a class that a function has made, a checksum that tells it from others of the same name.
 - ``exc_bases`` and ``exc_defines``: the bases of the class, and the names that it adds to them. They are written for a
@@ -24,6 +25,7 @@ from `Exception`.
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum
@@ -69,7 +71,13 @@ _BILLIARD = "billiard.exceptions"
 FOREIGN_MODULES = frozenset({_CELERY, _KOMBU, _BILLIARD})
 """Modules that are never imported: their exceptions decode to Celeriac's or to placeholder classes."""
 
+
+class MalformedRecord(DecodeError, ValueError):
+    """What is stored for a failure does not describe an exception. Celery raises a ValueError for that."""
+
+
 WRITTEN_AS: Mapping[type[BaseException], Name] = {
+    MalformedRecord: (_KOMBU, "DecodeError"),  # before `DecodeError`, as which the name is read
     errors.CeleriacError: (_CELERY, "CeleryError"),
     errors.CeleriacWarning: (_CELERY, "CeleryWarning"),
     errors.UnpickleableExceptionWrapper: ("celery.utils.serialization", "UnpickleableExceptionWrapper"),
@@ -182,7 +190,7 @@ _CONTAINERS: Mapping[str, type] = {cls.__name__: cls for cls in (list, tuple, se
 def exception_record(
     exc: BaseException, encodable: Callable[[Any], object], carried: Mapping[str, Any] | None = None
 ) -> dict[str, Any]:
-    """Return the record of an exception, which holds none of its attributes. Never raises.
+    """Return the record of an exception, which holds no attributes but the fields of a dataclass. Never raises.
 
     Args:
         exc: The exception. If its arguments cannot be read, they are left out.
@@ -195,12 +203,31 @@ def exception_record(
     if isinstance(exc, OSError) and type(exc).__module__ == "builtins" and origin_of(exc) is None:
         args = cast("tuple[Any, ...]", exc.__reduce__()[1])  # with the file names, which `args` omits
     message = [_encodable_or_text(arg, encodable) for arg in args]
-    record = _record(exc, message, carried or {}) | {"exc_message": message}
+    carried = carried or {}
+    fields = {name: value for name, value in _fields_of(exc, encodable).items() if name not in carried}
+    record = _record(exc, message, {**fields, **carried}) | {"exc_message": message}
+    if fields:
+        record["exc_fields"] = fields
     if members := members_of(exc):
         title = _encodable_or_text(cast("Any", exc).message, encodable)
         with suppress(RecursionError):  # the arguments still describe the members
             record["exc_group"] = [title, [exception_record(member, encodable) for member in members]]
     return record
+
+
+def _fields_of(exc: BaseException, encodable: Callable[[Any], object]) -> dict[str, Any]:
+    """Return the fields of a dataclass that can be stored. One that its repr omits may be a secret, and is left out."""
+    if not dataclasses.is_dataclass(exc):
+        return {}
+
+    attributes = attributes_of(exc)
+    fields = {}
+    for field in dataclasses.fields(exc):
+        if field.repr and field.name in attributes:
+            with suppress(Exception):  # it cannot be encoded
+                encodable(attributes[field.name])
+                fields[field.name] = attributes[field.name]
+    return fields
 
 
 def identity_of(cls: ErrorClass) -> dict[str, Any]:
@@ -292,6 +319,7 @@ def shortened_error(exc: BaseException, chars_max: int) -> BaseException:
     """Return an error of the same class that has nothing but the beginning of the text."""
     text = (text_of(exc) or format_exception(exc))[:chars_max]
     record = _record(exc, [text], {}) | {"exc_message": [text], "exc_text": text}
+    record.pop("exc_fields", None)
     record.pop("exc_group", None)
     return _rebuilt(record, [text], {})
 
@@ -331,7 +359,7 @@ def exception_from(record: Any) -> BaseException:
 
     Raises:
         SecurityError: The name refers to something other than an exception class.
-        DecodeError: The record is malformed or has no type.
+        DecodeError: The record is malformed or has no type. This error is also a ValueError.
     """
     # There are four forms: a bare text, a record, an unpickled exception, and one that carries a record to correct it.
     if isinstance(record, str):
@@ -347,10 +375,10 @@ def exception_from(record: Any) -> BaseException:
 
 def _read(record: Any, attributes: Mapping[str, Any], pickled: BaseException | None = None) -> BaseException:
     if not isinstance(record, dict):
-        raise DecodeError(f"an exception record is a {type(record).__name__}, not a mapping")
+        raise MalformedRecord(f"an exception record is a {type(record).__name__}, not a mapping")
     name = record.get("exc_type")
     if not isinstance(name, str) or not name:
-        raise DecodeError("an exception record has no 'exc_type'")
+        raise MalformedRecord("an exception record has no 'exc_type'")
 
     if not isinstance(record.get("exc_module"), str):
         record = {**record, "exc_module": ""}
@@ -363,9 +391,10 @@ def _read(record: Any, attributes: Mapping[str, Any], pickled: BaseException | N
         if "exc_group" in record:
             title, members = record["exc_group"]
             args = (title, [exception_from(member) for member in members])
-        return _rebuilt(record, args, attributes, pickled)
+        fields = {key: value for key, value in record.get("exc_fields", {}).items() if not key.startswith("__")}
+        return _rebuilt(record, args, {**fields, **attributes}, pickled)
     except (AttributeError, LookupError, RecursionError, TypeError, ValueError) as error:
-        raise DecodeError(f"the record of the exception {name[:80]!r} is malformed: {error}") from None
+        raise MalformedRecord(f"the record of the exception {name[:80]!r} is malformed: {error}") from None
 
 
 def caught_error_record(exc: BaseException, encodable: Callable[[Any], object]) -> dict[str, Any]:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol, cast
 
 from msgspec.structs import replace
@@ -121,13 +121,22 @@ class WorkController(MissingAttributeHints):
         for name, parent in (("worker", self), ("consumer", self.consumer)):
             parent.blueprint = Blueprint(self.app.steps[name], f'app.steps["{name}"]')
             parent.blueprint.apply(parent, **self.options)
+        self._follow_changes()
+
         # The notifier is created after the steps, because a step may replace the hooks of the class `Request`.
-        self.notifier = TaskNotifier(config, tasks, self.consumer)
+        self.notifier = TaskNotifier(self.config, tasks, self.consumer)
         # A step that requires Celery's step `Gossip` makes the node listen to the events of other workers.
         if any(
             built_in_name(entry) == "Gossip" for step in self.consumer.steps for entry in requirements_of(type(step))
         ):
-            self.config = replace(config, events=replace(config.events, gossip=True))
+            self.config = replace(self.config, events=replace(config.events, gossip=True))
+
+    def _follow_changes(self) -> None:
+        """Apply to `config` what user code has changed in the app meanwhile. Only `AppWorker` does that."""
+
+    def _reselect_queues(self, queues: Iterable[str]) -> tuple[str, ...]:
+        """Return `queues` with the changes of ``app.queue_selection`` since the last call, as `AppWorker` does."""
+        return tuple(queues)
 
     @property
     def concurrency(self) -> int:

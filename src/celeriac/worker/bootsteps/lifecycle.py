@@ -217,6 +217,16 @@ class UserComponents(NodeObserver):
         worker.blueprint.send_all(worker, "register_with_event_loop", reverse=False, args=(self._hub,))
         self._consumer.blueprint.start(self._consumer)
 
+        # The node has its queues already, so what a step has selected is passed on as commands.
+        earlier = self._commands.queues
+        selected = worker._reselect_queues(earlier)  # noqa: SLF001 - not for applications
+        for name in selected:
+            if name not in earlier:
+                self._consumer.add_task_queue(name, *worker.app._celeriac.binding_of(name))
+        for name in earlier:
+            if name not in selected:
+                self._consumer.cancel_task_queue(name)
+
     def _step_info(self) -> dict[str, Any]:
         return {**self._worker.blueprint.info(self._worker), **self._consumer.blueprint.info(self._consumer)}
 

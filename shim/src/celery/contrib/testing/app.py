@@ -7,7 +7,7 @@ from celeriac.testing.app import *  # noqa: F403
 from celery.app.base import Celery
 from celery.app.log import Logging
 
-_SOURCE = {"accept_content": ["json"], "broker_heartbeat": 0, "worker_hijack_root_logger": False}
+_SOURCE = {"accept_content": {"json"}, "broker_heartbeat": 0, "worker_hijack_root_logger": False}
 """The further settings of Celery's test app. `config_from_object` replaces them."""
 
 DEFAULT_TEST_CONFIG = {

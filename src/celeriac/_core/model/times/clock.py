@@ -39,3 +39,16 @@ class SystemClock:
     def placed(options: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return the options unchanged, because callers use this clock too."""
         return options
+
+
+class CallerClock(SystemClock):
+    """The system clock as the program that sends calls sees it.
+
+    A test may replace `time.time`, as freezegun does, and then expects a countdown to start from that time. The clocks
+    of workers and stores keep the real function, which is also cheaper to call.
+    """
+
+    @staticmethod
+    def wall() -> float:
+        """Return the time in POSIX seconds. It may jump."""
+        return time.time()

@@ -313,8 +313,12 @@ def _run(
                 else _banner(invocation, app, config, purge, has_beat=instance.beat is not None)
             )
 
+        def check_and_describe(final: WorkerConfig) -> str:
+            _check_root(final)  # again, because a signal's receiver may have changed `accept_content`
+            return "" if banner is None else banner(final)
+
         release_terminal()
-        instance.start(banner)
+        instance.start(check_and_describe)
         return instance.exitcode or 0
 
 
