@@ -2,7 +2,8 @@
 
 This package does not provide every name of Celery. A *rule* in `celery._refused` lists some missing names, the modules
 or classes that lack them, and advice on what to use instead. When a program imports or reads such a name, the code here
-adds the advice to the error.
+adds the advice to the error. It also supplies the names of `celery._defined` and `celery._imported`, which the modules
+do not define themselves.
 
 The hook also applies the changes that must wait until another module is imported. To *prepare* a module is to apply
 those changes and to add the ``__getattr__`` functions.
@@ -22,7 +23,7 @@ from typing import Any
 
 from celery._imported import home_of, resolve
 from celery._integrations import exception_bases
-from celery._refused import RULES, Rule, first_rule, rule_for
+from celery._refused import BEFORE_ADVICE, RULES, Rule, first_rule, rule_for
 
 _IMPORTED_AFTER = {
     "celeriac.app.control": "celery._patches.control",
@@ -41,7 +42,6 @@ _WATCHED = {*exception_bases.NAMESAKES, *_IMPORTED_AFTER, *(path.partition(":")[
 _imported_classes: dict[str, type] = {"builtins:object": object}
 """The classes of the rules that have been imported, by path."""
 _IMPORT_FROM = dis.opmap["IMPORT_FROM"]
-_PREFIX = ". Celeriac does not provide it; "
 
 
 def install() -> None:
@@ -62,7 +62,9 @@ def _prepare(module: ModuleType) -> None:
         importlib.import_module(_IMPORTED_AFTER[module.__name__])
     exception_bases.add_bases(module)
     if module.__name__.partition(".")[0] == "celery":
-        vars(module)["__getattr__"] = partial(_module_getattr, module, vars(module).get("__getattr__"))
+        # Without `__all__`, a module is asked for it through `__getattr__`, which can add names when they are needed.
+        own_exports = vars(module).pop("__all__", None)
+        vars(module)["__getattr__"] = partial(_module_getattr, module, vars(module).get("__getattr__"), own_exports)
     for path in _CLASSES:
         home, _, name = path.partition(":")
         if home == module.__name__:
@@ -70,16 +72,22 @@ def _prepare(module: ModuleType) -> None:
             _explain_attributes(_imported_classes[path])
 
 
-def _module_getattr(module: ModuleType, own: Any, name: str) -> Any:
+def _module_getattr(module: ModuleType, own: Any, own_exports: Sequence[str] | None, name: str) -> Any:
     """Look up a name that a module of this package does not define, or raise an error with the advice of its rule.
 
-    Three places are tried in order:
+    Four places are tried in order:
 
     1. `own`, which is the ``__getattr__`` that the module defines itself, or None.
     2. The submodule with that name.
     3. The name's *home*. If Celery's version of the module imports the name, the home is where it imports it from, such
        as ``datetime:timedelta`` for ``celery.schedules.timedelta``.
+    4. The constants, aliases and placeholders in `celery._defined`.
+
+    `own_exports` is the ``__all__`` that the module defines itself, or None.
     """
+    if name == "__all__":
+        return _exports(module, own_exports)
+
     if own is not None:
         try:
             return own(name)
@@ -99,6 +107,11 @@ def _module_getattr(module: ModuleType, own: Any, name: str) -> Any:
         with suppress(ImportError, AttributeError):
             return resolve(home)
 
+    if not name.startswith("_"):
+        defined = importlib.import_module("celery._defined")
+        if defined.is_listed(dotted_name):
+            return defined.look_up(dotted_name)
+
     rule = rule_for(module, name)
     caller = sys._getframe(1)  # noqa: SLF001
     # The statement `from module import name` replaces an AttributeError with an ImportError of its own, which would
@@ -107,6 +120,16 @@ def _module_getattr(module: ModuleType, own: Any, name: str) -> Any:
     if rule and caller.f_code.co_code[caller.f_lasti] == _IMPORT_FROM and dotted_name not in sys.modules:
         raise ImportError(_message(f"cannot import name {name!r} from {module.__name__!r}", rule), name=module.__name__)
     raise AttributeError(_message(f"module {module.__name__!r} has no attribute {name!r}", rule), name=name, obj=module)
+
+
+def _exports(module: ModuleType, own_exports: Sequence[str] | None) -> Sequence[str]:
+    """Return the names that ``from module import *`` gives: the module's own, and those from `celery._defined`."""
+    added = importlib.import_module("celery._defined").exported_by(module.__name__)
+    if own_exports is not None:
+        return [*own_exports, *added] if added else own_exports
+    if not added:
+        raise AttributeError(f"module {module.__name__!r} has no attribute '__all__'", name="__all__", obj=module)
+    return [*(name for name in vars(module) if not name.startswith("_")), *added]
 
 
 def _explain_attributes(cls: Any) -> None:
@@ -127,7 +150,7 @@ def _explain_attributes(cls: Any) -> None:
             rule = _rule_of_class(cls, name)
             # The advice is added only if the error is about this name, has no advice yet, and does not come from a
             # property that the class does have.
-            if rule and exc.name in (None, name) and _PREFIX not in str(exc) and not hasattr(type(self), name):
+            if rule and exc.name in (None, name) and BEFORE_ADVICE not in str(exc) and not hasattr(type(self), name):
                 exc.args = (_message(str(exc), rule),)
             raise
 
@@ -141,7 +164,7 @@ def _rule_of_class(cls: type, name: str) -> Rule | None:
 
 
 def _message(error: str, rule: Rule | None) -> str:
-    return f"{error}{_PREFIX}{rule.advice}" if rule else error
+    return f"{error}{BEFORE_ADVICE}{rule.advice}" if rule else error
 
 
 class _Finder:

@@ -12,7 +12,7 @@ import importlib
 import json
 import logging
 import sys
-from functools import cache
+from functools import cache, reduce
 from pathlib import Path
 from typing import Any
 
@@ -35,11 +35,12 @@ def home_of(dotted_name: str) -> str | None:
 
 
 def resolve(home: str) -> Any:
-    """Return the object at a home: a module (``os``), a name in one (``datetime:timedelta``), or a logger."""
+    """Return the object at a home: a module (``os``), a dotted name in one (``datetime:timedelta``), or a logger."""
     if home.startswith(_LOGGER_PREFIX):
         return logging.getLogger(home.removeprefix(_LOGGER_PREFIX))
 
     module, _, name = home.partition(":")
     if not name:
         return importlib.import_module(module)
-    return getattr(__import__(module, fromlist=[name]), name)  # the name may be a submodule
+    parts = name.split(".")
+    return reduce(getattr, parts, __import__(module, fromlist=parts[:1]))  # the name may be a submodule

@@ -3,6 +3,9 @@
 Such a name is called *refused*. Each `Rule` lists some refused names, their *owners* (the modules or classes in which
 Celery has them), and the advice that is added to the error when a program uses one.
 
+The public functions and classes of a module that this package provides need no rule. Each that has no meaning here is
+a `Placeholder`, which can be imported and raises its advice when it is used. `celery._defined` lists them.
+
 A rule is consulted only after a lookup has failed, so it does no harm if its pattern also matches a name that is
 provided. `tests/shim/test_surface.py` compares the rules with an installed Celery. This module imports only the
 standard library.
@@ -13,14 +16,16 @@ from __future__ import annotations
 import dis
 import importlib
 import inspect
+from abc import ABCMeta
 from collections.abc import Callable
 from fnmatch import fnmatchcase
 from functools import cache
 from itertools import pairwise
 from types import FunctionType, ModuleType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 ABSENT: Any = object()
+BEFORE_ADVICE = ". Celeriac does not provide it; "
 PROVIDED_BY_INSTANCES = ""
 """In place of advice: instances compute these attributes, although their class does not show them."""
 
@@ -81,33 +86,29 @@ RULES = (
         "amqp beat call control events graph list logtool migrate multi purge result shell upgrade",
         "take the command from celery.bin.celery.celery.commands, or use app.start()",
     ),
-    Rule("celery.concurrency", "asynpool custom", "select a pool with -P, or subclass BasePool"),
-    Rule("celery.events celery.events.snapshot", "cursesmon evcam", "use the command `celery events`"),
-    Rule("celery.security", "*", "use app.setup_security()"),
+    Rule("celery.concurrency", "asynpool", "select a pool with -P, or subclass BasePool"),
+    Rule("celery.events", "cursesmon", "use the command `celery events`"),
+    Rule("celery.security", "certificate key serialization utils", "use app.setup_security()"),
     Rule("celery.utils", "quorum_queues static", "nothing is needed: it serves only Celery's own worker and documents"),
     Rule("celery.worker", "heartbeat loops pidbox", "use a bootstep or a signal"),
     Rule("celery.worker.consumer", "delayed_delivery", "the worker declares what delayed tasks need by itself"),
-    # Names in any module
-    Rule("celery.*", "debug info warn warning error crit exception", "call the method of the module's logger"),
-    Rule("celery.app.trace", "LOG_*", "change the worker's lines with a logging filter on the logger `celery`"),
-    Rule("celery.app.trace", "*", "use the signals task_prerun, task_postrun and task_failure, or a Task subclass"),
-    Rule("celery.app.defaults", "*", "read defaults from DEFAULTS, or from the conf of a new app"),
-    Rule("celery.worker.control", "*", "call commands through app.control, and add them with control_command"),
-    Rule("celery.*", "[A-Z]*_[A-Z]* [A-Z][A-Z][A-Z]*[A-Z0-9]", "define this constant or message in your own code"),
+    # The state of Celery's worker. A value that never changes would mislead a program that waits for it.
+    Rule("celery.worker.state", "should_stop should_terminate", "use the signal worker_shutting_down, or app.control"),
+    Rule(
+        "celery.worker.state",
+        "all_total_count scheduled_requests successful_requests",
+        "read total_count, use app.control.inspect().scheduled(), or connect to task_success",
+    ),
+    Rule("celery.events.dumper", "TASK_NAMES", "read the names of tasks from app.events.State()"),
+    Rule("celery.concurrency.eventlet", "mod side", "remove it: it is the variable of a loop in Celery's module"),
     # The app, tasks and workflows
-    Rule("celery._state celery.app", "*_current_task", "run the task with apply(), or use task.push_request()"),
-    Rule("celery._state celery.app", "*able_trace", "pass the app explicitly, or check celery.current_app"),
-    Rule("celery._state", "task_join_will_block", "use celery.result.allow_join_result or denied_join_result"),
-    Rule("celery.app celery.app.utils celery.app.base:Celery", "*Pickler", "pickle the app itself"),
-    Rule("celery.app.base celery.app.task", "App BaseTask TaskType", "use celery.Celery and celery.Task"),
-    Rule("celery.app.base celery.app.task celery.app.utils", "*", "use the attributes of the app and of the task"),
+    Rule("celery.app.base:Celery", "Pickler", "pickle the app itself"),
     Rule("celery.app.base:PendingConfiguration", "* (*)", "use app.conf, which reads the configuration on first use"),
     Rule("celery.app.base:Celery", "annotations", "use app.conf.task_annotations"),
     Rule("celery.app.base:Celery", "builtin_fixups use_fast_trace_task", "remove it: the worker decides by itself"),
-    Rule("celery.app.amqp", "utf8dict", "remove the call: keys are text"),
     Rule("celery.app.control:Control", "Mailbox", "use app.control.broadcast()"),
     Rule("celery.app.events:Events", "*_cls", "override Receiver, Dispatcher or State"),
-    Rule("celery.app.routes celery.app.routes:Router", "*", "set task_routes, and ask app.amqp.router.route()"),
+    Rule("celery.app.routes:Router", "*", "set task_routes, and ask app.amqp.router.route()"),
     Rule(
         "celeriac._settings:Settings",
         "broker_url changes result_backend timezone",
@@ -125,10 +126,7 @@ RULES = (
     Rule("celeriac:Task celeriac:Signature", "register", "subclass celery.Task or celery.Signature"),
     Rule("celeriac:Signature", "election", "send the signature: exactly one worker receives it"),
     Rule("celeriac:Signature", "chord_size prepare_steps", "use freeze(), and read the signature's tasks"),
-    Rule("celery.canvas", "maybe_subtask maybe_unroll_group task_name_from", "use maybe_signature() and its fields"),
     Rule("celeriac:AsyncResult celeriac:ResultSet", "on_ready", "use then()"),
-    Rule("celery.exceptions", "RetryTaskError SystemTerminate", "use Retry and WorkerTerminate"),
-    Rule("celery.exceptions", "CeleryCommandException", "raise click.ClickException"),
     Rule("celery.exceptions:Retry celery.exceptions:BackendError", "excs state task_id", "read the error's args"),
     # Result backends
     Rule(
@@ -153,7 +151,6 @@ RULES = (
         "read the settings result_*, or call get_task_meta() and encode()",
     ),
     Rule("celery.backends.base:BaseKeyValueStoreBackend", "delete expire get mget set", "define it in your subclass"),
-    Rule("celery.backends.*", "*", "select a result store by its URL, or subclass KeyValueStoreBackend"),
     Rule(
         "celery.backends.database.models:Task celery.backends.database.models:TaskSet",
         "children configure",
@@ -178,7 +175,7 @@ RULES = (
         "read the worker's options and app.conf",
     ),
     Rule(
-        "celery.apps.worker celery.apps.worker:Worker", "*", "use the worker's options, and the signals of the worker"
+        "celery.apps.worker:Worker", "*", "use the worker's options, and the signals of the worker"
     ),
     Rule(
         "celeriac.worker.bootsteps.controller:WorkerConsumer",
@@ -204,7 +201,6 @@ RULES = (
         "override the request's on_... methods, raise Reject in the task, or use app.control.revoke()",
     ),
     Rule("celery.worker.control:Panel", "data meta", "add commands with control_command"),
-    Rule("celery.worker.state", "*", "read active_requests, reserved_requests and revoked, or use app.control"),
     Rule(
         """celery.worker.components:Beat celery.worker.components:Consumer celery.worker.components:Hub
         celery.worker.components:Pool celery.worker.components:Timer celery.worker.consumer:Agent
@@ -215,9 +211,9 @@ RULES = (
         "name this step in the `requires` of a bootstep of your own: the worker does its work",
     ),
     Rule("celery.worker.autoscale:Autoscaler", "*", "override qty, scale_up, scale_down or maybe_scale"),
-    Rule("celery.worker.* celery.bootsteps celery.bootsteps:Blueprint", "*", "use a bootstep or a signal"),
+    Rule("celery.bootsteps:Blueprint", "*", "use a bootstep or a signal"),
     Rule(
-        "celery.concurrency.* celery.concurrency.base:BasePool",
+        "celery.concurrency.base:BasePool",
         "*",
         "use app.control.pool_grow() and its like; a pool of your own overrides on_start, on_apply and on_stop",
     ),
@@ -230,10 +226,10 @@ RULES = (
     Rule(
         "celery.apps.beat:Beat", "*", "use the options of `celery beat`, the signal beat_init, or celery.beat.Service"
     ),
-    Rule("celery.beat celery.beat:Service", "BeatPidbox hostname remote_control", "set beat_enable_remote_control"),
+    Rule("celery.beat:Service", "hostname remote_control", "set beat_enable_remote_control"),
     Rule("celery.beat:Service", "effective_max_interval", "use scheduler.max_interval"),
     Rule(
-        "celery.schedules celery.schedules:crontab_parser celery.schedules:solar",
+        "celery.schedules:crontab_parser celery.schedules:solar",
         "*",
         "use the schedule's arguments, is_due() and remaining_estimate()",
     ),
@@ -243,32 +239,22 @@ RULES = (
         producer publisher queue tzoffset""",
         "use send() and capture(): events do not travel through kombu",
     ),
-    Rule("celery.events.dumper celery.events.dumper:Dumper", "format_task_event humanize_type", "override on_event()"),
+    Rule("celery.events.dumper:Dumper", "format_task_event", "override on_event()"),
     Rule("celery.events.snapshot:Polaroid", "maxrate timer", "pass freq and maxrate, and use install() and cancel()"),
     Rule(
-        "celery.events.state celeriac.events.state:State celeriac.events.state:Task",
-        "CallableDefaultdict cluster_state handlers heap_multiplier merge_rules rebuild_taskheap with_unique_field",
+        "celeriac.events.state:State celeriac.events.state:Task",
+        "cluster_state handlers heap_multiplier merge_rules rebuild_taskheap",
         "use the state's event() and tasks_by_time(), which order the tasks themselves",
     ),
     # Commands and tools
     Rule(
-        "celery.bin.* celery.bin.base:CLIContext celery.bin.base:CeleryOption", "*", "use click's types and functions"
+        "celery.bin.base:CLIContext celery.bin.base:CeleryOption", "*", "use click's types and functions"
     ),
+    Rule("celery.contrib.rdb:Rdb", "*", "use set_trace(), and the variables CELERY_RDB_*"),
     Rule(
-        "celery.contrib.migrate", "Filterer expand_dest prepare_queues", "use move(), migrate_tasks() or start_filter()"
-    ),
-    Rule("celery.contrib.rdb celery.contrib.rdb:Rdb", "*", "use set_trace(), and the variables CELERY_RDB_*"),
-    Rule(
-        "celery.contrib.testing.* celery.contrib.testing.manager:ManagerMixin", "*", "use start_worker and the fixtures"
+        "celery.contrib.testing.manager:ManagerMixin", "*", "use start_worker and the fixtures"
     ),
     # Helpers
-    Rule("celery.loaders.base", "unconfigured", "use app.configured"),
-    Rule(
-        "celery.local", "LazyModule *_module fun_of_method get_origins reclassmethod", "give your module a __getattr__"
-    ),
-    Rule("celery.platforms", "DaemonContext check_privileges", "use --detach, --uid, or a process manager"),
-    Rule("celery.utils.collections", "BufferMap Evictable Messagebuffer", "use collections.deque with maxlen"),
-    Rule("celery.utils.collections", "ConfigurationView", "use app.conf, or ChainMap"),
     Rule(
         "celery.utils.collections:ChainMap celery.utils.collections:DictAttribute celery.utils.graph:DependencyGraph",
         "bind_to iteritems iterkeys itervalues key_t repr_node",
@@ -276,22 +262,10 @@ RULES = (
     ),
     Rule("celery.utils.collections:LimitedSet", "max_heap_percent_overload", "remove it: the set has no heap"),
     Rule("celeriac.signals:Signal", "lock sender_receivers_cache", "use connect(), disconnect() and receivers"),
-    Rule("celery.utils.graph", "DOT GraphFormatter", "pass to_dot() a function that returns an object's label"),
     Rule(
         "celery.app.log:Logging celery.utils.log:ColorFormatter",
         "COLORS colors colored",
         "use celery.utils.term.colored",
-    ),
-    Rule(
-        "celery.utils.log", "*in_sighandler reset_multiprocessing_logger", "remove the call: it serves Celery's worker"
-    ),
-    Rule("celery.utils.saferepr", "*_t reprstream", "use saferepr(), or reprlib"),
-    Rule("celery.utils.sysinfo", "CpuBudget cgroup_cpu_quota cpu_budget", "use available_cpu_count()"),
-    Rule("celery.utils.term", "imgcat supports_images", "use a package for terminal images"),
-    Rule(
-        "celery.utils.threads",
-        "LocalManager bound_open_broker_sockets",
-        "use release_local() and default_socket_timeout()",
     ),
     Rule("celery.utils.time:LocalTimezone", "DST* STDOFFSET", "use utcoffset() and dst()"),
     Rule("celery.utils.timer2:Timer", "exit_after next scheduler", "use call_after(), and iterate over its schedule"),
@@ -342,8 +316,8 @@ RULES = (
     ),
     # Parameters. Passing one raises Python's own TypeError; `celeriac doctor` and `advice` have the advice.
     Rule(
-        "celery.* builtins:object",
-        """*(c) *(d) *(f) *(p) *(r) *(w) *(obj) add_defaults(fun) find_app(app) freeze(id) link*(*) precedence(state)
+        "builtins:object",
+        """*(c) *(d) *(f) *(p) *(w) *(obj) add_defaults(fun) freeze(id) link*(*)
         reload_group_result(group_id) write*(*)""",
         "pass this argument by position",
     ),
@@ -355,7 +329,7 @@ RULES = (
     Rule(
         "celery.* builtins:object",
         """(deprecated_settings) (hostname) (on_*) (out) (port_skew) (remote_control) ResultSession(*) banner(*)
-        cmdline_config_parser(*) cry(*) default_dispatcher(*) event(*) event_from_message(*) find_app(*) fixup(*)
+        cmdline_config_parser(*) default_dispatcher(*) event(*) event_from_message(*) find_app(*)
         heartbeat_expires(*) publish(*) remaining_*(ffwd) republish(*) restart(*) saferepr(seen) send_all(*)
         start_filter(*) stop(*) terminate(*) utcoffset(*)""",
         "leave this argument out",
@@ -370,8 +344,68 @@ if that fails too.
 """
 
 
+class Placeholder(ABCMeta):
+    """The type of what a program gets for a function, class or message of Celery that has no meaning here.
+
+    A placeholder may be named, but any use of it raises an error with its advice. Each is an exception class without
+    instances, so it is valid in an annotation, and `isinstance` and ``except`` accept it and match nothing. This type
+    derives from `ABCMeta` so that the advice also appears if a subclass has an abstract class among its other bases.
+    """
+
+    _advice: str
+
+    def __new__(cls, name: str, bases: tuple[type, ...], namespace: dict[str, Any], **_: Any) -> Placeholder:
+        for base in bases:
+            if isinstance(base, Placeholder):
+                raise NotImplementedError(base._explain("cannot be subclassed"))  # noqa: SLF001
+        return super().__new__(cls, name, bases, namespace)
+
+    def __call__(cls, *_: Any, **__: Any) -> NoReturn:
+        raise NotImplementedError(cls._explain("cannot be called"))
+
+    def __getitem__(cls, _: object) -> NoReturn:
+        raise NotImplementedError(cls._explain("has no items"))
+
+    def __mod__(cls, _: object) -> NoReturn:
+        raise NotImplementedError(cls._explain("cannot be formatted"))
+
+    def __getattr__(cls, name: str) -> NoReturn:
+        # Tools such as pytest probe each global of a module with `getattr`, and expect this type of error.
+        raise AttributeError(cls._explain(f"has no attribute {name!r}"))
+
+    def __setattr__(cls, name: str, value: Any) -> None:
+        if not name.startswith(("__", "_abc_")):  # those are Python's own
+            raise AttributeError(cls._explain(f"cannot be given the attribute {name!r}"))
+        super().__setattr__(name, value)
+
+    def __repr__(cls) -> str:
+        return f"<{cls._explain('is a placeholder')}>"
+
+    def _explain(cls, fault: str) -> str:
+        return f"{cls.__module__}.{cls.__name__} {fault}{BEFORE_ADVICE}{cls._advice}"
+
+
+def make_placeholder(module: str, name: str, instead: str) -> Placeholder:
+    """Return a new placeholder for a name of a module. `instead` is its advice."""
+    return Placeholder(name, (BaseException,), {"__module__": module, "_advice": instead})
+
+
+def advice_of_placeholder(dotted_name: str) -> str | None:
+    """Return the advice of the placeholder that a dotted name leads to or through, or None if there is none."""
+    root, *names = dotted_name.partition("(")[0].split(".")
+    found: Any = importlib.import_module(root) if root == "celery" else None
+    for name in names:
+        if not issubclass(type(found), ModuleType):
+            break
+        try:
+            found = getattr(found, name, None)
+        except ImportError:  # the module is provided, but needs a package that is not installed
+            return None
+    return found._advice if type(found) is Placeholder else None  # noqa: SLF001
+
+
 def advice(dotted_name: str) -> str | None:
-    """Return what to use instead of a refused name, or None if it is provided or no rule covers it.
+    """Return what to use instead of a refused name or a placeholder, or None if it is provided or no rule covers it.
 
     The modules of this package that the name passes through are imported.
 
@@ -382,14 +416,14 @@ def advice(dotted_name: str) -> str | None:
     """
     missing = first_missing(dotted_name)
     rule = missing and rule_for(*missing)
-    return (rule and rule.advice) or None
+    return (rule and rule.advice) or advice_of_placeholder(dotted_name)
 
 
 def first_missing(dotted_name: str) -> tuple[Any, str] | None:
     """Follow a dotted name, and return the module or class that lacks the next part, together with that part.
 
-    For ``celery.Task.Strategy``, this returns ``(Task, "Strategy")``. It returns None if every part exists, or if that
-    cannot be determined.
+    For ``celery.Task.Strategy``, this returns ``(Task, "Strategy")``. It returns None if every part exists, if one is a
+    placeholder, or if that cannot be determined.
 
     The name may end with a parameter, as in ``celery.beat.Service.start(embedded_process)``.
     """
@@ -407,6 +441,8 @@ def first_missing(dotted_name: str) -> tuple[Any, str] | None:
         try:
             owner, found = found, getattr(found, name, ABSENT)
         except ImportError:  # the module is provided, but needs a package that is not installed
+            return None
+        if type(found) is Placeholder:
             return None
         if found is ABSENT:
             # A class lacks the attributes that only its instances have, but those are provided too.

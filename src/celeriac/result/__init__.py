@@ -39,19 +39,19 @@ for _class in (ResultBase, AsyncResult, EagerResult, ResultSet, GroupResult):
     _class.__module__ = __name__
 
 
-def result_from_tuple(value: Any, app: AppLike | None = None) -> AsyncResult[Any] | GroupResult[Any]:
-    """Rebuild a result from the value that `as_tuple` returned.
+def result_from_tuple(r: Any, app: AppLike | None = None) -> AsyncResult[Any] | GroupResult[Any]:
+    """Rebuild a result from the tuple that `as_tuple` returned.
 
     Args:
-        value: The tuple, or its deserialized form. A result object is returned unchanged.
+        r: The tuple, or its deserialized form. A result object is returned unchanged.
         app: The app whose result backend is queried. Defaults to the current app.
 
     Returns:
         A GroupResult if the tuple lists members, otherwise an AsyncResult.
     """
-    if isinstance(value, ResultBase):
-        return cast("AsyncResult[Any] | GroupResult[Any]", value)
-    head, members = value
+    if isinstance(r, ResultBase):
+        return cast("AsyncResult[Any] | GroupResult[Any]", r)
+    head, members = r
     known_id, parent = head if isinstance(head, (list, tuple)) else (head, None)
     before = result_from_tuple(parent, app) if parent else None
     if members is not None:

@@ -552,6 +552,6 @@ def default_app() -> Celery:
     return app
 
 
-def _unpickle_appattr(class_name: str, args: Sequence[Any]) -> Any:
+def _unpickle_appattr(reverse_name: str, args: Sequence[Any]) -> Any:
     """Return an instance of a class of the app, such as ``app.AsyncResult``, for a pickle that Celery has written."""
-    return attrgetter(class_name)(get_current_app())(*args)
+    return attrgetter(reverse_name)(get_current_app())(*args)

@@ -64,6 +64,6 @@ def _value_or_setting(ctx: click.Context, option: click.Parameter, value: Any) -
     return value or ctx.obj.app.conf.get(f"{ctx.command.name}_{option.name}")
 
 
-def handle_preload_options(function: _F) -> _F:
+def handle_preload_options(f: _F) -> _F:
     """Return the function unchanged, because `CeleryCommand` handles the preload options."""
-    return function
+    return f

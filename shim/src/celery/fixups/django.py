@@ -62,6 +62,6 @@ def _install(**_: Any) -> None:
     install()
 
 
-def fixup(app: Celeriac) -> DjangoFixup | None:
-    """Install the integration if ``DJANGO_SETTINGS_MODULE`` is set. Name this function in ``Celery(fixups=...)``."""
-    return DjangoFixup(app).install() if os.environ.get("DJANGO_SETTINGS_MODULE") else None
+def fixup(app: Celeriac, env: str = "DJANGO_SETTINGS_MODULE") -> DjangoFixup | None:
+    """Install the integration if the variable `env` is set. Name this function in ``Celery(fixups=...)``."""
+    return DjangoFixup(app).install() if os.environ.get(env) else None

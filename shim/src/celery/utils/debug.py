@@ -6,6 +6,7 @@ import signal
 import sys
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import contextmanager
+from io import StringIO
 from typing import Any, TextIO
 
 from celeriac._core.system.processes import resident_bytes
@@ -40,9 +41,11 @@ def ps() -> Any:
     return psutil and psutil.Process()
 
 
-def cry() -> str:
-    """Return the stacks of all threads."""
-    return format_stacks()
+def cry(out: StringIO | None = None, sepchr: str = "=", seplen: int = 49) -> str:
+    """Write the stacks of all threads to `out`, followed by a line of `seplen` times `sepchr`, and return its content."""
+    out = StringIO() if out is None else out
+    out.write(f"{format_stacks()}{sepchr * seplen}\n")
+    return out.getvalue()
 
 
 def mem_rss() -> str:

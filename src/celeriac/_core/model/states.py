@@ -28,9 +28,9 @@ PRECEDENCE = (SUCCESS, FAILURE, None, REVOKED, STARTED, RECEIVED, REJECTED, RETR
 _RANK = {name: rank for rank, name in enumerate(PRECEDENCE)}
 
 
-def precedence(name: str) -> int:
+def precedence(state: str) -> int:
     """Return the rank of a state. Lower ranks are more final, and custom states rank after FAILURE."""
-    return _RANK.get(name, _RANK[None])
+    return _RANK.get(state, _RANK[None])
 
 
 class state(str):  # noqa: N801 - Celery's public name

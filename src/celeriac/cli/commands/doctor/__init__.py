@@ -58,6 +58,17 @@ _SKIPPED = frozenset({"node_modules", "site-packages", "build", "__pycache__"})
 _TESTS = frozenset({"test", "tests", "testing"})
 _REQUIRES_CELERY = re.compile(r"celery(?![\w.-])", re.IGNORECASE)
 _GUIDE = 'see "Installing it" in docs/reference/celery/compatibility-package.md'
+_KNOWN_DIFFERENCES = {
+    "dvc-task": (
+        "DVC's queue of experiments does not work on Celeriac, because it reads the files of kombu's transport; "
+        "install DVC in an environment of its own, with Celery"
+    ),
+    "celery-redis-prometheus": (
+        "On Celeriac, its queue length leaves out delayed tasks, and short tasks often get no queue label; "
+        "use the worker's own metrics, which docs/guides/monitoring/metrics.md describes"
+    ),
+}
+"""By distribution: what differs from Celery although nothing in its source shows it, and the fix."""
 
 
 class _ServerChecks(Struct, frozen=True):
@@ -164,7 +175,7 @@ def _check(invocation: Invocation, source: Source, servers: _ServerChecks) -> It
             examined += check_values(loaded.app, loaded.tasks, source)
             examined += check_sender(loaded.app, source)
 
-    found = [*source.findings, *_check_names(source, loaded), *check_settings(loaded, source)]
+    found = [*source.findings, *_check_packages(), *_check_names(source, loaded), *check_settings(loaded, source)]
     if loaded.app is not None:
         found += check_topology(loaded.app, source)
         found += check_alembic(loaded.app.conf, source.own_files)
@@ -219,6 +230,13 @@ def _package_files() -> Iterator[Path]:
             yield from (Path(file.locate()).resolve() for file in files)
 
 
+def _check_packages() -> Iterator[Finding]:
+    """Report the installed packages that are known to work differently than on Celery."""
+    for name, difference in _KNOWN_DIFFERENCES.items():
+        if any(metadata.distributions(name=name)):
+            yield Finding("warning", "install", f"{name} is installed. {difference}")
+
+
 def _check_names(source: Source, loaded: Loaded) -> Iterator[Finding]:
     """Check the installed ``celery`` package, and the names that the source files import from it.
 
@@ -253,11 +271,30 @@ def _check_names(source: Source, loaded: Loaded) -> Iterator[Finding]:
             # In an installed package this is only a warning, because the project may never import that module.
             yield Finding("error" if is_own else "warning", "name", f"{name} is not available: {instead}", place)
 
+    yield from _check_optional_names(source)
+    yield from _check_mocks(source, advice)
+
+
+def _check_optional_names(source: Source) -> Iterator[Finding]:
+    """Report the imports that are prepared to fail, but that succeed with a placeholder, which raises when it is used."""
+    for name, place in source.optional_names:
+        if instead := importlib.import_module("celery._refused").advice_of_placeholder(name):
+            text = f"{name} is not available, but its import succeeds, so the fallback does not run"
+            yield Finding("warning", "name", f"{text}: {instead}", place)
+
+
+def _check_mocks(source: Source, advice: Callable[[str], str | None]) -> Iterator[Finding]:
+    """Report the mocks of names that the compatibility package has, but that Celeriac does not read."""
     # Some names are only imported by a module of Celery, such as `timedelta` in `celery.schedules`. The *home* of such
     # a name is where that module gets it from. Celeriac's code does not use the imported copy, so a mock of it is lost.
     for name, place in source.patched_names:
-        is_refused = advice(name) is not None  # this also imports the module, which may define the name itself
-        if not is_refused and (home := importlib.import_module("celery._imported").home_of(name)):
+        if advice(name) is not None:  # this also imports the module, which may define the name itself
+            continue
+
+        if importlib.import_module("celery._defined").is_listed(name):
+            text = f"a mock of {name} has no effect, because only Celery's own code used that name"
+            yield Finding("warning", "name", f"{text}; patch the name where your code uses it", place)
+        elif home := importlib.import_module("celery._imported").home_of(name):
             text = f"a mock of {name} has no effect, because only Celery's own code used that copy of {home}"
             yield Finding("warning", "name", f"{text}; patch the name where your code uses it", place)
 

@@ -95,6 +95,8 @@ class Source:
         self.findings: list[Finding] = []
         self.names: list[tuple[str, Place, bool]] = []
         """Each use of a dotted name under ``celery``, and whether the file belongs to the project."""
+        self.optional_names: list[tuple[str, Place]] = []
+        """The dotted names under ``celery`` that are imported under ``except ImportError``."""
         self.own_files: list[Path] = []
         self.names_celery_class = False
         """Whether the project uses a class named ``Celery``, imported from either ``celery`` or ``celeriac``.
@@ -188,7 +190,17 @@ class _Reader(ast.NodeVisitor):
 
     def visit_Try(self, node: ast.Try) -> None:
         caught = " ".join(ast.unparse(one.type) for one in node.handlers if one.type and not _raises(one))
-        self._visit_guarded(node, bool(_IMPORT_ERRORS.search(caught)))
+        is_guard = bool(_IMPORT_ERRORS.search(caught))
+        for statement in node.body if is_guard else ():
+            if isinstance(statement, ast.ImportFrom) and not statement.level:
+                self._note_optional_names(statement)
+        self._visit_guarded(node, is_guard)
+
+    def _note_optional_names(self, node: ast.ImportFrom) -> None:
+        for alias in node.names:
+            name = f"{node.module}.{alias.name}"
+            if name.startswith("celery."):
+                self._source.optional_names.append((name, Place(self._file, alias.lineno)))
 
     def visit_If(self, node: ast.If) -> None:
         self._visit_guarded(node, bool(_GUARDS.search(ast.unparse(node.test))))
