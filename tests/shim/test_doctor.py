@@ -36,6 +36,16 @@ get_task_logger("celery.worker.pidbox")
 mock.patch("celery.worker.pidbox.Pidbox")  # error: celery.worker.pidbox
 mock.patch("celery.app.task.denied_join_result")  # warning: has no effect
 from celery.schedules import timedelta
+from celery.bin.worker import detach  # error: celery.bin.worker.detach is not available: run the command `worker` with --detach
+from celery.app.base import AppPickler  # error: pickle or print the app itself
+from celery.exceptions import RetryTaskError
+from celery.worker.state import REVOKES_MAX, should_stop  # error: should_stop is not available: use the signal
+queue.platforms.DaemonContext.open  # error: use detached()
+mock.patch("celery.worker.state.REVOKES_MAX", 5)  # warning: has no effect
+try:
+    from celery.platforms import check_privileges, detached  # warning: the fallback does not run
+except ImportError:
+    check_privileges = None
 mock.patch("celery.app.task.Task.request"), mock.patch("celery.current_app.send_task")
 celery = Celery()
 celery.conf, celery.send_task
@@ -64,6 +74,20 @@ def test_refused_names_are_found_in_the_project_and_in_packages_that_depend_on_c
     write(tmp_path, shop=NAMES)
     findings = doctor(tmp_path, "-A shop doctor --json", 1, PYTHON, PYTHONPATH=str(site))
     assert_marked_lines(tmp_path, findings)
+
+
+@pytest.mark.parametrize(
+    ("package", "difference"),
+    [("dvc_task", "DVC's queue of experiments does not work"), ("celery_redis_prometheus", "leaves out delayed tasks")],
+)
+def test_an_installed_package_that_is_known_to_differ_is_named(tmp_path, package, difference):
+    site = tmp_path / "site-packages"
+    assert messages(doctor(tmp_path, "doctor --json", 0, PYTHON, PYTHONPATH=str(site)), "install") == ""
+
+    install(site, package, "1", requires="celery")
+    said = messages(doctor(tmp_path, "doctor --json", 0, PYTHON, PYTHONPATH=str(site)), "install")
+    assert said.startswith(f"warning: {package.replace('_', '-')} is installed")
+    assert difference in said
 
 
 def test_defaults_that_the_package_restores_are_not_listed_and_a_misspelled_setting_is_located(tmp_path):

@@ -125,15 +125,15 @@ def test_a_refusal_is_the_usual_kind_of_error_and_has_the_advice():
         "import celery.worker.loops": "ModuleNotFoundError True",
         "from celery.worker.loops import asynloop": "ModuleNotFoundError True",
         "from celery.worker import loops": "ImportError True",
-        "from celery.platforms import DaemonContext": "ImportError True",
+        "from celery.worker.state import should_stop": "ImportError True",
         "celery.worker.loops": "AttributeError True",
-        "celery.platforms.DaemonContext": "AttributeError True",
+        "celery.worker.state.should_stop": "AttributeError True",
         "task.start_strategy": "AttributeError True",
         "import celery.nothing": "ModuleNotFoundError False",
         "from celery import nothing": "ImportError False",
         "task.nothing": "AttributeError False",
         "task._broken": "AttributeError False",
-        "assert getattr(celery.platforms, 'DaemonContext', 1) and not hasattr(celery.worker, 'loops')": "fine",
+        "assert getattr(celery.worker.state, 'should_stop', 1) and not hasattr(celery.worker, 'loops')": "fine",
     }
     program = f"""
 import celery

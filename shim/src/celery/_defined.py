@@ -257,7 +257,7 @@ MODULES = {
     "celery.concurrency.thread": Names("ApplyResult", f"select the pool with -P threads; {_OWN_POOL}"),
     "celery.worker.autoscale": Names(
         "WorkerComponent",
-        "pass --autoscale, and name a subclass of Autoscaler in worker_autoscaler",
+        "name a subclass of Autoscaler in worker_autoscaler; in `requires`, give this step's path as a string",
         aliases=_log_methods("celery.worker.autoscale", "debug error info"),
         exported="WorkerComponent",
     ),
@@ -269,7 +269,7 @@ MODULES = {
         """CANCEL_TASKS_BY_DEFAULT CONNECTION_ERROR CONNECTION_FAILOVER CONNECTION_RETRY CONNECTION_RETRY_STEP Evloop
         INVALID_TASK_ERROR MESSAGE_DECODE_ERROR MESSAGE_REPORT TERMINATING_TASK_ON_RESTART_AFTER_A_CONNECTION_LOSS
         UNKNOWN_FORMAT UNKNOWN_TASK_ERROR dump_body""",
-        "use a bootstep, or the signals task_unknown and task_rejected: the worker has its own loop and log lines",
+        "use the signals task_unknown and task_rejected, or a bootstep, whose `requires` can name Evloop by its path",
         constants={"CLOSE": 2, "COLLECT_SOCKET_TIMEOUT": 5.0, "STOP_CONDITIONS": {2, 3}, "TERMINATE": 3},
         aliases=_log_methods("celery.worker.consumer.consumer", "crit debug error info warn"),
         exported="Evloop dump_body",

@@ -248,7 +248,7 @@ RULES = (
     ),
     # Commands and tools
     Rule(
-        "celery.bin.base:CLIContext celery.bin.base:CeleryOption", "*", "use click's types and functions"
+        "celery.bin.base:CLIContext celery.bin.base:CeleryOption", "*", "print with click.echo(), and read an option's default"
     ),
     Rule("celery.contrib.rdb:Rdb", "*", "use set_trace(), and the variables CELERY_RDB_*"),
     Rule(

@@ -65,7 +65,7 @@ _KNOWN_DIFFERENCES = {
     ),
     "celery-redis-prometheus": (
         "On Celeriac, its queue length leaves out delayed tasks, and short tasks often get no queue label; "
-        "use the worker's own metrics, which docs/guides/monitoring/metrics.md describes"
+        "use the metrics of `celeriac console`, which docs/guides/monitoring/monitoring.md describes"
     ),
 }
 """By distribution: what differs from Celery although nothing in its source shows it, and the fix."""
