@@ -148,6 +148,7 @@ class _AsyncResult:
 @extends(EagerResult)
 class _EagerResult:
     _result, _state, _traceback = EagerResult.result, EagerResult.state, EagerResult.traceback
+    supports_native_join = False
     args = kwargs = date_done = queue = retries = None  # Celery has these only in a stored record
 
     def get(

@@ -1,0 +1,274 @@
+"""Programs copy Celery's objects, patch them and pass them its rarer arguments. Celery 5.7 is the control."""
+
+import textwrap
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from shim.conftest import PROJECTS, PYTHON, Project
+from support.paths import celery_python
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(celery_python() is None, reason="real Celery is not installed; run `make peers`"),
+]
+
+PRELUDE = """
+import datetime, re
+from unittest import mock
+from celery import Celery
+
+app = Celery("shop", broker="memory://", backend="cache+memory://")
+offline = Celery("offline", broker="redis://127.0.0.1:1", backend="cache+memory://", set_as_current=False)
+
+@app.task(bind=True, name="add")
+def add(self, a=1, b=1):
+    return a + b
+"""
+
+
+@pytest.fixture
+def run(tmp_path):
+    """Returns a function that runs a program with one library, and returns the lines that it prints."""
+
+    def run_with(python, program):
+        project = Project(PROJECTS / "copied", tmp_path / python.parents[1].name, python=python)
+        del project.environment["CELERY_BROKER_URL"], project.environment["CELERY_RESULT_BACKEND"]
+        return project.run("python", "-c", PRELUDE + textwrap.dedent(program)).splitlines()
+
+    return run_with
+
+
+@pytest.fixture
+def check(run):
+    """Returns a function that asserts that a program prints the given lines with both libraries."""
+
+    def check_both(program, *expected):
+        assert run(celery_python(), program) == [*expected]
+        assert run(PYTHON, program) == [*expected]
+
+    return check_both
+
+
+def test_a_task_in_a_worker_copies_and_lists_its_request_and_spies_change_nothing(tmp_path, redis_url):
+    def run(database, python):
+        store = f"{redis_url.rpartition('/')[0]}/{database}"
+        project = Project(PROJECTS / "copied", tmp_path / str(database), store, python)
+        options = ("--purge", "--max-tasks-per-child", "50", "--without-gossip", "--without-mingle")
+        return project.run_with_worker("jobs", "python", "client.py", options=options).splitlines()
+
+    with ThreadPoolExecutor() as threads:
+        ours, theirs = threads.map(run, (1, 2), (PYTHON, celery_python()))
+
+    assert theirs == [
+        str([["one", [5], "acme", False, 0]] * 3),
+        "[[5], 'acme', None, 'kept']",
+        "1",
+        "stopped later False",
+        "0 3",
+        "None 0",
+        '["TaskPool", true, 20, 50, null, null, true, false]',
+        "[{'ok': 'pong'}] ['revoke', 'ping']",
+        "TaskRevokedError",
+        "SUCCESS ('one',) 7",
+        "SUCCESS",
+    ]
+    assert ours[6].endswith(theirs[6].partition(",")[2])  # the class of the pool has another name
+    assert ours[:6] + ours[7:] == theirs[:6] + theirs[7:]
+
+
+def test_a_mock_of_broadcast_takes_revocations_and_answers_inspections_without_a_broker(check):
+    program = """
+    with mock.patch.object(offline.control, "broadcast", return_value=[{"w1": [{"id": "one"}]}]) as broadcast:
+        offline.AsyncResult("one").revoke(terminate=True)
+        print(broadcast.call_args.args, broadcast.call_args.kwargs["arguments"])
+        print(offline.control.inspect().active(), app.control.inspect(["w1"], app=offline).active())
+
+    with mock.patch.object(offline.control, "revoke") as revoke:
+        offline.GroupResult("all", [offline.AsyncResult("one")]).revoke(wait=True)
+        print(revoke.call_args.args, revoke.call_args.kwargs["reply"])
+    """
+    check(
+        program,
+        "('revoke',) {'task_id': 'one', 'terminate': True, 'signal': None}",
+        "{'w1': [{'id': 'one'}]} {'w1': [{'id': 'one'}]}",
+        "(['one'],) True",
+    )
+
+
+def test_a_mock_of_get_task_meta_gives_results_their_state(check):
+    program = """
+    done = {"status": "SUCCESS", "result": 7, "traceback": None, "children": []}
+    for owner in app.backend, type(app.backend):
+        with mock.patch.object(owner, "get_task_meta", return_value=done):
+            members = app.GroupResult("all", [app.AsyncResult("two")])
+            print(app.AsyncResult("one").state, app.AsyncResult("one").get(5), members.successful())
+
+    result = app.AsyncResult("one")
+    with mock.patch.object(result, "backend") as backend:
+        backend.get_task_meta.return_value = {"status": "PROGRESS", "result": {"done": 3}}
+        print(result.state, result.info)
+    print(result.state, result.backend is app.backend)
+    """
+    check(program, "SUCCESS 7 True", "SUCCESS 7 True", "PROGRESS {'done': 3}", "PENDING True")
+
+
+def test_nested_patches_apply_and_are_undone(check):
+    program = """
+    result, signature = app.AsyncResult("one"), add.s()
+    for subject, name in (app, "tasks"), (app, "Worker"), (result, "app"), (result, "backend"), (signature, "app"):
+        original = getattr(subject, name)
+        with mock.patch.object(subject, name) as outer:
+            with mock.patch.object(subject, name):
+                pass
+            is_outer = getattr(subject, name) is outer
+        print(name, is_outer, getattr(subject, name) is original)
+
+    with mock.patch.object(app, "timezone", datetime.timezone(datetime.timedelta(hours=3))):
+        print(app.now().utcoffset())
+    """
+    names = ("tasks", "Worker", "app", "backend", "app")
+    check(program, *(f"{name} True True" for name in names), "3:00:00")
+
+
+def test_a_test_resets_the_caches_of_the_app_so_that_new_urls_apply(check, redis_url):
+    program = f"""
+    import redis
+    add.delay()
+    app.backend.store_result("one", 1, "SUCCESS")
+
+    app.conf.broker_url = app.conf.result_backend = {redis_url!r}
+    app._pool = app.amqp._producer_pool = app._backend_cache = None
+    app._local.__dict__.pop("backend", None)
+
+    client = redis.Redis.from_url({redis_url!r})
+    app.send_task("add", queue="reset")
+    app.backend.store_result("two", 2, "SUCCESS")
+    print(client.delete("reset", "celery-task-meta-two"))
+    """
+    check(program, "2")
+
+
+def test_a_test_gives_a_task_its_requests(check):
+    program = """
+    from celery.app.task import Context
+    add._default_request = Context(id="idle")
+    add.push_request(id="outer")
+    add.request_stack.push(obj=Context(id="inner"))
+    print([request.id for request in add.request_stack.stack])
+    add.request_stack.stack.clear()
+    print(add.request.id)
+    """
+    check(program, "['outer', 'inner']", "idle")
+
+
+def test_the_classes_of_the_app_can_be_extended(check):
+    program = """
+    class Worker(app.Worker):
+        def on_after_init(self, **options):
+            super().on_after_init(**options)
+            print("created", self.app is app)
+
+    class Beat(app.Beat):
+        pass
+
+    class Receiver(app.events.Receiver):
+        pass
+
+    app.conf.worker_redirect_stdouts = False
+    Worker(pool="solo")
+    print(Beat().app is app, Receiver(app.connection()).app is app)
+    """
+    check(program, "created True", "True True")
+
+
+def test_the_graph_of_a_result_and_the_indexes_of_a_monitor_have_their_contents(check):
+    program = """
+    child = app.AsyncResult("child")
+    app.backend.store_result("child", 1, "SUCCESS")
+    parent = app.AsyncResult("parent")
+    parent._cache = {"status": "SUCCESS", "result": 1, "children": []}
+    graph = parent.graph
+    graph.add_arc(child)
+    graph.add_edge(parent, child)
+    print([result.id for result in graph.topsort()], graph.valency_of(parent))
+
+    state = app.events.State()
+    fields = {"hostname": "w1", "timestamp": 1.0, "local_received": 1.0, "clock": 1}
+    state.event({"type": "task-received", "uuid": "one", "name": "add", **fields})
+    print([task.uuid for task in state.tasks_by_type["add"]], [uuid for uuid, _ in state.tasks_by_type("add")])
+    print([*state.tasks_by_worker], "w2" in state.tasks_by_worker, len(state.tasks_by_type["other"]))
+    """
+    check(program, "['child', 'parent'] 1", "['one'] ['one']", "['w1'] False 0")
+
+
+def test_rarer_arguments_have_their_effect(check, redis_url):
+    program = f"""
+    from celery.backends.database.session import SessionManager
+    from celery.events import Event
+    from celery.schedules import crontab
+    from celery.utils.time import ffwd
+
+    parse = app.loader.cmdline_config_parser
+    print(parse(["worker.concurrency=(int)4", "task.routes=(dict){{}}", "task.acks_late=(bool)no"]))
+    print(parse(["a.b=<up>x", "a.c=<list>y"], "celery", re.compile("<(.+)>"), {{"up": str.upper}}, {{"list": "up"}}))
+
+    class Manager(SessionManager):
+        def session_factory(self, dburi, **options):
+            return dburi
+    print(Celery(backend="db+sqlite:///results.db").backend.ResultSession(session_manager=Manager()))
+
+    now = datetime.datetime(2030, 1, 1, tzinfo=datetime.timezone.utc)
+    print(crontab(minute=5, nowfun=lambda: now).remaining_estimate(now, ffwd=ffwd))
+
+    live = Celery(broker={redis_url!r})
+    def handle(event):
+        receiver.should_stop, receiver.event = True, event
+    receiver = live.events.Receiver(live.connection(), {{"shop-sold": handle}})
+    print(receiver.event_from_message({{"type": "a", "clock": 1}}, now=lambda: 5.0)[1]["local_received"])
+
+    def publish(*_):
+        with live.events.default_dispatcher(buffer_while_offline=True) as dispatcher:
+            sign = lambda type, **fields: Event(type, signed=dispatcher.buffer_while_offline, **fields)
+            dispatcher.publish("shop-sold", {{}}, getattr(dispatcher, "producer", None), Event=sign)
+
+    receiver.on_iteration = publish  # until the receiver listens and has one event
+    receiver.capture(timeout=30, wakeup=False)
+    print(receiver.event["signed"])
+    """
+    check(
+        program,
+        "{'worker_concurrency': 4, 'task_routes': {}, 'task_acks_late': False}",
+        "{'a_b': 'X', 'a_c': 'Y'}",
+        "sqlite:///results.db",
+        "0:05:00",
+        "5.0",
+        "True",
+    )
+
+
+def test_an_argument_or_assignment_that_cannot_have_its_effect_is_reported_by_name(run):
+    program = """
+    import warnings, kombu
+    from celery.schedules import crontab
+    warnings.simplefilter("error")
+    receiver = app.events.Receiver(queue_ttl=app.conf.event_queue_ttl, queue_exclusive=True, queue_durable=False)
+    for name, call in {
+        "queue_ttl": lambda: app.events.Receiver(queue_ttl=1),
+        "queue_expires": lambda: app.events.Receiver(queue_expires=1),
+        "queue_exclusive": lambda: app.events.Receiver(queue_exclusive=False),
+        "queue_durable": lambda: app.events.Receiver(queue_durable=True),
+        "tzfields": lambda: receiver.event_from_message({}, tzfields=len),
+        "adjust_timestamp": lambda: receiver.event_from_message({}, adjust_timestamp=max),
+        "CLIENT_CLOCK_SKEW": lambda: receiver.event_from_message({}, CLIENT_CLOCK_SKEW=0),
+        "serializer": lambda: app.events.Dispatcher(serializer="pickle"),
+        "ffwd": lambda: crontab().remaining_delta(app.now(), ffwd=dict),
+        "default_queue": lambda: setattr(app.amqp, "default_queue", kombu.Queue("other")),
+        "_backend_cache": lambda: setattr(app, "_backend_cache", offline.backend),
+    }.items():
+        try:
+            call()
+        except (ValueError, Warning) as error:
+            print(name in str(error))
+    """
+    assert run(PYTHON, program) == ["True"] * 11
