@@ -27,7 +27,7 @@ def _run_eagerly(task: Any, *arguments: object) -> None:
 OPERATIONS: dict[str, Callable[[], object]] = {
     "delay": lambda: add.delay(1),
     "signature": lambda: add.s(1).delay(),
-    "chain": lambda: (add.s(1) | add.s(2)).delay(),
+    "chain": lambda: (add.s(1) | add.s(2)).delay(),  # noqa: PLW0108 - the signature is made after the spies are in place
     "group": lambda: group(add.s(1), add.s(2)).delay(),
     "chord": lambda: chord([add.s(1), add.s(2)])(add.si()),
     "eager": lambda: _run_eagerly(add, 1),

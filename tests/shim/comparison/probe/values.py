@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import datetime
+import datetime as dt
 import inspect
 import re
 import socket
@@ -12,7 +12,7 @@ from typing import Any
 
 from shim.comparison.probe.records import record
 
-_PLAIN = (type(None), bool, int, float, str, bytes, datetime.timedelta, datetime.datetime)
+_PLAIN = (type(None), bool, int, float, str, bytes, dt.timedelta, dt.datetime)
 _COLLECTIONS = ("list", "tuple", "set")
 _DEPTH_MAX = 3
 _TEXT_LENGTH_MAX = 120
