@@ -198,7 +198,7 @@ MODULES = {
     ),
     # Results
     "celery.backends.base": Names(
-        """E_CHORD_NO_BACKEND E_NO_BACKEND E_UNKNOWN_COMPRESSION SyncBackendMixin W_COMPRESSION_UNSUPPORTED
+        """E_CHORD_NO_BACKEND E_NO_BACKEND E_UNKNOWN_COMPRESSION W_COMPRESSION_UNSUPPORTED
         W_FAILURE_EXPIRES_UNSUPPORTED compress_payload decompress_payload pending_results_t""",
         "subclass BaseBackend or KeyValueStoreBackend alone, set result_compression, and keep messages in your own code",
         constants={

@@ -174,9 +174,7 @@ RULES = (
         "include pidlock pool_putlocks pool_start_method semaphore timer_cls timer_precision *use_eventloop worker_lost_wait",
         "read the worker's options and app.conf",
     ),
-    Rule(
-        "celery.apps.worker:Worker", "*", "use the worker's options, and the signals of the worker"
-    ),
+    Rule("celery.apps.worker:Worker", "*", "use the worker's options, and the signals of the worker"),
     Rule(
         "celeriac.worker.bootsteps.controller:WorkerConsumer",
         """?trategies update_strategies apply_eta_task create_task_handler on_*_message on_*_task on_decode_error
@@ -248,12 +246,12 @@ RULES = (
     ),
     # Commands and tools
     Rule(
-        "celery.bin.base:CLIContext celery.bin.base:CeleryOption", "*", "print with click.echo(), and read an option's default"
+        "celery.bin.base:CLIContext celery.bin.base:CeleryOption",
+        "*",
+        "print with click.echo(), and read an option's default",
     ),
     Rule("celery.contrib.rdb:Rdb", "*", "use set_trace(), and the variables CELERY_RDB_*"),
-    Rule(
-        "celery.contrib.testing.manager:ManagerMixin", "*", "use start_worker and the fixtures"
-    ),
+    Rule("celery.contrib.testing.manager:ManagerMixin", "*", "use start_worker and the fixtures"),
     # Helpers
     Rule(
         "celery.utils.collections:ChainMap celery.utils.collections:DictAttribute celery.utils.graph:DependencyGraph",

@@ -69,7 +69,8 @@ class _Setting:
     def __get__(self, task: Any, cls: Any) -> Any:
         if task is not None:
             raise AttributeError(self._setting)  # the task has not set the option, so its `__getattr__` answers
-        return cls._app and cls._app.conf[self._setting]
+        is_deprecated = self._setting == "task_acks_on_failure_or_timeout"  # Celery no longer copies it to the class
+        return None if is_deprecated else cls._app and cls._app.conf[self._setting]
 
 
 class _Typing:

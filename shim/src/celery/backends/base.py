@@ -249,6 +249,10 @@ class _DisabledBackend:
         """Return no adapter, so that an app which names this class stores no results."""
 
 
+SyncBackendMixin = ResultStore
+"""In Celery, the class with the methods that wait for results. Every backend here has them from `ResultStore`."""
+
+
 class BaseBackend(ResultStore, ABC):
     """A result backend. Implement `_store_result`, `_get_task_meta_for` and `_forget`, and the same for groups."""
 

@@ -3,6 +3,9 @@ from unittest import mock
 
 import jobs
 
+while not jobs.app.control.ping(timeout=0.5):  # the worker purges its queue when it starts
+    pass
+
 tenant = {"tenant": "acme"}
 print(jobs.copies.apply_async([5], task_id="one", headers=tenant).get(40))
 print((jobs.shown.s(5).set(headers=tenant) | jobs.echo.s()).delay().get(40))
