@@ -18,7 +18,7 @@ from celery._defined import MODULES
 print(json.dumps({module: [names.listed(), [*names.constants], dict(names.aliases)] for module, names in MODULES.items()}))
 """
 DESCRIBE_NAMES = """
-import importlib, json, pkgutil, re, sys, typing
+import importlib.util, json, pkgutil, sys, typing
 
 def describe(value):
     if isinstance(value, (set, frozenset, dict)):
@@ -42,6 +42,10 @@ for path, (listed, constants, aliases) in json.loads(sys.argv[1]).items():
             facts[f"{path}.{name}"] = describe(value)
         if name in aliases:
             facts[f"{path}.{name} is {aliases[name]}"] = value == pkgutil.resolve_name(aliases[name])
+
+# This value depends on a package that only one of the environments may have.
+exits = (pkgutil.resolve_name("greenlet:GreenletExit"),) if importlib.util.find_spec("greenlet") else ()
+facts["celery.bootsteps.IGNORE_ERRORS"] = sys.modules["celery.bootsteps"].IGNORE_ERRORS == exits
 print(json.dumps(facts))
 """
 
@@ -101,6 +105,7 @@ def test_a_placeholder_can_be_named_and_any_use_of_it_raises_its_advice():
         "with mock.patch('celery.bin.worker.detach', autospec=True) as fake: fake('celery', [])": "fine",
         "assert platforms.DaemonContext is DaemonContext and not hasattr(DaemonContext, 'open')": "fine",
         "assert 'use detached()' in str(DaemonContext)": "fine",
+        "functools.wraps(DaemonContext)(lambda: 1)()": "fine",  # New Relic 14.1 wraps `process_initializer` so
         "DaemonContext(workdir='/')": "NotImplementedError True",
         "class Own(DaemonContext): ...": "NotImplementedError True",
         "class Own(abc.ABC, DaemonContext): ...": "NotImplementedError True",
@@ -113,7 +118,7 @@ def test_a_placeholder_can_be_named_and_any_use_of_it_raises_its_advice():
         "DaemonContext.open = print": "AttributeError True",
     }
     program = f"""
-import abc, copy, pickle
+import abc, copy, functools, pickle
 from contextlib import suppress
 from typing import Optional
 from unittest import mock

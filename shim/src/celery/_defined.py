@@ -346,7 +346,7 @@ MODULES = {
                 "<crontab: {0._orig_minute} {0._orig_hour} {0._orig_day_of_month} {0._orig_month_of_year} "
                 "{0._orig_day_of_week} (m/h/dM/MY/d)>"
             ),
-            "Cronspec": Union[int, str, Iterable[int]],  # noqa: UP007 - a program may join it with a string
+            "Cronspec": Union[int, str, Iterable[int]],
         },
     ),
     # Commands and tools

@@ -174,9 +174,7 @@ RULES = (
         "include pidlock pool_putlocks pool_start_method semaphore timer_cls timer_precision *use_eventloop worker_lost_wait",
         "read the worker's options and app.conf",
     ),
-    Rule(
-        "celery.apps.worker:Worker", "*", "use the worker's options, and the signals of the worker"
-    ),
+    Rule("celery.apps.worker:Worker", "*", "use the worker's options, and the signals of the worker"),
     Rule(
         "celeriac.worker.bootsteps.controller:WorkerConsumer",
         """?trategies update_strategies apply_eta_task create_task_handler on_*_message on_*_task on_decode_error
@@ -248,12 +246,12 @@ RULES = (
     ),
     # Commands and tools
     Rule(
-        "celery.bin.base:CLIContext celery.bin.base:CeleryOption", "*", "print with click.echo(), and read an option's default"
+        "celery.bin.base:CLIContext celery.bin.base:CeleryOption",
+        "*",
+        "print with click.echo(), and ask an option for its default with get_default()",
     ),
     Rule("celery.contrib.rdb:Rdb", "*", "use set_trace(), and the variables CELERY_RDB_*"),
-    Rule(
-        "celery.contrib.testing.manager:ManagerMixin", "*", "use start_worker and the fixtures"
-    ),
+    Rule("celery.contrib.testing.manager:ManagerMixin", "*", "use start_worker and the fixtures"),
     # Helpers
     Rule(
         "celery.utils.collections:ChainMap celery.utils.collections:DictAttribute celery.utils.graph:DependencyGraph",
@@ -352,7 +350,8 @@ class Placeholder(ABCMeta):
     derives from `ABCMeta` so that the advice also appears if a subclass has an abstract class among its other bases.
     """
 
-    _advice: str
+    celeriac_advice = ""
+    """What to use instead. It is assigned last, and from then on the placeholder cannot be changed."""
 
     def __new__(cls, name: str, bases: tuple[type, ...], namespace: dict[str, Any], **_: Any) -> Placeholder:
         for base in bases:
@@ -374,7 +373,7 @@ class Placeholder(ABCMeta):
         raise AttributeError(cls._explain(f"has no attribute {name!r}"))
 
     def __setattr__(cls, name: str, value: Any) -> None:
-        if not name.startswith(("__", "_abc_")):  # those are Python's own
+        if cls.celeriac_advice:
             raise AttributeError(cls._explain(f"cannot be given the attribute {name!r}"))
         super().__setattr__(name, value)
 
@@ -382,12 +381,14 @@ class Placeholder(ABCMeta):
         return f"<{cls._explain('is a placeholder')}>"
 
     def _explain(cls, fault: str) -> str:
-        return f"{cls.__module__}.{cls.__name__} {fault}{BEFORE_ADVICE}{cls._advice}"
+        return f"{cls.__module__}.{cls.__name__} {fault}{BEFORE_ADVICE}{cls.celeriac_advice}"
 
 
 def make_placeholder(module: str, name: str, instead: str) -> Placeholder:
     """Return a new placeholder for a name of a module. `instead` is its advice."""
-    return Placeholder(name, (BaseException,), {"__module__": module, "_advice": instead})
+    placeholder = Placeholder(name, (BaseException,), {"__module__": module})
+    placeholder.celeriac_advice = instead
+    return placeholder
 
 
 def advice_of_placeholder(dotted_name: str) -> str | None:
@@ -401,7 +402,7 @@ def advice_of_placeholder(dotted_name: str) -> str | None:
             found = getattr(found, name, None)
         except ImportError:  # the module is provided, but needs a package that is not installed
             return None
-    return found._advice if type(found) is Placeholder else None  # noqa: SLF001
+    return found.celeriac_advice if type(found) is Placeholder else None
 
 
 def advice(dotted_name: str) -> str | None:
