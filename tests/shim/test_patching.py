@@ -252,6 +252,7 @@ def test_an_argument_or_assignment_that_cannot_have_its_effect_is_reported_by_na
     import warnings, kombu
     from celery.schedules import crontab
     warnings.simplefilter("error")
+    app.conf.broker_url = "amqp://127.0.0.1:1"
     receiver = app.events.Receiver(queue_ttl=app.conf.event_queue_ttl, queue_exclusive=True, queue_durable=False)
     for name, call in {
         "queue_ttl": lambda: app.events.Receiver(queue_ttl=1),

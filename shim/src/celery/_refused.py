@@ -105,9 +105,9 @@ RULES = (
     Rule("celery.app.base:Celery", "Pickler", "pickle the app itself"),
     Rule("celery.app.base:PendingConfiguration", "* (*)", "use app.conf, which reads the configuration on first use"),
     Rule("celery.app.base:Celery", "annotations", "use app.conf.task_annotations"),
-    Rule("celery.app.base:Celery", "builtin_fixups use_fast_trace_task", "remove it: the worker decides by itself"),
+    Rule("celery.app.base:Celery", "use_fast_trace_task", "remove it: the worker decides by itself"),
     Rule("celery.app.control:Control", "Mailbox", "use app.control.broadcast()"),
-    Rule("celery.app.events:Events", "*_cls", "override Receiver, Dispatcher or State"),
+    Rule("celery.app.events:Events", "state_cls", "override State"),
     Rule("celery.app.routes:Router", "*", "set task_routes, and ask app.amqp.router.route()"),
     Rule(
         "celeriac._settings:Settings",
@@ -136,7 +136,7 @@ RULES = (
     ),
     Rule(
         "celeriac.result.backend:ResultStore",
-        "is_async on_result_fulfilled on_task_call ResultConsumer result_consumer subpolling_interval",
+        "is_async on_result_fulfilled on_task_call ResultConsumer subpolling_interval",
         "wait with the result's get() or then()",
     ),
     Rule(
@@ -248,7 +248,7 @@ RULES = (
     Rule(
         "celery.bin.base:CLIContext celery.bin.base:CeleryOption",
         "*",
-        "print with click.echo(), and read an option's default",
+        "print with click.echo(), and ask an option for its default with get_default()",
     ),
     Rule("celery.contrib.rdb:Rdb", "*", "use set_trace(), and the variables CELERY_RDB_*"),
     Rule("celery.contrib.testing.manager:ManagerMixin", "*", "use start_worker and the fixtures"),
@@ -315,8 +315,7 @@ RULES = (
     # Parameters. Passing one raises Python's own TypeError; `celeriac doctor` and `advice` have the advice.
     Rule(
         "builtins:object",
-        """*(c) *(d) *(f) *(p) *(w) *(obj) add_defaults(fun) freeze(id) link*(*)
-        reload_group_result(group_id) write*(*)""",
+        "*(c) *(f) *(p) *(w) *(obj) freeze(id) link*(*) write*(*)",
         "pass this argument by position",
     ),
     Rule(
@@ -326,9 +325,8 @@ RULES = (
     ),
     Rule(
         "celery.* builtins:object",
-        """(deprecated_settings) (hostname) (on_*) (out) (port_skew) (remote_control) ResultSession(*) banner(*)
-        cmdline_config_parser(*) default_dispatcher(*) event(*) event_from_message(*) find_app(*)
-        heartbeat_expires(*) publish(*) remaining_*(ffwd) republish(*) restart(*) saferepr(seen) send_all(*)
+        """(deprecated_settings) (hostname) (on_*) (out) (port_skew) (remote_control) banner(*) event(*) find_app(*)
+        heartbeat_expires(*) republish(*) restart(*) saferepr(seen) send_all(*)
         start_filter(*) stop(*) terminate(*) utcoffset(*)""",
         "leave this argument out",
     ),
@@ -350,7 +348,8 @@ class Placeholder(ABCMeta):
     derives from `ABCMeta` so that the advice also appears if a subclass has an abstract class among its other bases.
     """
 
-    _advice: str
+    celeriac_advice = ""
+    """What to use instead. It is assigned last, and from then on the placeholder cannot be changed."""
 
     def __new__(cls, name: str, bases: tuple[type, ...], namespace: dict[str, Any], **_: Any) -> Placeholder:
         for base in bases:
@@ -372,7 +371,7 @@ class Placeholder(ABCMeta):
         raise AttributeError(cls._explain(f"has no attribute {name!r}"))
 
     def __setattr__(cls, name: str, value: Any) -> None:
-        if not name.startswith(("__", "_abc_")):  # those are Python's own
+        if cls.celeriac_advice:
             raise AttributeError(cls._explain(f"cannot be given the attribute {name!r}"))
         super().__setattr__(name, value)
 
@@ -380,12 +379,14 @@ class Placeholder(ABCMeta):
         return f"<{cls._explain('is a placeholder')}>"
 
     def _explain(cls, fault: str) -> str:
-        return f"{cls.__module__}.{cls.__name__} {fault}{BEFORE_ADVICE}{cls._advice}"
+        return f"{cls.__module__}.{cls.__name__} {fault}{BEFORE_ADVICE}{cls.celeriac_advice}"
 
 
 def make_placeholder(module: str, name: str, instead: str) -> Placeholder:
     """Return a new placeholder for a name of a module. `instead` is its advice."""
-    return Placeholder(name, (BaseException,), {"__module__": module, "_advice": instead})
+    placeholder = Placeholder(name, (BaseException,), {"__module__": module})
+    placeholder.celeriac_advice = instead
+    return placeholder
 
 
 def advice_of_placeholder(dotted_name: str) -> str | None:
@@ -399,7 +400,7 @@ def advice_of_placeholder(dotted_name: str) -> str | None:
             found = getattr(found, name, None)
         except ImportError:  # the module is provided, but needs a package that is not installed
             return None
-    return found._advice if type(found) is Placeholder else None  # noqa: SLF001
+    return found.celeriac_advice if type(found) is Placeholder else None
 
 
 def advice(dotted_name: str) -> str | None:

@@ -6,6 +6,8 @@ import os
 from typing import Any
 
 from celeriac._core.model.advice.tolerance import warn_no_effect
+from celeriac._settings.adapters import broker_address
+from celeriac.adapters.table import broker_row
 from celeriac.app.base import Celeriac
 from celeriac.events.dispatcher import BUFFER_LIMIT, Dispatcher
 from celeriac.events.receiver import Receiver
@@ -19,11 +21,25 @@ _CLIENT_CLOCK_SKEW = -1
 """Celery's default for the parameter of that name."""
 
 
+def _require_usual_queue(conf: Any, ttl_s: Any, expires_s: Any, is_exclusive: Any, is_durable: Any) -> None:
+    """Raise ValueError if a receiver's arguments describe another queue than the one that every receiver gets."""
+    for name, seconds in ("queue_ttl", ttl_s), ("queue_expires", expires_s):
+        if seconds != conf[f"event_{name}"]:
+            refuse_arguments("Receiver", f"set event_{name}, which applies to all receivers", **{name: seconds})
+
+    refuse_arguments(
+        "Receiver",
+        "leave it out, because each receiver has a temporary queue of its own",
+        queue_exclusive=None if is_exclusive else is_exclusive,
+        queue_durable=is_durable or None,
+    )
+
+
 class EventReceiver(Receiver):
     """The base class of ``app.events.Receiver``. It takes the app as an argument.
 
     Raises:
-        ValueError: An argument asks for a shared or durable queue, or for other lifetimes than those of the settings.
+        ValueError: On RabbitMQ, the queue is to be shared or durable, or to have other lifetimes than the settings give.
     """
 
     def __init__(
@@ -41,15 +57,8 @@ class EventReceiver(Receiver):
         queue_durable: bool | None = None,
     ) -> None:
         app = app_or_default(app or self.app)
-        for name, seconds in ("queue_ttl", queue_ttl), ("queue_expires", queue_expires):
-            if seconds != app.conf[f"event_{name}"]:
-                refuse_arguments("Receiver", f"set event_{name}, which applies to all receivers", **{name: seconds})
-        refuse_arguments(
-            "Receiver",
-            "leave it out, because each receiver has a temporary queue of its own",
-            queue_exclusive=None if queue_exclusive else queue_exclusive,
-            queue_durable=queue_durable or None,
-        )
+        if broker_row(broker_address(app.conf).url).name == "amqp":  # on other brokers, events do not wait in a queue
+            _require_usual_queue(app.conf, queue_ttl, queue_expires, queue_exclusive, queue_durable)
 
         super().__init__(channel, handlers, routing_key, node_id, app.events.through(channel), queue_prefix, accept)
         self.app, self.connection, self.queue_prefix = app, channel, queue_prefix or app.conf["event_queue_prefix"]
