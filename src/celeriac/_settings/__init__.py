@@ -212,6 +212,11 @@ class Settings(MutableMapping[str, Any]):
         made: T = found
         return made
 
+    def discard_derived(self, *makers: Callable[[Settings], object]) -> None:
+        """Make `derived` call these functions again. It does not notice when a list or a dict is changed in place."""
+        for make in makers:
+            self._derived.pop(make, None)
+
     # writing
 
     def __setitem__(self, key: str, value: Any) -> None:

@@ -154,6 +154,10 @@ class AppInternals:
         """Return the router for the current settings."""
         return self.app.conf.derived(make_router)
 
+    def reread_routing(self) -> None:
+        """Read the queues and the routes again at their next use, because user code may have changed them in place."""
+        self.app.conf.discard_derived(make_entities, make_router)
+
     def binding_of(self, queue: str) -> tuple[str, str, str]:
         """Return the exchange, its type and the routing key that the current settings give to a queue."""
         declared = self.app.conf.derived(make_entities).queue(queue)

@@ -5,8 +5,8 @@ the worker reads nothing earlier than Celery does:
 
 1. Most settings are read after `celeryd_init`.
 2. `task_queues` is read after `on_after_init`.
-3. `accept_content` and ``app.queue_selection`` are read after `celeryd_after_setup`, and again when the bootsteps have
-   been created. The node follows the selection once more when they have started.
+3. `task_routes`, `accept_content` and ``app.queue_selection`` are read after `celeryd_after_setup`, and again when the
+   bootsteps have been created. The node follows the selection once more when they have started.
 """
 
 from __future__ import annotations
@@ -78,8 +78,8 @@ class AppWorker(WorkController):
     """The worker that runs entirely in this process, if `start` was called on another thread than the main one."""
     _adapter_loggers: frozenset[logging.Logger] = frozenset()
     """The loggers that `_share_adapters` has created by its imports."""
-    _settings_version = 0
-    """The version of the settings when the worker last read them."""
+    _accept_content: frozenset[str] = frozenset()
+    """That setting when the worker last read it."""
     _selection_version = 0
     """The version of ``app.queue_selection`` whose changes the worker has applied."""
     _stop_signal: Signals | None = None
@@ -109,11 +109,14 @@ class AppWorker(WorkController):
 
         user_option_names = {option.name for command in ("worker", "preload") for option in app.user_options[command]}
         own_options = {name: value for name, value in options.items() if name not in user_option_names}
+        app._celeriac.reread_routing()
         self.config = app._celeriac.worker_config(**own_options)
-        self._settings_version = app.conf.version
+        self._accept_content = frozenset(app.conf["accept_content"])
 
+        declared_queues = app._celeriac.router().queues
         self.on_after_init(**options)
-        if app.conf.version != self._settings_version:
+        app._celeriac.reread_routing()
+        if app._celeriac.router().queues != declared_queues:
             self.config = replace(self.config, queues=app._celeriac.worker_config(**own_options).queues)
 
         try:
@@ -133,7 +136,7 @@ class AppWorker(WorkController):
         worker = cls.__new__(cls)
         WorkController.__init__(worker, app, hostname, options)
         # The configuration from the main process already has what the import of the app has changed.
-        worker._settings_version = app.conf.version
+        worker._accept_content = frozenset(app.conf["accept_content"])
         worker._selection_version = app._celeriac.queue_selection.version
         return worker
 
@@ -220,14 +223,15 @@ class AppWorker(WorkController):
         return self.config
 
     def _follow_changes(self) -> None:
+        self.app._celeriac.reread_routing()
         queues = self._reselect_queues(self.config.queues)
         if not queues:
             raise ImproperlyConfigured("app.queue_selection leaves the worker no queue to consume from")
         self.config = replace(self.config, queues=queues)
 
         conf = self.app.conf
-        if conf.version != self._settings_version:
-            self._settings_version = conf.version
+        if frozenset(conf["accept_content"]) != self._accept_content:
+            self._accept_content = frozenset(conf["accept_content"])
             results = replace(self.config.results, accept=tuple(sorted(accepted_content(conf))))
             self.config = replace(self.config, results=results)
 

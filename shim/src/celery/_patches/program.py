@@ -31,7 +31,8 @@ class _AppWorker:
             create_pidfile(str(self.pidfile))
         except CommandError as error:
             error.show()
-            raise SystemExit(error.exit_code) from None
+            self.exitcode = error.exit_code
+            return
 
         try:
             _start(self, banner)

@@ -143,7 +143,7 @@ class _WorkController:
         """Create the app's bootsteps, and check that the methods which the program has replaced take effect.
 
         The check raises ImproperlyConfigured. It is repeated in each child, because the app's receivers of
-        `worker_process_init` may replace further methods.
+        `worker_process_init` may replace further methods, or add routes.
         """
         from celery._overrides.check import require_effect  # it imports this module's classes
 
@@ -152,6 +152,7 @@ class _WorkController:
         logged = require_effect(self, logged={})
 
         def check_child(**_: Any) -> None:
+            self.app._celeriac.reread_routing()
             try:
                 require_effect(self, logged)
             except ImproperlyConfigured as error:

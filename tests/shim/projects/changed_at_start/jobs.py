@@ -2,7 +2,7 @@
 
 Each of these moments adds a queue, a route, a module, a content type and a periodic task with its own name, and sets
 the numbers to values of its own. One start therefore shows which moments have an effect. The variable WAY chooses
-whether the changes are made to the settings or to the objects, and MOMENTS may limit the moments.
+whether the settings or the objects are changed, and the variable MOMENTS may limit the moments.
 """
 
 import json
@@ -22,7 +22,7 @@ after_setup_logger step_init step_create on_start celeryd_after_setup worker_bef
 step_start consumer_step_start worker_ready beat_init beat_embedded_init""".split()  # noqa: SIM905
 """In the order in which Celery reaches them."""
 CHOSEN = os.environ.get("MOMENTS", "").split() or MOMENTS
-WAY = os.environ["WAY"]
+WAY = os.environ.get("WAY", "settings")
 
 
 def number_of(moment):
@@ -38,24 +38,26 @@ def queue(name):
 
 
 def entry(moment):
-    return {"task": "jobs.note", "schedule": 0.5, "args": [moment], "options": {"queue": "celery"}}
+    return {"task": "jobs.note", "schedule": 0.5, "args": [moment]}
 
 
 def change_settings(moment, _worker):
     conf = app.conf
-    conf.task_queues = [*conf.task_queues, queue(moment)]
-    conf.task_routes = {**conf.task_routes, f"routed.{moment}": {"queue": "routed"}}
-    conf.imports = [*conf.imports, f"module_{moment}"]
-    conf.accept_content = [*conf.accept_content, moment]
-    conf.beat_schedule = {**conf.beat_schedule, moment: entry(moment)}
-    conf.worker_concurrency = number_of(moment)
-    conf.worker_prefetch_multiplier = number_of(moment)
-    conf.task_time_limit = limit_of(moment)
+    conf.task_queues.append(queue(moment))
+    conf.task_routes[f"routed.{moment}"] = {"queue": "routed"}
+    conf.imports.append(f"module_{moment}")
+    conf.accept_content.append(moment)
+    conf.beat_schedule[moment] = entry(moment)
+    # An assignment makes the app read all settings again, which would hide that it has missed the changes above.
+    if number_of(moment) <= number_of("worker_init"):
+        conf.worker_concurrency = number_of(moment)
+        conf.worker_prefetch_multiplier = number_of(moment)
+        conf.task_time_limit = limit_of(moment)
 
 
 def change_objects(moment, worker):
     app.amqp.queues.select_add(moment)
-    app.add_periodic_task(0.5, note.s(moment), name=moment, queue="celery")
+    app.add_periodic_task(0.5, note.s(moment), name=moment)
     if worker is not None:
         worker.concurrency = number_of(moment)
         worker.prefetch_multiplier = number_of(moment)
@@ -64,10 +66,11 @@ def change_objects(moment, worker):
 
 def assign_queues(moment, _worker):
     app.amqp.queues = [queue("celery"), queue(moment)]
+    app.conf.imports = ["absent_module"]  # too late to be imported, so it is no error
 
 
 def reach(moment):
-    if moment in CHOSEN and "CLIENT" not in os.environ:
+    if moment in CHOSEN:
         change = {"settings": change_settings, "objects": change_objects, "assignment": assign_queues}[WAY]
         change(moment, workers[0] if workers else None)
 
@@ -82,7 +85,7 @@ class App(Celery):
 
 
 app = App("jobs", loader=Loader)
-app.conf.update(task_queues=[queue("celery")], task_routes={})
+app.conf.update(task_queues=[queue("celery")], task_routes={}, imports=[], accept_content=["json"], beat_schedule={})
 workers = []
 
 
@@ -123,9 +126,15 @@ app.steps["worker"].add(WorkerStep)
 app.steps["consumer"].add(ConsumerStep)
 
 
+@signals.worker_ready.connect
+def note_prefetch(sender, **_):
+    Path("prefetch").write_text(str(sender.qos.value))
+
+
 @app.task(ignore_result=True)
 def note(moment):
-    Path(f"sent_{moment}").touch()
+    with Path(f"sent_{moment}").open("a") as file:
+        file.write("x")
 
 
 @app.task
@@ -135,7 +144,7 @@ def echo(value):
 
 @app.task
 def hang():
-    time.sleep(10)
+    time.sleep(600)
 
 
 @app.task

@@ -1,6 +1,7 @@
 """An error that is read from a result is the error that was raised."""
 
 import copy
+import dataclasses
 import pickle
 import sys
 import traceback
@@ -136,3 +137,65 @@ def test_a_status_view_shows_the_input_that_an_error_quotes_only_with_tracebacks
         assert read_status(app, name)["result"] == str(error).splitlines()[0]
         assert "4242" not in str(read_status(app, name))
         assert "4242" in read_status(app, name, tracebacks=True)["result"]
+
+
+@dataclasses.dataclass
+class Declined(Exception):
+    code: int
+    reason: object = "unknown"
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class FrozenDeclined(Exception):
+    code: int
+    reason: str = "unknown"
+
+
+@dataclasses.dataclass(slots=True)
+class ExplainedDeclined(Exception):
+    code: int
+    reason: str = "unknown"
+
+    def __post_init__(self):
+        Exception.__init__(self, f"{self.code}: {self.reason}")
+
+
+@dataclasses.dataclass
+class DeclinedCard(Exception):
+    code: int
+    number: str = dataclasses.field(default="", repr=False)
+
+
+@pytest.mark.parametrize("serializer", ["json", "pickle"])
+@pytest.mark.parametrize(
+    "original",
+    [
+        Declined(51, "no funds"),
+        Declined(51, reason="no funds"),
+        Declined(code=51, reason={"limit": [1, 2]}),
+        FrozenDeclined(code=51, reason="no funds"),
+        ExplainedDeclined(51, "no funds"),
+    ],
+    ids=repr,
+)
+def test_an_error_that_is_a_dataclass_keeps_its_fields(original, serializer):
+    error = read(read(original, serializer), serializer)
+
+    assert (error, str(error)) == (original, str(original))
+
+
+def test_a_field_that_the_repr_omits_or_that_cannot_be_encoded_is_not_stored():
+    card = DeclinedCard(code=51, number=SECRET)
+    error = read(Declined(code=51, reason=object()))
+
+    assert SECRET.encode() not in stored(card).payload
+    assert (read(card).code, hasattr(read(card), "number")) == (51, False)
+    assert (error.code, hasattr(error, "reason")) == (51, False)
+
+
+@pytest.mark.parametrize("record", [{"error": "quota"}, [1], {"exc_type": "KeyError", "exc_fields": 1}])
+def test_a_malformed_failure_raises_a_value_error_as_in_celery(record):
+    with pytest.raises(DecodeError) as caught:
+        exception_from(record)
+
+    assert isinstance(caught.value, ValueError)
