@@ -59,6 +59,8 @@ def list_methods() -> dict[str, list[str]]:
 
 def _our_classes(methods: dict[str, list[str]]) -> dict[type, set[str]]:
     """Return Celery's methods by the class that the compatibility package exports in place of Celery's."""
+    from celery._refused import Placeholder
+
     classes: defaultdict[type, set[str]] = defaultdict(set)
     for path, names in methods.items():
         try:
@@ -67,6 +69,7 @@ def _our_classes(methods: dict[str, list[str]]) -> dict[type, set[str]]:
             continue
         if (
             isinstance(cls, type)
+            and not isinstance(cls, Placeholder)  # it cannot be subclassed or changed
             and cls.__module__.startswith("celer")
             and not path.startswith("celery.utils.abstract")
         ):
