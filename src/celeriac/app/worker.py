@@ -135,10 +135,13 @@ class AppWorker(WorkController):
         """Return the worker for a spawned node. The main process has sent the signals and called the hooks."""
         worker = cls.__new__(cls)
         WorkController.__init__(worker, app, hostname, options)
-        # The configuration from the main process already has what the import of the app has changed.
-        worker._accept_content = frozenset(app.conf["accept_content"])
-        worker._selection_version = app._celeriac.queue_selection.version
+        worker._skip_earlier_changes()  # noqa: SLF001 - its own instance
         return worker
+
+    def _skip_earlier_changes(self) -> None:
+        """Mark the app's changes so far as followed, because the configuration from the main process has them."""
+        self._accept_content = frozenset(self.app.conf["accept_content"])
+        self._selection_version = self.app._celeriac.queue_selection.version
 
     def on_before_init(self, **options: Any) -> None:
         """Hook for subclasses: called before the task modules are imported."""

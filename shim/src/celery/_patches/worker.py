@@ -93,8 +93,8 @@ def _with_policy(worker: Any, **fields: Any) -> Any:
 def _with_concurrency(worker: Any, count: Any) -> Any:
     """Return the configuration with another size of the default pool, unless that size is decided elsewhere."""
     pool, *others = worker.config.policy.pools
-    is_resizable = pool.size_min is None and pool.name != "solo" and not worker._has_fixed_pools
-    if not (is_resizable and isinstance(count, int) and count):
+    is_resizable = pool.size_min is None and pool.name != "solo"
+    if worker._has_fixed_pools or not (is_resizable and isinstance(count, int) and count):  # noqa: SLF001 - ours
         return worker.config
 
     resized = replace(pool, children=count) if pool.name == "prefork" else replace(pool, slots=count)

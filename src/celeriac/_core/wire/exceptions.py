@@ -203,9 +203,8 @@ def exception_record(
     if isinstance(exc, OSError) and type(exc).__module__ == "builtins" and origin_of(exc) is None:
         args = cast("tuple[Any, ...]", exc.__reduce__()[1])  # with the file names, which `args` omits
     message = [_encodable_or_text(arg, encodable) for arg in args]
-    carried = carried or {}
-    fields = {name: value for name, value in _fields_of(exc, encodable).items() if name not in carried}
-    record = _record(exc, message, {**fields, **carried}) | {"exc_message": message}
+    fields = _fields_of(exc, encodable)
+    record = _record(exc, message, {**(carried or {}), **fields}) | {"exc_message": message}
     if fields:
         record["exc_fields"] = fields
     if members := members_of(exc):
@@ -392,7 +391,7 @@ def _read(record: Any, attributes: Mapping[str, Any], pickled: BaseException | N
             title, members = record["exc_group"]
             args = (title, [exception_from(member) for member in members])
         fields = {key: value for key, value in record.get("exc_fields", {}).items() if not key.startswith("__")}
-        return _rebuilt(record, args, {**fields, **attributes}, pickled)
+        return _rebuilt(record, args, {**attributes, **fields}, pickled)
     except (AttributeError, LookupError, RecursionError, TypeError, ValueError) as error:
         raise MalformedRecord(f"the record of the exception {name[:80]!r} is malformed: {error}") from None
 

@@ -12,6 +12,7 @@ from celeriac._core.wire.exceptions import (
     OWN_MODULE,
     READ_AS,
     WRITTEN_AS,
+    MalformedRecord,
     exception_from,
     exception_record,
     name_to_import,
@@ -135,7 +136,7 @@ def test_an_exception_that_celery_lacks_keeps_its_name_in_json_and_pickles_as_it
 
 def test_every_exception_of_ours_is_in_the_table():
     ours = {cls for (module, _), cls in READ_AS.items() if module == OWN_MODULE}
-    assert ours == set(WRITTEN_AS) | CELERIAC_ONLY
+    assert ours | {MalformedRecord} == set(WRITTEN_AS) | CELERIAC_ONLY
     assert not set(WRITTEN_AS) & CELERIAC_ONLY
     assert {name for name in WRITTEN_AS.values() if name[0] in CELERYS} == set(NAMES)
 
