@@ -269,7 +269,7 @@ def test_an_argument_or_assignment_that_cannot_have_its_effect_is_reported_by_na
     }.items():
         try:
             call()
-        except (ValueError, Warning) as error:
+        except (TypeError, ValueError, Warning) as error:
             print(name in str(error))
     """
     assert run(PYTHON, program) == ["True"] * 11

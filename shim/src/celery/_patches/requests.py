@@ -44,7 +44,7 @@ def is_on_redis(app: Any) -> bool:
 def _came_from_redis(request: Any) -> bool:
     if request.is_eager:
         return False
-    run = get_current_run()
+    run: Any = get_current_run()
     return is_on_redis(get_current_app() if run is None else run.task.app)
 
 

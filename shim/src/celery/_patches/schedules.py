@@ -10,6 +10,7 @@ from celeriac.schedules import crontab
 from celery._attributes import extends, refuse_arguments
 
 _remaining_delta = crontab.remaining_delta
+_remaining_estimate = crontab.remaining_estimate
 
 
 def _require_default_step(method: str, ffwd: Any) -> None:
@@ -28,4 +29,4 @@ class _Crontab:
     def remaining_estimate(self: Any, last_run_at: datetime, ffwd: Any = None) -> timedelta:
         """Return the time until the first run after `last_run_at`, which is negative if that run is overdue."""
         _require_default_step("remaining_estimate", ffwd)
-        return super(crontab, self).remaining_estimate(last_run_at)
+        return _remaining_estimate(self, last_run_at)

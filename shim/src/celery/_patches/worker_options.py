@@ -69,4 +69,4 @@ class _WorkController:
             self.options.update(_as_in_celery(app.conf, *command_line))
 
 
-command._make_worker = _make_worker_of_command  # type: ignore[assignment]  # noqa: SLF001 - our own module
+command._make_worker = _make_worker_of_command  # noqa: SLF001 - our own module

@@ -474,7 +474,7 @@ class Celery(celeriac.Celeriac):
         super().config_from_object(obj.without_defaults() if obj is self.conf else obj, *args, **options)
         return self.conf if was_read or self.configured else None
 
-    def add_defaults(self, fun: Any) -> None:  # type: ignore[override]
+    def add_defaults(self, fun: Any) -> None:
         """Add default settings, given as a mapping or as a function that returns one."""
         super().add_defaults(fun)
 
@@ -494,7 +494,7 @@ class Celery(celeriac.Celeriac):
 
     def __set_backend(self, backend: Any = None) -> None:
         if issubclass(type(backend), ResultStore):  # not `isinstance`, which a mock with a spec passes
-            raise ValueError("a backend cannot be assigned to app._backend_cache; override the app's _get_backend()")
+            raise TypeError("a backend cannot be assigned to app._backend_cache; override the app's _get_backend()")
         vars(self)["_backend_cache"] = backend
         if backend is None:
             self._local.clear()

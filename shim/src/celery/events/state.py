@@ -87,7 +87,7 @@ class State(state.State):
     @derived
     def tasks_by_worker(self) -> Any:
         """The tasks by the name of their worker, in the same form as `tasks_by_type`."""
-        return _TaskIndex(self, state.State.tasks_by_worker, lambda task: task.worker and task.worker.hostname)
+        return _TaskIndex(self, state.State.tasks_by_worker, lambda task: task.worker.hostname if task.worker else None)
 
     def __init__(
         self, callback: Any = None, workers: Any = None, tasks: Any = None, taskheap: Any = None, *args: Any, **kw: Any

@@ -177,7 +177,7 @@ class DatabaseBackend(ResultStore):
             conf = self.app.conf
             options = {"short_lived_sessions": conf["database_short_lived_sessions"]}
             options |= conf["database_engine_options"] or {}
-            return session_manager.session_factory(dburi=self.url, **options)
+            return session_manager.session_factory(dburi=self.as_uri(include_password=True), **options)
 
         database = self._adapter().database
         engine = database.check_open()
