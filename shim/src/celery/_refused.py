@@ -343,7 +343,7 @@ RULES = (
     # Parameters. Passing one raises Python's own TypeError; `celeriac doctor` and `advice` have the advice.
     Rule(
         "celery.* builtins:object",
-        """*(c) *(d) *(f) *(p) *(r) *(w) *(obj) add_defaults(fun) find_app(app) freeze(id) link*(*) precedence(state)
+        """*(c) *(f) *(p) *(r) *(w) *(obj) add_defaults(fun) find_app(app) freeze(id) link*(*) precedence(state)
         reload_group_result(group_id) write*(*)""",
         "pass this argument by position",
     ),

@@ -214,9 +214,9 @@ def exception_record(
     return record
 
 
-def _fields_of(exc: BaseException, encodable: Callable[[Any], object]) -> dict[str, Any]:
+def _fields_of(exc: Any, encodable: Callable[[Any], object]) -> dict[str, Any]:
     """Return the fields of a dataclass that can be stored. One that its repr omits may be a secret, and is left out."""
-    if not dataclasses.is_dataclass(exc):
+    if not dataclasses.is_dataclass(type(exc)):
         return {}
 
     attributes = attributes_of(exc)
