@@ -19,7 +19,8 @@ from support.paths import ROOT, SHIM_PYTHON
 PACKAGES = (PACKAGE, ROOT / "src" / "celeriac_pytest", ROOT / "shim" / "src" / "celery")
 
 NOT_FOREIGN = {
-    "": "_app _celeriac _has_no_run _relay_signal dump_result on_started",
+    "": "_app _celeriac _has_no_run _relay_signal _reselect_queues dump_result on_started",
+    "_settings/__init__.py": "_shown",
     "_state.py": "_resolve",
     "adapters/": "_deleted _doc _etag _id _id_sequence _primary_term _rev _scroll_id _seq_no _source _x",
     "_client/retry.py": "_begins_round _is_store_down",
@@ -41,6 +42,8 @@ NOT_FOREIGN = {
     "testing/": "_schedules undo",
     "celery/": """_all_events _ask _backend _by_kind _cls _config_source _found _get_result_meta _open_schedule
         _params_from_url _read_steps _source _tracer _unscheduled_due_time as_dict make_own""",
+    "celery/_attributes.py": "_before_assignment",
+    "celery/_patches/": "_backend_cache _idle_request",
     "celery/_import_hook.py": "__getattr__",
     "celery/_overrides/": """_apply_chord_incr _delete_group _encode _failed_join_report _forget _get_result_meta
         _get_task_meta _get_task_meta_for _restore_group _save_group _set _set_with_state _store_result""",

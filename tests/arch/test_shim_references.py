@@ -22,22 +22,24 @@ TREES = {str(path.relative_to(SHIM)): ast.parse(path.read_text()) for path in so
 attributes = runpy.run_path(str(SHIM / "_refused.py"))["attributes"]
 
 INTERNALS = {
-    "celeriac:AsyncResult": "_app _final _meta",
+    "celeriac:AsyncResult": "_app _final _meta _wait",
     "celeriac:Celeriac": "_config_source _task_from_function _tasks",
     "celeriac:Signature": "_by_kind base_kind node set_node wrap_node",
     "celeriac:Task": "_celeriac",
     "celeriac.app.internals:AppInternals": "follows_celery load_tasks make_backend prepare_settings register worker_config",
     "celeriac.app.task_internals:TaskInternals": """bind_on_use call_through check_arguments checks_arguments
-        end_direct_call perform policy pydantic_options read_options retry_automatically runs_on_loop""",
+        end_direct_call from_settings perform policy pydantic_options read_options retry_automatically runs_on_loop""",
+    "celeriac._core.model.runs.context:Context": "_celeriac _source",
     "celeriac._state:Proxy": "_get_current_object",
     "celeriac.adapters.base.key_value:KeyValueBackend": "_calling _connect _delete _disconnect _get _set _translate _write",
     "celeriac.app.control:Inspect": "_ask",
     "celeriac.app.log:Logging": "_options",
+    "celeriac.events.dispatcher:Dispatcher": "_event _publish_events",
     "celeriac.events.state:State": "_worker_event",
-    "celeriac.result:ResultSet": "_app",
+    "celeriac.result:ResultSet": "_app _ids_to_revoke _read_current",
     "celeriac.result.backend:ResultStore": "_meta",
     "celeriac._settings:Settings": "_configured",
-    "celeriac.worker.control.handlers:CommandHandlers": "_tasks answer",
+    "celeriac.worker.control.handlers:CommandHandlers": "_tasks _worker_app answer",
     "celeriac.worker.node.loop:Node": "_announce_stop _stops",
     "celeriac.worker.request:Request": "_fields",
 }
