@@ -77,7 +77,7 @@ class Beat:
         received = stop_on_signals(self.service, Signals.SIGTERM, Signals.SIGINT, Signals.SIGHUP)
         unblock(Signals.SIGHUP)  # a restart blocks it
 
-        self.app._celeriac.load_schedule()  # first, because task modules connect to the logging signals
+        self.app._celeriac.prepare_program()  # first, because task modules connect to the logging signals
         logfile = file_pattern_in(self.app.conf.resolve_path(), get("logfile"))
         setup_logs(log_options(self.app.conf, level=get("loglevel"), file=logfile, hostname=node))
         name_process("celeriac-beat")
@@ -162,8 +162,8 @@ class EmbeddedBeat:
 
     def __init__(self, app: Celeriac, schedule_filename: str | None = None, scheduler_cls: Any = None) -> None:
         app.now()  # raises for an unknown time zone, for which the scheduler's process would be restarted without end
-        cls = scheduler_class(scheduler_cls or app.conf["beat_scheduler"])
-        self._new_service = partial(Service, app, None, schedule_filename, cls)
+        scheduler_class(scheduler_cls or app.conf["beat_scheduler"])  # raises now, for the same reason
+        self._new_service = partial(Service, app, None, schedule_filename, scheduler_cls)
         self.service = self._new_service()
         self._stopping = threading.Event()
 

@@ -42,7 +42,7 @@ from celeriac._core.model.message import Message
 from celeriac._core.model.ports import Serializer
 from celeriac._core.model.runs.context import LINKS, Run, RunEnvironment, amend_fields, context_of
 from celeriac._core.model.runs.run import Outcome, ResultPolicy
-from celeriac._core.model.times.clock import SystemClock
+from celeriac._core.model.times.clock import CallerClock
 from celeriac._core.model.workflows.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac._core.wire.arguments import restore_result
 from celeriac._core.wire.local import LocalMessage, local_message
@@ -53,7 +53,7 @@ from celeriac._settings.serializers import accepted_content, app_serializer, key
 from celeriac.result import EagerResult
 from celeriac.result.eager import EagerOutcomes
 
-_CLOCK = SystemClock()
+_CLOCK = CallerClock()
 _ENDS_CALLER = (MemoryError, SystemExit, KeyboardInterrupt, CallRefused)
 """An eager task runs in its caller's process, so these reach the caller, as they would from a function."""
 
@@ -316,7 +316,8 @@ class _EagerSession:
         links.
         """
         context = context_of(fields, resolved.policy, self.environment)
-        context.update(is_eager=True, delivery_info={**(context.delivery_info or {}), "is_eager": True})
+        context.is_eager = True
+        context.delivery_info = {**(context.delivery_info or {}), "is_eager": True}
         run = Run(task, context, collects=True, propagates=_ENDS_CALLER)
         if not task.store_eager_result:
             run.eager_pages = self.metas.streams.setdefault(fields.id, [])
@@ -331,7 +332,7 @@ class _EagerSession:
 
             try:
                 # The task may have changed the links in its request, such as its chain, so they are read again.
-                if not LINKS.isdisjoint(vars(context)):
+                if not LINKS.isdisjoint(context._celeriac):
                     workflow = read_workflow(self, self.tasks, run, amend_fields(fields, context))
                 if workflow is not None and encoded.state == states.SUCCESS:
                     workflow.succeed(encoded.value)

@@ -247,7 +247,7 @@ class AMQP:
     Consumer = kombu.Consumer
     Producer = kombu.Producer
     queues_cls = Queues
-    autoexchange = None
+    autoexchange = _producer_pool = None
     argsrepr_maxsize = kwargsrepr_maxsize = CHARS_MAX
     utc = derived(lambda self: self.app.conf["enable_utc"])
     task_protocols = derived(lambda self: {1: self.as_task_v1, 2: self.as_task_v2})
@@ -262,15 +262,24 @@ class AMQP:
         super().__setattr__(name, value)
         if name in {"argsrepr_maxsize", "kwargsrepr_maxsize"}:  # only `as_task_v2` applies them
             send_through_amqp(self.app)
+        elif name in {"default_queue", "default_exchange"} and type(value) in {kombu.Queue, kombu.Exchange}:
+            text = f"assigning app.amqp.{name} has no effect on where tasks are sent; set task_{name}"
+            warnings.warn(text, NoEffectWarning, stacklevel=2)
 
     @property
     def queues(self) -> Queues:
-        """The app's queues. Assigning them changes `task_queues`."""
+        """The app's queues. Assigning them changes `task_queues`, and the queues of a worker that is starting."""
         return self.app.conf.derived(_queues_of)
 
     @queues.setter
     def queues(self, queues: Any) -> None:
-        self.app.conf["task_queues"] = list(self.Queues(queues).values())
+        assigned = self.Queues(queues)
+        self.app.conf["task_queues"] = list(assigned.values())
+
+        # A worker that has sent `worker_init` has read that setting, and has applied -Q, which the assignment undoes.
+        worker = workers.get(self.app)
+        if worker is not None and getattr(worker, "exitcode", 0) is None:
+            self.app._celeriac.queue_selection.select(assigned.consume_from)
 
     @partial(positional, names="queues create_missing create_missing_queue_type create_missing_queue_exchange_type")
     def Queues(self, queues: Any, **options: Any) -> Any:  # noqa: N802 - Celery's name
@@ -292,7 +301,7 @@ class AMQP:
     @property
     def routes(self) -> Any:
         """The setting `task_routes`."""
-        return self.app.conf["task_routes"]
+        return self.app.conf["task_routes"] or ()
 
     def Router(self, *_args: Any, **_options: Any) -> Any:  # noqa: N802 - Celery's name
         """Return the app's router."""
@@ -301,12 +310,12 @@ class AMQP:
     def flush_routes(self) -> None:
         """Do nothing, because a change of `task_routes` applies from the next call."""
 
-    @property
+    @derived
     def default_queue(self) -> kombu.Queue:
         """The queue of calls that match no route."""
         return self.queues[self.app.conf["task_default_queue"]]
 
-    @property
+    @derived
     def default_exchange(self) -> kombu.Exchange:
         """The exchange of queues that name none."""
         exchange = self.app.conf.derived(make_entities).default_exchange

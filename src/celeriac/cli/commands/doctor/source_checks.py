@@ -95,6 +95,8 @@ class Source:
         self.findings: list[Finding] = []
         self.names: list[tuple[str, Place, bool]] = []
         """Each use of a dotted name under ``celery``, and whether the file belongs to the project."""
+        self.optional_names: list[tuple[str, Place]] = []
+        """The dotted names under ``celery`` that are imported under ``except ImportError``."""
         self.own_files: list[Path] = []
         self.names_celery_class = False
         """Whether the project uses a class named ``Celery``, imported from either ``celery`` or ``celeriac``.
@@ -188,7 +190,17 @@ class _Reader(ast.NodeVisitor):
 
     def visit_Try(self, node: ast.Try) -> None:
         caught = " ".join(ast.unparse(one.type) for one in node.handlers if one.type and not _raises(one))
-        self._visit_guarded(node, bool(_IMPORT_ERRORS.search(caught)))
+        is_guard = bool(_IMPORT_ERRORS.search(caught))
+        for statement in node.body if is_guard else ():
+            if isinstance(statement, ast.ImportFrom) and not statement.level:
+                self._note_optional_names(statement)
+        self._visit_guarded(node, is_guard)
+
+    def _note_optional_names(self, node: ast.ImportFrom) -> None:
+        for alias in node.names:
+            name = f"{node.module}.{alias.name}"
+            if name.startswith("celery."):
+                self._source.optional_names.append((name, Place(self._file, alias.lineno)))
 
     def visit_If(self, node: ast.If) -> None:
         self._visit_guarded(node, bool(_GUARDS.search(ast.unparse(node.test))))
@@ -351,8 +363,6 @@ class _Reader(ast.NodeVisitor):
             yield f"{name} only writes the record, and does not continue a workflow; return or raise from the task"
         if is_native and name in {"append", "extend", "insert"} and self._is_tasks_of_group(owner):
             yield "the tasks of a group are a tuple; create the group once its members are known"
-        if name == "vars" and self._takes_own_request(call):
-            yield "vars(self.request) lacks most attributes, which are computed on access; read them by name"
         if is_native and name in {"delay", "apply_async"} and _is_new_task(owner):
             yield "a new instance of a task is not bound to an app; use the task that app.register_task() returns"
         if self._is_chord_of_chain(call):
@@ -370,12 +380,6 @@ class _Reader(ast.NodeVisitor):
 
     def _is_tasks_of_group(self, node: ast.expr | None) -> bool:
         return isinstance(node, ast.Attribute) and node.attr == "tasks" and _last_name(node.value) in self._groups
-
-    def _takes_own_request(self, call: ast.Call) -> bool:
-        """Return whether a call is in a task, and its only argument is that task's request."""
-        if self._function is None or not any(map(self._is_task_decorator, self._function.decorator_list)):
-            return False
-        return [ast.unparse(one) for one in call.args] == ["self.request"]
 
     def _is_chord_of_chain(self, call: ast.Call) -> bool:
         if not call.args or not self._is_ours(call.func, "chord"):
