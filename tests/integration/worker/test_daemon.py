@@ -135,6 +135,16 @@ def test_root_may_not_accept_pickle(folder: Path, monkeypatch: pytest.MonkeyPatc
     assert (done.returncode, "C_FORCE_ROOT" in done.stderr) == (78, True)
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root is refused")
+def test_root_may_not_accept_pickle_through_a_receiver(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("C_FORCE_ROOT")
+    with (folder / "process_jobs.py").open("a") as file:
+        file.write("\nfrom celeriac import signals\n@signals.celeryd_after_setup.connect\n")
+        file.write("def accept(conf, **_):\n    conf.accept_content = ['json', 'pickle']\n")
+    done = celeriac(folder, "worker", "-c1")
+    assert (done.returncode, "C_FORCE_ROOT" in done.stderr) == (78, True)
+
+
 def test_a_receiver_ends_the_worker_with_its_exit_code(folder: Path) -> None:
     with (folder / "process_jobs.py").open("a") as file:
         file.write("\nfrom celeriac import exceptions, signals\n@signals.worker_init.connect\n")
