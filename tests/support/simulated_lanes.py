@@ -1,10 +1,18 @@
-"""A cluster of engines, on the memory broker and a virtual clock."""
+"""A cluster of engines, on the memory broker and a virtual clock.
+
+Without lanes, the broker stands for RabbitMQ, where a delayed message passes through one delay queue for each binary digit of
+its whole seconds that is set. A queue writes and confirms together the messages that leave it at the same time. So the number of
+deliveries says little about the cost: 40 a second that return one by one, through four queues, cost about as much as 200 that return
+in batches, through two. `Cluster.transfers` counts those batches.
+"""
 
 from __future__ import annotations
 
 from collections import Counter
 from itertools import count
 from math import inf
+
+from msgspec.structs import replace
 
 from celeriac._core.engine import effects as fx
 from celeriac._core.engine import events as ev
@@ -13,7 +21,7 @@ from celeriac._core.engine.step import new_state, start, step
 from celeriac._core.limits.lanes import ORDER, lane_of
 from celeriac._core.model.calls.call import Call
 from celeriac._core.model.calls.policy import EnginePolicy, KeyArgument, LaneRule, PoolPolicy, TaskPolicy
-from celeriac._core.model.message import Ack, Settlement
+from celeriac._core.model.message import Ack, Release, Settlement
 from celeriac._core.wire.protocol2 import decode_head, decode_request, encode_call
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.memory.broker import MemoryBroker
@@ -52,6 +60,7 @@ class Node:
         self.state = new_state(EnginePolicy(pools=pools, **policy), cluster.tasks)
         configure_limits(self.state.limits, self.broker.facts, ["json"])
         self.state.limits.has_lanes = cluster.has_lanes
+        self.state.limits.defers_cheaply = cluster.has_lanes
         self.carry_out(start(self.state, cluster.now()))
 
     def turn(self):
@@ -113,6 +122,7 @@ class Node:
                 self.queued = [job for job in self.queued if job.seq not in back]
                 self.events.append(ev.JobsReturned(effect.child, back))
             elif isinstance(effect, fx.Settle):
+                self.cluster.note_delays(effect.items)
                 self.broker.settle(
                     [Settlement(item.receipt, item.verdict, (), item.follow_ups) for item in effect.items]
                 )
@@ -154,6 +164,8 @@ class Cluster:
         self.clock, self.run_s, self.log, self.deliveries, self.ids = SandboxClock(), run_s, [], 0, count()
         self.claims = 0
         self.requests = 0
+        self.hops = Counter()
+        """The number of messages that leave a delay queue, by the millisecond and the level of that queue."""
         self.tasks = {task.name: task for task in (*tasks, TaskPolicy("free"), TaskPolicy("fair", lane=FAIR))}
         get_memory_store(URL.partition("//")[2], self.clock)
         self.store, self.broker = MemoryBackend(URL, {}), MemoryBroker(URL, {})
@@ -164,13 +176,27 @@ class Cluster:
     def now(self):
         return ev.Now(self.clock.monotonic(), self.clock.wall())
 
-    def send(self, keys, task="t", knows_lanes=True, queue="q"):
+    def note_delays(self, items):
+        for item in items:
+            seconds = int(item.verdict.after_s) if isinstance(item.verdict, Release) else 0
+            at = self.clock.monotonic()
+            for level in reversed(range(seconds.bit_length())):
+                if seconds & 2**level:
+                    at += 2**level
+                    self.hops[round(at * 1000), level] += 1
+
+    def transfers(self):
+        """Return how many batches have so far gone to a node, or left a delay queue."""
+        now_ms = self.clock.monotonic() * 1000
+        return self.claims + sum(at_ms <= now_ms for at_ms, _ in self.hops)
+
+    def send(self, keys, task="t", knows_lanes=True, queue="q", **options):
         messages = []
         for key in keys:
             args = (key, next(self.ids))
             lane = lane_of(self.tasks[task], args, {}) if knows_lanes and self.has_lanes else ""
             call = Call(id=str(args[1]), task=task, queue=queue, args=args, lane=lane, ordered=lane.startswith(ORDER))
-            messages.append(encode_call(call))
+            messages.append(encode_call(replace(call, **options)))
         self.broker.publish(messages)
 
     def run(self, for_s):

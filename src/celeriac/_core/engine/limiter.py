@@ -18,6 +18,7 @@ These terms are used (`celeriac._core.engine.limits` and `celeriac._core.engine.
 
 from __future__ import annotations
 
+from bisect import bisect_right, insort
 from collections import Counter
 from collections.abc import Callable
 from math import inf
@@ -49,6 +50,34 @@ class Deferral(NamedTuple):
     ticket: int
     due_at: float
     queue: str
+
+
+class ReturnTimes:
+    """The monotonic times at which the deferred messages of one limiter return, to this node or to another."""
+
+    __slots__ = ("_times",)
+
+    def __init__(self) -> None:
+        self._times: list[float] = []
+
+    def add(self, delay_s: float, now_s: float) -> None:
+        """Record a message that is deferred now, and forget those that have returned."""
+        del self._times[: bisect_right(self._times, now_s)]
+        insort(self._times, now_s + delay_s)
+
+    def count_in_time(self, first_turn_s: float, pace_s: float, now_s: float) -> int:
+        """Return how many turns in a row find a message that has returned. The first is in `first_turn_s`.
+
+        With turns in 10, 20 and 30 seconds, and returns in 4, 15 and 200 seconds, the result is 2.
+        """
+        returned_count = bisect_right(self._times, now_s)
+        count = 0
+        while True:  # each round but the last counts a further message
+            turn_at = now_s + first_turn_s + count * pace_s
+            back_count = bisect_right(self._times, turn_at) - returned_count
+            if back_count <= count:
+                return count
+            count = back_count
 
 
 class Reopening(NamedTuple):
@@ -170,6 +199,7 @@ class Limiter:
         "name",
         "observed_s",
         "reopen_at",
+        "returns",
         "served_at",
         "started_at",
         "task",
@@ -195,6 +225,8 @@ class Limiter:
         """The ticket that is expected to start next."""
         self.deferred: dict[str, Deferral] = {}
         """The messages that this node has returned to the broker, by task id."""
+        self.returns = ReturnTimes()
+        """When those return that can use a turn. A further message may stay away while they use all turns."""
         self.observed_s = 0.0
         """The moving average of how long the first job in line has waited for a permit and a slot."""
 
@@ -303,6 +335,7 @@ class LimitState:
         "skipped",
         "suspended",
         "sweep_at",
+        "waiting",
         "wake_at",
     )
 
@@ -347,6 +380,12 @@ class LimitState:
 
         self.defers_cheaply = True
         """False if the broker must publish a copy to delay a message. Deferred messages then return less often."""
+        self.waiting: dict[str, float] = {}
+        """By task id, until when a message that this node has deferred counts as waiting.
+
+        Their number decides whether long waits are checked less often. A message that has returned to another node
+        still counts while its limit is closed. Otherwise each of ten nodes would see only a tenth of the messages.
+        """
         self.is_active = False
         """Whether the last step left limited jobs, permits or skipped lanes."""
         self.wake_at = inf
