@@ -1,6 +1,6 @@
 """A cluster of engines, on the memory broker and a virtual clock.
 
-Without lanes, the broker stands for RabbitMQ, where a delayed message passes through one delay queue for each binary digit of
+Without lanes and `defers_cheaply`, the broker stands for RabbitMQ, where a delayed message passes through one delay queue for each binary digit of
 its whole seconds that is set. A queue writes and confirms together the messages that leave it at the same time. So the number of
 deliveries says little about the cost: 40 a second that return one by one, through four queues, cost about as much as 200 that return
 in batches, through two. `Cluster.transfers` counts those batches.
@@ -60,7 +60,7 @@ class Node:
         self.state = new_state(EnginePolicy(pools=pools, **policy), cluster.tasks)
         configure_limits(self.state.limits, self.broker.facts, ["json"])
         self.state.limits.has_lanes = cluster.has_lanes
-        self.state.limits.defers_cheaply = cluster.has_lanes
+        self.state.limits.defers_cheaply = cluster.defers_cheaply
         self.carry_out(start(self.state, cluster.now()))
 
     def turn(self):
@@ -158,7 +158,8 @@ class Node:
 
 
 class Cluster:
-    def __init__(self, tasks, nodes, run_s, has_lanes=True, idle_pools=(), **policy):
+    def __init__(self, tasks, nodes, run_s, has_lanes=True, idle_pools=(), defers_cheaply=True, **policy):
+        self.defers_cheaply = defers_cheaply
         self.idle_pools = idle_pools
         self.has_lanes = has_lanes
         self.clock, self.run_s, self.log, self.deliveries, self.ids = SandboxClock(), run_s, [], 0, count()

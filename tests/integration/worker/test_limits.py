@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import runpy
 import shutil
+import time
 from concurrent.futures import ThreadPoolExecutor
 from itertools import accumulate
 from types import SimpleNamespace
@@ -11,6 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from celeriac import Celeriac
+from celeriac.adapters.amqp import delays
 from celeriac.testing import start_worker
 from support.paths import APPS
 from support.reruns import never_rerun
@@ -97,6 +99,32 @@ def test_limits_hold_and_other_tasks_pass(cluster, tmp_path):
     assert sorted(lines(tmp_path / "per_user")) == ["ann", "bo"]
     with never_rerun():
         assert lines(tmp_path / "unique") == ["7"]
+
+
+@pytest.mark.delays
+@pytest.mark.parametrize("broker_url", ["rabbit"], indirect=True)
+def test_many_calls_that_wait_long_stay_in_the_delay_queues_of_rabbitmq(cluster, rabbit_vhost, tmp_path):
+    jobs, start = cluster
+    tenants = 600
+    start(1)
+    with jobs.app.batch():
+        for user in [*range(tenants)] * 2:
+            jobs.per_user.apply_async((user,), ignore_result=True)
+
+    def count_deliveries():
+        return rabbit_vhost.queue("celery")["message_stats"]["deliver"]
+
+    # The server's counts are up to 5 seconds old. A short delay would end within the second pause.
+    eventually(lambda: rabbit_vhost.queue(delays.QUEUES[8]).get("messages") == tenants, 90)
+    time.sleep(6)
+    deliveries = count_deliveries()
+    time.sleep(16)
+    assert count_deliveries() == deliveries >= 2 * tenants
+
+    (tmp_path / "open").touch()
+    for result in [jobs.gated.delay("open") for _ in range(20)]:
+        result.get(WAIT_S)
+    assert sorted(map(int, lines(tmp_path / "per_user"))) == list(range(tenants))
 
 
 def test_limits_work_on_the_memory_broker():
