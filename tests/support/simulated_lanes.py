@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections import Counter
 from itertools import count
 from math import inf
+from random import Random
 
 from msgspec.structs import replace
 
@@ -160,6 +161,7 @@ class Node:
 class Cluster:
     def __init__(self, tasks, nodes, run_s, has_lanes=True, idle_pools=(), defers_cheaply=True, **policy):
         self.defers_cheaply = defers_cheaply
+        self.chance = Random(0)
         self.idle_pools = idle_pools
         self.has_lanes = has_lanes
         self.clock, self.run_s, self.log, self.deliveries, self.ids = SandboxClock(), run_s, [], 0, count()
@@ -200,11 +202,15 @@ class Cluster:
             messages.append(encode_call(replace(call, **options)))
         self.broker.publish(messages)
 
+    def nodes_in_turn(self):
+        """Return the nodes in the order in which they may claim. RabbitMQ gives a message that returns to any of them."""
+        return self.nodes if self.defers_cheaply else self.chance.sample(self.nodes, len(self.nodes))
+
     def run(self, for_s):
         until = self.clock.monotonic() + for_s
         while True:
             turns = count()
-            while sum(node.turn() for node in self.nodes):
+            while sum(node.turn() for node in self.nodes_in_turn()):
                 assert next(turns) < 50_000, "the nodes never come to rest"
             due_at = self.broker.wakeups.next_due_at(["q", "other"]) or 0
             times = [until, *(min(node.state.wake_at or inf, node.flush_at, node.look_at) for node in self.nodes)]
