@@ -1,10 +1,19 @@
-"""A cluster of engines, on the memory broker and a virtual clock."""
+"""A cluster of engines, on the memory broker and a virtual clock.
+
+Without lanes and `defers_cheaply`, the broker stands for RabbitMQ, where a delayed message passes through one delay queue for each binary digit of
+its whole seconds that is set. A queue writes and confirms together the messages that leave it at the same time. So the number of
+deliveries says little about the cost: 40 a second that return one by one, through four queues, cost about as much as 200 that return
+in batches, through two. `Cluster.transfers` counts those batches.
+"""
 
 from __future__ import annotations
 
 from collections import Counter
 from itertools import count
 from math import inf
+from random import Random
+
+from msgspec.structs import replace
 
 from celeriac._core.engine import effects as fx
 from celeriac._core.engine import events as ev
@@ -13,7 +22,7 @@ from celeriac._core.engine.step import new_state, start, step
 from celeriac._core.limits.lanes import ORDER, lane_of
 from celeriac._core.model.calls.call import Call
 from celeriac._core.model.calls.policy import EnginePolicy, KeyArgument, LaneRule, PoolPolicy, TaskPolicy
-from celeriac._core.model.message import Ack, Settlement
+from celeriac._core.model.message import Ack, Release, Settlement
 from celeriac._core.wire.protocol2 import decode_head, decode_request, encode_call
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.memory.broker import MemoryBroker
@@ -52,6 +61,7 @@ class Node:
         self.state = new_state(EnginePolicy(pools=pools, **policy), cluster.tasks)
         configure_limits(self.state.limits, self.broker.facts, ["json"])
         self.state.limits.has_lanes = cluster.has_lanes
+        self.state.limits.defers_cheaply = cluster.defers_cheaply
         self.carry_out(start(self.state, cluster.now()))
 
     def turn(self):
@@ -113,6 +123,7 @@ class Node:
                 self.queued = [job for job in self.queued if job.seq not in back]
                 self.events.append(ev.JobsReturned(effect.child, back))
             elif isinstance(effect, fx.Settle):
+                self.cluster.note_delays(effect.items)
                 self.broker.settle(
                     [Settlement(item.receipt, item.verdict, (), item.follow_ups) for item in effect.items]
                 )
@@ -149,12 +160,16 @@ class Node:
 
 
 class Cluster:
-    def __init__(self, tasks, nodes, run_s, has_lanes=True, idle_pools=(), **policy):
+    def __init__(self, tasks, nodes, run_s, has_lanes=True, idle_pools=(), defers_cheaply=True, **policy):
+        self.defers_cheaply = defers_cheaply
+        self.chance = Random(0)
         self.idle_pools = idle_pools
         self.has_lanes = has_lanes
         self.clock, self.run_s, self.log, self.deliveries, self.ids = SandboxClock(), run_s, [], 0, count()
         self.claims = 0
         self.requests = 0
+        self.hops = Counter()
+        """The number of messages that leave a delay queue, by the millisecond and the level of that queue."""
         self.tasks = {task.name: task for task in (*tasks, TaskPolicy("free"), TaskPolicy("fair", lane=FAIR))}
         get_memory_store(URL.partition("//")[2], self.clock)
         self.store, self.broker = MemoryBackend(URL, {}), MemoryBroker(URL, {})
@@ -165,20 +180,38 @@ class Cluster:
     def now(self):
         return ev.Now(self.clock.monotonic(), self.clock.wall())
 
-    def send(self, keys, task="t", knows_lanes=True, queue="q"):
+    def note_delays(self, items):
+        for item in items:
+            seconds = int(item.verdict.after_s) if isinstance(item.verdict, Release) else 0
+            at = self.clock.monotonic()
+            for level in reversed(range(seconds.bit_length())):
+                if seconds & 2**level:
+                    at += 2**level
+                    self.hops[round(at * 1000), level] += 1
+
+    def transfers(self):
+        """Return how many batches have so far gone to a node, or left a delay queue."""
+        now_ms = self.clock.monotonic() * 1000
+        return self.claims + sum(at_ms <= now_ms for at_ms, _ in self.hops)
+
+    def send(self, keys, task="t", knows_lanes=True, queue="q", **options):
         messages = []
         for key in keys:
             args = (key, next(self.ids))
             lane = lane_of(self.tasks[task], args, {}) if knows_lanes and self.has_lanes else ""
             call = Call(id=str(args[1]), task=task, queue=queue, args=args, lane=lane, ordered=lane.startswith(ORDER))
-            messages.append(encode_call(call))
+            messages.append(encode_call(replace(call, **options)))
         self.broker.publish(messages)
+
+    def nodes_in_turn(self):
+        """Return the nodes in the order in which they may claim. RabbitMQ gives a message that returns to any of them."""
+        return self.nodes if self.defers_cheaply else self.chance.sample(self.nodes, len(self.nodes))
 
     def run(self, for_s):
         until = self.clock.monotonic() + for_s
         while True:
             turns = count()
-            while sum(node.turn() for node in self.nodes):
+            while sum(node.turn() for node in self.nodes_in_turn()):
                 assert next(turns) < 50_000, "the nodes never come to rest"
             due_at = self.broker.wakeups.next_due_at(["q", "other"]) or 0
             times = [until, *(min(node.state.wake_at or inf, node.flush_at, node.look_at) for node in self.nodes)]
