@@ -80,6 +80,42 @@ def test_many_keys_cost_fewer_than_two_deliveries_per_start(make, nodes, limits,
     assert not any(node.state.limits.skipped for node in cluster.nodes)
 
 
+@pytest.mark.proof_variants("two pools")
+def test_a_new_node_asks_once_for_each_key_that_waits_long_and_holds_none_of_their_calls(make):
+    keys = 300
+    cluster = make(shared(interval_s=3600.0, by=KEY), run_s=0.001)
+    cluster.send(key for key in range(keys) for _ in range(2))
+    cluster.run(10)
+    cluster.nodes[0].kill()
+    requests = cluster.requests
+
+    cluster.nodes.append(node := Node(cluster))
+    cluster.run(1)
+    assert (len(node.state.limited), len(node.state.limits.skipped)) == (0, keys)
+
+    claims = cluster.claims
+    cluster.run(3500)
+    assert (cluster.requests - requests, cluster.claims - claims) == (keys, 0)
+
+    cluster.run(100)
+    gaps_s = [second - first for (first, _), (second, _) in map(cluster.starts, range(keys))]
+    assert 3600 - 0.01 <= min(gaps_s) <= max(gaps_s) < 3601
+
+
+def test_a_lane_that_opens_and_closes_beside_many_skipped_ones_does_no_work_for_those(make):
+    keys = 3000
+    cluster = make(TaskLimits(3600.0, by=KEY), run_s=0.001)
+    cluster.send(key for key in range(keys) for _ in range(2))
+    cluster.run(10)
+    lane_changes = cluster.lane_changes
+
+    cluster.send(["other"] * 2)
+    cluster.run(0.1)
+    limits = cluster.nodes[0].state.limits
+    assert (len(limits.skipped), cluster.lane_changes - lane_changes) == (keys + 1, 1)
+    assert limits.sweep_at > cluster.clock.monotonic() + 2
+
+
 @pytest.mark.proof_variants("one pool-limits1|two pools-limits[02]")
 @pytest.mark.parametrize("limits", [TaskLimits(0.5), TaskLimits(0.02), shared(concurrency_max=1)])
 def test_a_limit_without_a_key_moves_each_message_once_and_keeps_their_order(make, limits):

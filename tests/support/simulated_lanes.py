@@ -130,6 +130,7 @@ class Node:
             elif isinstance(effect, fx.RequestMessages):
                 self.want = effect.limit
             elif isinstance(effect, fx.SkipLanes):
+                self.cluster.lane_changes += len(effect.skipped) + len(effect.reopened)
                 self.broker.lanes.skip_lanes(effect.skipped)
                 self.broker.lanes.reopen_lanes(effect.reopened)
             elif isinstance(effect, fx.RequestPermits):
@@ -168,6 +169,7 @@ class Cluster:
         self.clock, self.run_s, self.log, self.deliveries, self.ids = SandboxClock(), run_s, [], 0, count()
         self.claims = 0
         self.requests = 0
+        self.lane_changes = 0
         self.hops = Counter()
         """The number of messages that leave a delay queue, by the millisecond and the level of that queue."""
         self.tasks = {task.name: task for task in (*tasks, TaskPolicy("free"), TaskPolicy("fair", lane=FAIR))}
