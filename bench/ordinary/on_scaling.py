@@ -31,7 +31,7 @@ def call_provider(key: int) -> None:
 plain = app.task(name="plain")(count_run)
 hourly = app.task(name="hourly", limits=[Limit("tenant", rate="1/h", by="key")], ignore_result=True)(count_run)
 metered = app.task(name="metered", limits=[Limit("meter", rate="600/m", by="key")], ignore_result=True)(count_run)
-serial = app.task(name="serial", limits=[Limit("serial", max_concurrency=1, by="key")], ignore_result=True)(count_run)
+serial = app.task(name="serial", limits=[Limit("account", max_concurrency=1, by="key")], ignore_result=True)(count_run)
 fails = app.task(name="fails")(call_provider)
 retries = app.task(name="retries", autoretry_for=(ConnectionError,), default_retry_delay=3600)(call_provider)
 

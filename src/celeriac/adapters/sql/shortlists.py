@@ -26,7 +26,7 @@ from __future__ import annotations
 
 import time
 from bisect import bisect_right
-from collections.abc import Collection, Iterable, Set
+from collections.abc import Collection, Iterable
 from math import inf
 from typing import NamedTuple
 
@@ -43,7 +43,7 @@ EXACT_LIFE_S = 300.0
 class ClosedLanes(NamedTuple):
     """The lanes of a queue from which a consumer must not claim."""
 
-    skipped: Set[str]
+    skipped: set[str]
     """The consumer's own set, which changes. A copy for each claim would cost as much as there are lanes."""
     paused: frozenset[str]
 

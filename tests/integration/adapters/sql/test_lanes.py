@@ -363,7 +363,10 @@ def test_all_lanes_are_read_again_in_case_a_row_has_an_old_transaction_id(beside
 
     if cause == "new connections":
         assert not take(broker)
-        sql(url, "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()")
+        sql(
+            url,
+            "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()",
+        )
     assert names(take(broker)) == ["waiting7"]
 
 
