@@ -31,7 +31,7 @@ from bench.rabbit_server import RabbitServer, rabbit_server
 
 _WORKER = "-m celeriac -A bench.ordinary.on_scaling worker -c 2 -l critical"
 _ARRIVALS = 60
-_ARRIVALS_PER_S = 10
+_ARRIVALS_PER_S = 5
 _SERIAL = 200
 _BACKLOG = 3000
 _BACKLOG_WARM_UP = 300
