@@ -37,7 +37,7 @@ _BACKLOG = 3000
 _BACKLOG_WARM_UP = 300
 _IDLE_S = 10
 _BUSY_US = 100_000
-_RETURN_MAX_S = 30
+_RETURN_MAX_S = 120
 _RETURNS_SETTLE_S = 10
 _RETURNS_IDLE_S = 300
 """The time in which every waiting call returns on RabbitMQ."""
