@@ -87,7 +87,7 @@ def test_a_new_node_asks_once_for_each_key_that_waits_long_and_holds_none_of_the
     cluster.send(key for key in range(keys) for _ in range(2))
     cluster.run(10)
     cluster.nodes[0].kill()
-    requests = cluster.requests
+    requests, deliveries = cluster.requests, cluster.deliveries
 
     cluster.nodes.append(node := Node(cluster))
     cluster.run(1)
@@ -95,7 +95,7 @@ def test_a_new_node_asks_once_for_each_key_that_waits_long_and_holds_none_of_the
 
     claims = cluster.claims
     cluster.run(3500)
-    assert (cluster.requests - requests, cluster.claims - claims) == (keys, 0)
+    assert (cluster.requests - requests, cluster.deliveries - deliveries, cluster.claims - claims) == (keys, keys, 0)
 
     cluster.run(100)
     gaps_s = [second - first for (first, _), (second, _) in map(cluster.starts, range(keys))]

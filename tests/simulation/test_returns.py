@@ -221,3 +221,12 @@ def test_changes_are_prompt_again_once_few_calls_wait(make):
     LimitTable(cluster.store.kv).change_override(HOURLY.shared[0].name, "", lambda _: Override(rate="100/s"))
     cluster.run(12)
     assert len(cluster.starts()) == 2
+
+
+def test_a_burst_that_passes_quickly_does_not_send_a_few_long_waits_away(make):
+    cluster = make(t=HOURLY, fast=rate(0.02))
+    arrive(cluster, 300)
+    cluster.send("a" * 900, "fast")
+    cluster.run(30)
+    assert len(cluster.starts(task="fast")) == 900
+    assert deliveries_in(cluster, 10) >= 300

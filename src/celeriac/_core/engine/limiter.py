@@ -381,7 +381,7 @@ class LimitState:
         self.defers_cheaply = True
         """False if the broker must publish a copy to delay a message. Deferred messages then return less often."""
         self.waiting: dict[str, float] = {}
-        """By task id, until when a message that this node has deferred counts as waiting.
+        """By task id, until when a deferred message whose wait is certain to be long counts as waiting.
 
         Their number decides whether long waits are checked less often. A message that has returned to another node
         still counts while its limit is closed. Otherwise each of ten nodes would see only a tenth of the messages.

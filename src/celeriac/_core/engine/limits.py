@@ -36,7 +36,7 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
-from celeriac._core.engine.admission import HOLD_MAX_S, admit, keep_ticket, update_lanes
+from celeriac._core.engine.admission import HOLD_MAX_S, admit, keep_ticket, note_hand_back, update_lanes
 from celeriac._core.engine.dispatch import Runs, dispatch_to_idle, queue_in_child, recall, unstarted_jobs
 from celeriac._core.engine.effects import (
     BucketRequest,
@@ -513,6 +513,7 @@ def _end_futile_holds(state: EngineState, limiter: Limiter, now_s: float) -> Non
     for job in state.limited:
         if job.limiter is limiter and job.permit_at is None and _outlasts_hold(job, limiter, now_s):
             job.release_at = now_s
+            note_hand_back(state, job, limiter)
 
 
 def _note_answer(bucket: Bucket, answer: BucketAnswer, now: Now) -> None:

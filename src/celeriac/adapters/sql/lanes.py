@@ -102,12 +102,16 @@ _LEVELS = [
 """
 _SNAPSHOT = ["CAST(txid_current_snapshot() AS text) AS snapshot", "CAST(pg_postmaster_start_time() AS text) AS started"]
 """PostgreSQL's further columns of `_LEVELS`, for a `ReadPoint`."""
-_LAST_IDS = [
+_NEWEST = [
     "(SELECT max(id) FROM {table}) AS last_id",
     f"""(SELECT id FROM {{table}} {{by_order}} WHERE state = {IN_LANE} AND queue = :source AND precedence {_FROM_LEVEL}
     ORDER BY precedence DESC, {{position}} DESC LIMIT 1) AS last_id_in_lanes""",
+    f"(SELECT max(due_at) FROM {{table}} WHERE state = {IN_LANE}) AS last_returned_at",
 ]
-"""The same for other databases. ``last_id_in_lanes`` is the newest message in the lanes of ``last_in_lanes``."""
+"""The same for other databases. ``last_id_in_lanes`` is the newest message in the lanes of ``last_in_lanes``.
+
+``last_returned_at`` is the latest time at which a message of any lane has become ready again.
+"""
 # Statistics describe the average lane. A plan that sorts is good for that one, and reads the whole of a long one.
 _PLAN_SETTINGS = {"enable_sort": "off", "enable_seqscan": "off", "jit": "off", "plan_cache_mode": "force_generic_plan"}
 
@@ -162,8 +166,11 @@ _WRITTEN_SINCE_SNAPSHOT = f"""SELECT found.lane FROM (
 
 The upper bound leaves out the rows of a restored dump, whose transaction ids are those of another server.
 """
-_WRITTEN_SINCE_ID = f"""SELECT lane FROM {{table}} {{by_order}} WHERE state = {IN_LANE} AND {_AT_LEVEL} AND id > :last_id
-ORDER BY id LIMIT :count"""
+_WRITTEN_SINCE_NEWEST = f"""SELECT lane FROM (
+    SELECT lane FROM {{table}} {{by_order}} WHERE state = {IN_LANE} AND {_AT_LEVEL} AND id > :last_id LIMIT :count
+) AS sent UNION ALL SELECT lane FROM (
+    SELECT lane FROM {{table}} {{by_due}} WHERE state = {IN_LANE} AND {_AT_LEVEL} AND due_at > :last_returned_at LIMIT :count
+) AS returned"""
 """What the other databases use in its place."""
 
 _OF_LANE = f"SELECT id FROM {_IN_LANES} AND lane = {{name}} AND lane_rank >= {UNORDERED} ORDER BY lane_rank, id"
@@ -395,7 +402,7 @@ class LaneClaims:
         self._names = _names(db)
 
         settings = [f"set_config('{name}', '{value}', true)" for name, value in _PLAN_SETTINGS.items()]
-        self._levels = self._text(", ".join(_LEVELS + (_SNAPSHOT + settings if self._is_postgresql else _LAST_IDS)))
+        self._levels = self._text(", ".join(_LEVELS + (_SNAPSHOT + settings if self._is_postgresql else _NEWEST)))
         steps = partial((_STEPS if self._is_postgresql else _GROUPS).format, limit="LIMIT :count", **self._names)
         later = steps(among="lane > :after", bound="true")
         earlier = steps(among=_EARLIER, bound=_EARLIER)
@@ -407,7 +414,7 @@ class LaneClaims:
         )
 
         self._unlocked = self._text("SELECT " + _CHOSEN.replace("{lock}", ""))
-        self._written = self._text(_WRITTEN_SINCE_SNAPSHOT if self._is_postgresql else _WRITTEN_SINCE_ID)
+        self._written = self._text(_WRITTEN_SINCE_SNAPSHOT if self._is_postgresql else _WRITTEN_SINCE_NEWEST)
         self._paused = self._text("SELECT lane FROM {paused_lanes} WHERE queue = :source")
         self._plain_ids = self._text(f"{_OF_NO_LANE} LIMIT :limit")
 
@@ -493,7 +500,8 @@ class LaneClaims:
 
     def _submit_written(self, conn: sa.Connection, values: Row, shortlist: Shortlist) -> StatementReply:
         """Ask for the lanes of the messages that have become ready since a shortlist was last brought up to date."""
-        since = {"snapshot": shortlist.point.snapshot, "last_id": shortlist.point.last_id}
+        point = shortlist.point
+        since = {"snapshot": point.snapshot, "last_id": point.last_id, "last_returned_at": point.last_returned_at}
         return submit(conn, self._written, values | since | {"count": shortlist.left_out_count + 1})
 
     def reopen(self, names: frozenset[str]) -> None:
@@ -570,11 +578,11 @@ class LaneClaims:
         """Return what a walk can see at least. `found` is the row of `_LEVELS`."""
         connections = self._db.pool.generation
         if self._is_postgresql:
-            return ReadPoint(values["snapshot"], last_id=0, server=(connections, found.started))
+            return ReadPoint(server=(connections, found.started), snapshot=values["snapshot"])
 
         # With the newest id in these lanes, fewer late commits are missed than with the newest in the table.
         last_id = found.last_id_in_lanes if found.last_in_lanes == values["level"] else found.last_id
-        return ReadPoint(snapshot="", last_id=last_id or 0, server=connections)
+        return ReadPoint(server=connections, last_id=last_id or 0, last_returned_at=found.last_returned_at or 0.0)
 
     def _begin_walk(
         self, conn: sa.Connection, values: Row, found: Any, closed: ClosedLanes, *, has_lanes: bool
@@ -603,7 +611,7 @@ class LaneClaims:
             return False
 
         written: list[str] = []
-        may_have_written = self._is_postgresql or point.last_id > shortlist.point.last_id
+        may_have_written = self._is_postgresql or point != shortlist.point
         if may_have_written:
             reply = self._written_ahead.pop(values["level"], None) or self._submit_written(conn, values, shortlist)
             written = [name for (name,) in reply.all()]
@@ -722,7 +730,7 @@ def _names(db: Database) -> dict[str, str]:
         name: preparer.format_table(sa.table(table.name, schema=db.schema))
         for name, table in (("table", message), ("paused", paused_queue), ("paused_lanes", paused_lane))
     }
-    for name in ("order", "lane", "held_lane"):
+    for name in ("order", "due", "lane", "held_lane"):
         names[f"by_{name}"] = f"FORCE INDEX (celeriac_message_{name})" if db.family == MYSQL else ""
     return names | {
         "lock": "FOR UPDATE SKIP LOCKED" if db.family in {POSTGRESQL, MYSQL} else "",

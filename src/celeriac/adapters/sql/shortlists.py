@@ -15,8 +15,9 @@ an ordered lane that is held up               when this consumer frees it, and o
 
 On PostgreSQL, each row has the id of the transaction that wrote it last. A snapshot tells which transactions had not
 ended when it was taken, so a claim finds exactly the rows that have appeared since the previous one, however late they
-were committed. Other databases offer only the ids of the messages, which miss a late commit and a returned message.
-There, the whole list ends after `LIFE_PER_LANE_S` for each lane that it leaves out.
+were committed. Other databases offer only the ids of new messages and the times of returned ones, which miss a late
+commit. There, the whole list ends after `INEXACT_LIFE_S`, or after `LIFE_PER_LANE_S` for each lane that it leaves out
+if that is longer.
 
 A list is also dropped when it no longer saves work: if it is longer than the number of lanes that it leaves out, or if
 more messages than that have appeared.
@@ -36,6 +37,8 @@ HELD_UP_MAX = 500
 """The same for ordered lanes that are held up. It is larger because a list finds those late once they are freed."""
 LIFE_PER_LANE_S = 0.0002
 """About twenty times as long as it takes to pass over a lane."""
+INEXACT_LIFE_S = 1.8
+"""As long as a lost notification can delay a message on PostgreSQL."""
 EXACT_LIFE_S = 300.0
 """The life of a list on PostgreSQL. Reading all lanes then finds rows that somebody has changed by hand."""
 
@@ -55,12 +58,14 @@ class ClosedLanes(NamedTuple):
 class ReadPoint(NamedTuple):
     """How much of what has been written to the table a claim can see."""
 
-    snapshot: str
-    """On PostgreSQL, a snapshot in its text form. Otherwise empty."""
-    last_id: int
-    """On other databases, the id of the newest message. Otherwise 0."""
     server: object
     """Changes if the server may have been restarted or replaced. The new one may use the same ids again."""
+    snapshot: str = ""
+    """On PostgreSQL, a snapshot in its text form."""
+    last_id: int = 0
+    """On other databases, the id of the newest message."""
+    last_returned_at: float = 0.0
+    """On other databases, the server's time at which a message in a lane has last become ready again."""
 
 
 class Shortlist:
@@ -79,7 +84,7 @@ class Shortlist:
         """The lanes of the messages that have appeared since then have yet to be added."""
         self._closed = closed
 
-        life_s = EXACT_LIFE_S if point.snapshot else passed_count * LIFE_PER_LANE_S
+        life_s = EXACT_LIFE_S if point.snapshot else max(INEXACT_LIFE_S, passed_count * LIFE_PER_LANE_S)
         self._until = time.monotonic() + life_s
 
         self.held_up: set[str] = set()

@@ -251,10 +251,14 @@ WAITING = frozenset(f"waiting{number}" for number in range(1000))
 
 
 @pytest.fixture
-def beside_waiting(postgres_server, opened):
+def beside_waiting(request, opened, monkeypatch):
     """Return a consumer that has passed over many skipped lanes, and another client of its database."""
-    url = postgres_server.new_database_with_tables()
-    sql(url, "ALTER TABLE celeriac_message SET (autovacuum_enabled = off)")
+    monkeypatch.setattr(shortlists, "INEXACT_LIFE_S", 3600)
+    if getattr(request, "param", "postgres") == "postgres":
+        url = request.getfixturevalue("postgres_server").new_database_with_tables()
+        sql(url, "ALTER TABLE celeriac_message SET (autovacuum_enabled = off)")
+    else:
+        url = request.getfixturevalue("mariadb_server").new_database()
     broker, other = opened(url), opened(url)
     other.publish([message(name, name, False) for name in WAITING])
     broker.lanes.skip_lanes(WAITING)
@@ -304,6 +308,20 @@ def test_a_late_commit_beside_waiting_lanes_is_found_by_the_next_claim(beside_wa
     assert take_cheaply(broker) == ["late"]
 
 
+@pytest.mark.parametrize("beside_waiting", ["mariadb"], indirect=True)
+def test_without_snapshots_a_late_commit_is_found_when_the_list_ends(beside_waiting, opened, monkeypatch):
+    url, _, other = beside_waiting
+    monkeypatch.setattr(shortlists, "INEXACT_LIFE_S", 0.3)
+    broker = opened(url)
+    broker.lanes.skip_lanes(WAITING)
+    with transaction(url) as conn:
+        other.transactions.publish_in(conn, [message("late", ordered=False)])
+        other.publish([message("next", ordered=False), message("more", "waiting7", False)])
+        assert names(take(broker)) == ["next"]
+    assert names(broker.take(["q"], 10, WAIT_S)) == ["late"]
+
+
+@pytest.mark.parametrize("beside_waiting", ["postgres", "mariadb"], indirect=True)
 @pytest.mark.parametrize("cause", ["released", "delayed", "lease ended", "revived", "resumed", "reopened"])
 def test_a_message_that_becomes_ready_beside_waiting_lanes_is_found_by_the_next_claim(beside_waiting, opened, cause):
     url, broker, other = beside_waiting
