@@ -32,7 +32,7 @@ FOLLOWED = {
     "settings": {
         "queues": until("on_after_init"),
         "routes": until("worker_process_init"),
-        "imports": ["import_modules", "on_before_init"],
+        "imports": [moment for moment in until("celeryd_after_setup") if not moment.startswith("step_")],
         "content": until("celeryd_after_setup"),
         "schedule": SCHEDULED,
         **{subject: ["celeryd_init"] for subject in NUMBERS},
@@ -73,6 +73,7 @@ def test_a_worker_follows_each_change_that_celery_follows(copy, way):
     ours = FOLLOWED[way]
     if copy.python == PYTHON:
         assert table == ours
+        assert ("accept_content was changed to accept" in copy.log) == (way == "settings")
         return
 
     for subject, moments in table.items():
@@ -87,6 +88,7 @@ def test_queues_that_are_assigned_after_the_setup_replace_those_of_the_command_l
     consumed = copy.run_with_worker("jobs", "python", "client.py", "queues", options=("-Q", "old", "--without-mingle"))
 
     assert consumed.split() == ["celery", "celeryd_after_setup"]
+    assert ("No module named 'absent_module'" in copy.log) == (copy.python == PYTHON)
 
 
 def test_beat_follows_each_change_of_the_schedule_that_celery_follows(copy):
@@ -109,6 +111,38 @@ def test_a_worker_stops_if_queues_are_selected_when_it_already_consumes(project)
     assert done.returncode == 78, done.stderr
     assert "app.amqp.queues" in done.stderr
     assert "connect that receiver to celeryd_after_setup" in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("way", "moment", "pool", "code"),
+    [
+        ("refusal", "step_start", "prefork", 78),
+        ("refusal", "worker_before_create_process", "prefork", 78),
+        ("refusal", "worker_process_init", "solo", 1),
+        ("signing", "step_start", "prefork", 78),
+    ],
+)
+def test_a_worker_stops_if_a_format_is_refused_after_it_has_read_them(project, way, moment, pool, code):
+    copy = project("changed_at_start")
+    copy.environment.update(WAY=way, MOMENTS=moment)
+    copy.run("python", "-c", "import jobs; jobs.note.delay('unsigned')")
+
+    done = run_worker(copy, "-P", pool)
+
+    assert done.returncode == code, done.stderr
+    assert "accept_content was changed to refuse json" in done.stderr
+    assert "in a receiver of celeryd_init" in done.stderr
+    assert not (copy.folder / "sent_unsigned").exists()
+
+
+def test_a_worker_runs_if_a_step_only_stores_attributes_or_renames_a_format(copy):
+    copy.environment.update(WAY="storing", MOMENTS="consumer_step_start")
+
+    assert copy.run_with_worker("jobs", "python", "client.py", "queues", options=("--without-mingle",)) == "celery\n"
+
+
+def test_a_worker_follows_or_refuses_each_attribute_that_is_assigned_in_worker_init(project):
+    assert project("changed_at_start").run("python", "attributes.py") == "checked\n"
 
 
 def test_a_worker_that_a_program_starts_holds_its_pid_file(copy):

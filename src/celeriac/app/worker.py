@@ -7,6 +7,9 @@ the worker reads nothing earlier than Celery does:
 2. `task_queues` is read after `on_after_init`.
 3. `task_routes`, `accept_content` and ``app.queue_selection`` are read after `celeryd_after_setup`, and again when the
    bootsteps have been created. The node follows the selection once more when they have started.
+
+By then the worker's processes have their copies of `accept_content`. If a format has been removed from that setting, as
+signing requires, the worker stops, because it would run messages that the app means to refuse.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ import os
 import socket
 import sys
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -29,6 +32,7 @@ from celeriac._core.model.node_names import full_node_name
 from celeriac._core.runtime.signals import celeryd_after_setup, celeryd_init, worker_init
 from celeriac._core.system.processes import exit_now, send_signal
 from celeriac._core.system.signals import Signals
+from celeriac._core.wire.serialization.registry import find_serializer
 from celeriac._settings.adapters import import_shared_adapters
 from celeriac._settings.serializers import accepted_content
 from celeriac.app.review import review_app
@@ -45,6 +49,7 @@ if TYPE_CHECKING:
 _USUAL_OPTIONS = ("concurrency", "pool", "queues", "exclude_queues", "loglevel", "logfile", "prefetch_multiplier")
 """Keys that the `options` of `celeryd_init` always has."""
 _UNGUARDED = 'The processes of the worker import this program again. Start the worker under: if __name__ == "__main__":'
+_TOO_LATE = "when the worker had already read it; do that in the app's module or in a receiver of celeryd_init"
 log = logging.getLogger("celeriac.worker")
 
 _EXIT_CONFIG = 78
@@ -54,6 +59,15 @@ _EXIT_CONFIG = 78
 def _existing_loggers() -> set[logging.Logger]:
     entries = [*logging.root.manager.loggerDict.values()]  # a copy, because another thread may add one
     return {entry for entry in entries if isinstance(entry, logging.Logger)}
+
+
+def _formats(names: Iterable[str]) -> set[str]:
+    """Return the entries of an accept list, with each content type replaced by the name of its serializer."""
+    return {getattr(find_serializer(name), "name", name) for name in names}
+
+
+def _changed(earlier: Mapping[str, Any], now: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in now.items() if name not in earlier or earlier[name] is not value}
 
 
 class AppWorker(WorkController):
@@ -114,6 +128,8 @@ class AppWorker(WorkController):
         self._accept_content = frozenset(app.conf["accept_content"])
 
         declared_queues = app._celeriac.router().queues
+        earlier_attributes = dict(vars(self))
+        earlier_options = dict(self.options)
         self.on_after_init(**options)
         app._celeriac.reread_routing()
         if app._celeriac.router().queues != declared_queues:
@@ -129,6 +145,7 @@ class AppWorker(WorkController):
             )
 
         worker_init.send(self)
+        self._follow_assignments(_changed(earlier_attributes, vars(self)), _changed(earlier_options, self.options))
 
     @classmethod
     def _restore(cls, app: Celeriac, hostname: str, options: dict[str, Any]) -> AppWorker:
@@ -237,6 +254,25 @@ class AppWorker(WorkController):
             self._accept_content = frozenset(conf["accept_content"])
             results = replace(self.config.results, accept=tuple(sorted(accepted_content(conf))))
             self.config = replace(self.config, results=results)
+
+    def _refuse_late_content(self) -> None:
+        current = frozenset(self.app.conf["accept_content"])
+        if current == self._accept_content:
+            return
+
+        # A spawned node has its list from the main process, so only the formats that are in that list count.
+        used = _formats(self.config.results.accept)
+        removed = (_formats(self._accept_content) - _formats(current)) & used
+        if removed:
+            raise ImproperlyConfigured(
+                f"accept_content was changed to refuse {', '.join(sorted(removed))}, or app.setup_security() was "
+                f"called, {_TOO_LATE}"
+            )
+
+        added = _formats(current) - _formats(self._accept_content) - used
+        if added:
+            text = "accept_content was changed to accept %s %s"
+            log.warning(text, ", ".join(sorted(added)), _TOO_LATE, extra={"action": "likely_mistake"})
 
     def _reselect_queues(self, queues: Iterable[str]) -> tuple[str, ...]:
         selection = self.app._celeriac.queue_selection

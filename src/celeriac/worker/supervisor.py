@@ -268,14 +268,18 @@ class Supervisor:
         os.close(theirs)
         return pid, ProcessChannel(ours)
 
-    def _refuse_late_queues(self) -> None:
-        """Raise ImproperlyConfigured if user code in this process has selected queues, which the node cannot see.
+    def _refuse_late_changes(self) -> None:
+        """Raise ImproperlyConfigured if user code here has changed the queues or formats, which the node cannot see.
 
         Only the first child counts, because a running worker is not stopped for this.
         """
         is_first, self._has_started_child = not self._has_started_child, True
+        if not is_first:
+            return
+
+        self._worker._refuse_late_content()  # noqa: SLF001 - not for applications
         queues = self._config.queues
-        if is_first and set(self._worker._reselect_queues(queues)) != set(queues):  # noqa: SLF001 - not for applications
+        if set(self._worker._reselect_queues(queues)) != set(queues):  # noqa: SLF001 - not for applications
             raise ImproperlyConfigured(
                 "the queues (app.amqp.queues, app.queue_selection) were changed in worker_before_create_process, when "
                 "the worker already consumes them; connect that receiver to celeryd_after_setup"
@@ -289,7 +293,7 @@ class Supervisor:
         child = message.child
         position = ChildPosition(child, message.pool, message.record, self._node_pid)
         worker_before_create_process.send(message.pool)
-        self._refuse_late_queues()
+        self._refuse_late_changes()
         try:
             with contextlib.ExitStack() as stack:
                 if self._starter is None:

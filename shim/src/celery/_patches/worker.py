@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from celeriac._core.engine.prefetch import NOMINAL_MULTIPLIER
 from celeriac._core.logs.setup import level_of
+from celeriac._core.model.advice.tolerance import warn_no_effect
 from celeriac._core.model.calls.policy import EnginePolicy
 from celeriac._core.model.errors import ImproperlyConfigured
 from celeriac._core.model.message import Delivery
@@ -35,6 +36,7 @@ from celeriac.worker.bootsteps.messages import ConsumerStep
 from celeriac.worker.control.handlers import CommandHandlers
 from celeriac.worker.request import Request
 from celery._attributes import derived, extends
+from celery._patches.assignments import follow_assignments
 from celery._patches.requests import is_on_redis
 from celery._state import get_current_app
 from celery.utils.time import maybe_iso8601
@@ -80,8 +82,13 @@ class _Assignable(derived):
         if "config" not in vars(worker):
             return
         vars(worker)[self._setting] = value
-        if worker.node is None:
+        if worker.node is not None:
+            return
+
+        try:
             worker.config = self._change(worker, checked_value(self._setting, value))
+        except ImproperlyConfigured as error:  # a step or a mock may keep anything under this name
+            warn_no_effect(f"a value that was assigned to the worker has no effect: {error}")
 
     def __delete__(self, worker: Any) -> None:
         vars(worker).pop(self._setting, None)
@@ -124,6 +131,7 @@ class _WorkController:
     max_memory_per_child = _limit("memory_per_child_max_kib", "worker_max_memory_per_child")
     concurrency = _Assignable(vars(WorkController)["concurrency"].fget, "worker_concurrency", _with_concurrency)
     _has_fixed_pools = False
+    _follow_assignments = follow_assignments
     disable_rate_limits = _path("app.conf.worker_disable_rate_limits")
     pidfile, optimization, statedb = _option("pidfile"), _option("optimization"), _option("statedb", "worker_state_db")
     scheduler = _option("scheduler", "beat_scheduler")
@@ -156,6 +164,8 @@ class _WorkController:
             self.app._celeriac.reread_routing()
             try:
                 require_effect(self, logged)
+                if self.config.is_solo:  # only with this pool does Celery send the signal before it reads the setting
+                    self._refuse_late_content()
             except ImproperlyConfigured as error:
                 raise SystemExit(str(error)) from None  # the signal would only log an `Exception`
 

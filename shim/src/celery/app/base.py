@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import importlib
 import inspect
+import logging
 import os
 import sys
 import threading
@@ -137,10 +138,16 @@ class _Internals(AppInternals):
     def load_tasks(self) -> Any:
         """Import the task modules through `loader`, and return all tasks by name.
 
-        As in Celery, a module that is added to the settings after `prepare_program` is not imported.
+        Celery ignores a module that is added to the settings after `prepare_program`. Here it is imported, but an error
+        is only logged, so that it does not stop a worker that Celery would run.
         """
-        if not self.app.loader.worker_initialized:
+        try:
             self.app.loader.import_default_modules()
+        except Exception:
+            if not self.app.loader.worker_initialized:
+                raise
+            text = "a module that was added to imports or include during the start cannot be imported"
+            logging.getLogger("celery.worker").warning(text, exc_info=True, extra={"action": "likely_mistake"})
         return self.app.tasks
 
     def prepare_program(self) -> None:

@@ -134,6 +134,12 @@ class WorkController(MissingAttributeHints):
     def _follow_changes(self) -> None:
         """Apply to `config` what user code has changed in the app meanwhile. Only `AppWorker` does that."""
 
+    def _follow_assignments(self, attributes: Mapping[str, Any], options: Mapping[str, Any]) -> None:
+        """Apply what was assigned in `on_after_init` and `worker_init`. Only the compatibility package does that."""
+
+    def _refuse_late_content(self) -> None:
+        """Raise ImproperlyConfigured if `accept_content` has lost a format since it was read, as `AppWorker` does."""
+
     def _reselect_queues(self, queues: Iterable[str]) -> tuple[str, ...]:
         """Return `queues` with the changes of ``app.queue_selection`` since the last call, as `AppWorker` does."""
         return tuple(queues)

@@ -93,7 +93,7 @@ class UserComponents(NodeObserver):
         """Start the thread for user code and the steps, and wait for them.
 
         Raises:
-            ImproperlyConfigured: A step raised.
+            ImproperlyConfigured: A step raised, or removed a format from `accept_content`.
         """
         self._hub.start(self.end_worker)
         started = self._hub.submit(self._start_steps)
@@ -216,6 +216,7 @@ class UserComponents(NodeObserver):
         worker.blueprint.start(worker)
         worker.blueprint.send_all(worker, "register_with_event_loop", reverse=False, args=(self._hub,))
         self._consumer.blueprint.start(self._consumer)
+        worker._refuse_late_content()  # noqa: SLF001 - not for applications
 
         # The node has its queues already, so what a step has selected is passed on as commands.
         earlier = self._commands.queues

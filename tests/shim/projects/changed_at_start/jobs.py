@@ -7,6 +7,7 @@ whether the settings or the objects are changed, and the variable MOMENTS may li
 
 import json
 import os
+import subprocess
 import time
 from functools import partial
 from pathlib import Path
@@ -66,13 +67,39 @@ def change_objects(moment, worker):
 
 def assign_queues(moment, _worker):
     app.amqp.queues = [queue("celery"), queue(moment)]
-    app.conf.imports = ["absent_module"]  # too late to be imported, so it is no error
+    app.conf.imports = ["absent_module"]  # Celery does not import it, so it is no error
+
+
+def refuse_json(_moment, _worker):
+    app.conf.accept_content = ["msgpack"]
+
+
+def sign(_moment, _worker):
+    command = "openssl req -x509 -newkey rsa:2048 -nodes -keyout own.key -out own.pem -subj /CN=worker"
+    subprocess.run(command.split(), check=True, capture_output=True)
+    app.conf.update(task_serializer="auth", accept_content=["auth"])
+    app.setup_security(key="own.key", cert="own.pem", store="*.pem")
+
+
+def store(_moment, worker):
+    app.conf.accept_content = ["application/json"]
+    for name in ("autoscale", "consumer_cls", "pool_cls", "scheduler", "statedb", "task_events", "time_limit"):
+        setattr(worker, name, object())
+
+
+WAYS = {
+    "settings": change_settings,
+    "objects": change_objects,
+    "assignment": assign_queues,
+    "refusal": refuse_json,
+    "signing": sign,
+    "storing": store,
+}
 
 
 def reach(moment):
     if moment in CHOSEN:
-        change = {"settings": change_settings, "objects": change_objects, "assignment": assign_queues}[WAY]
-        change(moment, workers[0] if workers else None)
+        WAYS[WAY](moment, workers[0] if workers else None)
 
 
 class Loader(AppLoader):
