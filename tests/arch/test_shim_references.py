@@ -39,6 +39,7 @@ INTERNALS = {
     "celeriac.result:ResultSet": "_app _ids_to_revoke _read_current",
     "celeriac.result.backend:ResultStore": "_meta",
     "celeriac._settings:Settings": "_configured",
+    "celeriac.worker.bootsteps.controller:WorkController": "_follow_assignments _refuse_late_content",
     "celeriac.worker.control.handlers:CommandHandlers": "_tasks _worker_app answer",
     "celeriac.worker.node.loop:Node": "_announce_stop _stops",
     "celeriac.worker.request:Request": "_fields",
