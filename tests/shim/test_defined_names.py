@@ -106,6 +106,9 @@ def test_a_placeholder_can_be_named_and_any_use_of_it_raises_its_advice():
         "assert platforms.DaemonContext is DaemonContext and not hasattr(DaemonContext, 'open')": "fine",
         "assert 'use detached()' in str(DaemonContext)": "fine",
         "functools.wraps(DaemonContext)(lambda: 1)()": "fine",  # New Relic 14.1 wraps `process_initializer` so
+        "assert not isinstance(KeyError(), DaemonContext)": "fine",
+        "isinstance(suppress(), DaemonContext)": "NotImplementedError True",
+        "issubclass(suppress, DaemonContext)": "NotImplementedError True",
         "DaemonContext(workdir='/')": "NotImplementedError True",
         "class Own(DaemonContext): ...": "NotImplementedError True",
         "class Own(abc.ABC, DaemonContext): ...": "NotImplementedError True",

@@ -113,6 +113,125 @@ def test_a_mock_of_get_task_meta_gives_results_their_state(check):
     check(program, "SUCCESS 7 True", "SUCCESS 7 True", "PROGRESS {'done': 3}", "PENDING True")
 
 
+def test_a_mock_of_broadcast_gets_the_arguments_of_each_command_as_on_celery(run):
+    program = """
+    control, inspect = offline.control, offline.control.inspect(["w1"])
+    for call in '''
+        control.revoke("one") control.terminate("one") control.revoke_by_stamped_headers({"a":"b"}) control.ping()
+        control.rate_limit("add","1/s",["w1"]) control.time_limit("add",1,2,reply=True) control.add_consumer("mail")
+        control.cancel_consumer("mail") control.enable_events() control.disable_events() control.heartbeat()
+        control.pool_grow(2) control.pool_shrink() control.autoscale(3,1) control.pool_restart() control.shutdown()
+        control.election("id","task") inspect.active() inspect.reserved() inspect.scheduled() inspect.revoked()
+        inspect.registered("rate_limit") inspect.query_task("one") inspect.query_task(["one"]) inspect.stats()
+        inspect.ping() inspect.conf() inspect.hello("w2") inspect.memdump() inspect.objgraph()
+    '''.split():
+        with mock.patch.object(control, "broadcast", return_value=[]) as broadcast:
+            eval(call)
+        options = broadcast.call_args.kwargs
+        print(broadcast.call_args.args, sorted(options.pop("arguments").items()), sorted(options.items()))
+    """
+    expected = run(celery_python(), program)
+
+    assert len(expected) == 30
+    assert run(PYTHON, program) == expected
+
+
+def test_joins_and_the_getters_of_the_backend_follow_a_mock_of_get_task_meta(check, redis_url):
+    program = f"""
+    live = Celery(backend={redis_url!r})
+    backend = live.backend
+    done = dict(status="SUCCESS", result=7, traceback="text", children=[], task_id="mocked")
+    with mock.patch.object(backend, "get_task_meta", return_value=done):
+        print(*(getattr(backend, "get_" + name)("mocked") for name in "state status result traceback children".split()))
+        print(live.GroupResult("all", [live.AsyncResult("mocked")]).join(timeout=20))
+
+    with mock.patch.object(backend, "get_task_meta", return_value=dict(done, status="FAILURE", result=KeyError(1))):
+        print(live.GroupResult("all", [live.AsyncResult("mocked")]).join(timeout=20, propagate=False))
+    """
+    check(program, "SUCCESS SUCCESS 7 text []", "[7]", "[KeyError(1)]")
+
+
+def test_a_join_waits_for_the_store_where_a_mock_of_get_task_meta_gives_no_final_state(run):
+    program = """
+    app.backend.store_result("one", 1, "SUCCESS")
+    records = {"one": {"status": "PENDING"}, "two": {"status": "SUCCESS", "result": 2}}
+    with mock.patch.object(app.backend, "get_task_meta", records.get):
+        print(app.GroupResult("all", [app.AsyncResult("one"), app.AsyncResult("two")]).join(timeout=20))
+        print(app.GroupResult("all", [app.AsyncResult("two")]).get(timeout=20))
+    """
+    assert run(PYTHON, program) == ["[1, 2]", "[2]"]
+
+
+def test_helpers_tell_the_current_task_its_name_and_whether_it_may_wait(check):
+    program = """
+    from celery import _state
+    from celery.app.trace import get_task_name
+    from celery.canvas import task_name_from
+    from celery.result import E_WOULDBLOCK, allow_join_result, assert_will_not_block
+
+    @app.task
+    def waits():
+        with allow_join_result():
+            print(_state.task_join_will_block())
+        try:
+            assert_will_not_block()
+        except RuntimeError as error:
+            print(_state.task_join_will_block(), str(error) == E_WOULDBLOCK)
+
+    app.conf.task_always_eager = True
+    waits.delay()
+    print(_state.task_join_will_block())
+
+    _state.push_current_task(add)
+    print(task_name_from(_state.get_current_task()), task_name_from(_state.pop_current_task()), task_name_from("other"))
+    print(_state.get_current_task(), get_task_name(add.request, "add"), get_task_name(mock.Mock(shadow="sum"), "add"))
+    """
+    check(program, "False", "True True", "False", "add add other", "None add sum")
+
+
+def test_isinstance_recognizes_a_sentinel_backend_and_the_settings(check):
+    program = """
+    from celery.backends.redis import SentinelBackend
+    from celery.utils.collections import ConfigurationView
+    for url in "sentinel://127.0.0.1:1/0", "redis://127.0.0.1:1/0":
+        other = Celery(backend=url, result_backend_transport_options={"master_name": "main"})
+        print(isinstance(other.backend, SentinelBackend), isinstance(other.conf, ConfigurationView))
+    print(isinstance(app, (SentinelBackend, ConfigurationView)))
+    """
+    check(program, "True True", "False True", "False")
+
+
+def test_setdefault_assigns_a_setting_until_the_configuration_is_read(check):
+    program = """
+    conf = Celery(config_source={"task_soft_time_limit": 1}, worker_concurrency=2).conf
+    conf.setdefault("task_time_limit", 5)
+    conf.setdefault("task_time_limit", 6)
+    conf.setdefault("worker_concurrency", 3)
+    conf.setdefault("task_soft_time_limit", 4)
+    print(conf.task_time_limit, conf.worker_concurrency, conf.task_soft_time_limit, conf.task_default_queue)
+
+    conf.setdefault("worker_max_tasks_per_child", 7)
+    conf.setdefault("shop_name", "acme")
+    print(conf.worker_max_tasks_per_child, conf.shop_name)
+
+    site = Celery()
+    site.config_from_object({"CELERY_TASK_TIME_LIMIT": 1}, namespace="CELERY")
+    site.conf.setdefault("task_time_limit", 5)
+    site.conf.setdefault("worker_concurrency", 3)
+    print(site.conf.task_time_limit, site.conf.worker_concurrency)
+    """
+    check(program, "5 2 4 celery", "None acme", "5 3")
+
+
+def test_setdefault_returns_the_value_and_still_assigns_after_a_read_of_an_assigned_setting(run):
+    program = """
+    conf = Celery(worker_concurrency=2).conf
+    print(conf.worker_concurrency, conf.setdefault("task_time_limit", 5), conf.task_time_limit)
+    """
+    assert run(celery_python(), program) == ["2 None None"]
+    assert run(PYTHON, program) == ["2 5 5"]
+
+
 def test_nested_patches_apply_and_are_undone(check):
     program = """
     result, signature = app.AsyncResult("one"), add.s()

@@ -15,13 +15,15 @@ import numbers
 import os
 import re
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from fnmatch import fnmatchcase
 from functools import cache
 from types import FunctionType, MappingProxyType
 from typing import Any, NamedTuple, Union
 
 from celeriac import states
+from celeriac._settings import Settings
+from celeriac.result.backend import ResultStore
 from celery._imported import resolve
 from celery._refused import make_placeholder
 from celery.local import try_import
@@ -40,6 +42,8 @@ class Names(NamedTuple):
     """The homes by name, in the form that `celery._imported.resolve` takes."""
     exported: str = ""
     """Patterns for those of the names that ``from module import *`` gives in Celery."""
+    instances: Mapping[str, Callable[[object], bool]] = MappingProxyType({})
+    """For those of the placeholders that `isinstance` can answer for, the function that does so."""
 
     def listed(self) -> list[str]:
         """Return the names of all three kinds."""
@@ -67,6 +71,10 @@ def _database_errors() -> tuple[type[Exception], ...]:
     return (*errors, resolve("sqlalchemy.orm.exc:StaleDataError"))
 
 
+def _is_sentinel_backend(value: object) -> bool:
+    return isinstance(value, ResultStore) and value.as_uri().startswith("sentinel://")
+
+
 def _is_set(variable: str) -> bool:
     return os.environ.get(variable, "").lower() in {"1", "on", "true", "yes"}
 
@@ -78,10 +86,7 @@ _OWN_POOL = "a pool of your own overrides on_start, on_apply and on_stop of Base
 
 MODULES = {
     # The app, tasks and workflows
-    "celery._state": Names(
-        "disable_trace enable_trace pop_current_task push_current_task task_join_will_block",
-        "use celery.current_app, a task's apply() or push_request(), and celery.result.allow_join_result()",
-    ),
+    "celery._state": Names("disable_trace enable_trace", "remove the call, and pass the app to what needs it"),
     "celery.app.amqp": Names(
         "utf8dict",
         "remove the call: keys are text",
@@ -137,7 +142,7 @@ MODULES = {
         aliases={"BaseTask": "celery:Task", "TaskType": "builtins:type"},
     ),
     "celery.app.trace": Names(
-        """fast_trace_task get_log_policy get_task_name info log_policy_expected log_policy_ignore log_policy_internal
+        """fast_trace_task get_log_policy info log_policy_expected log_policy_ignore log_policy_internal
         log_policy_reject log_policy_t log_policy_unexpected report_internal_error trace_task_ret traceback_clear""",
         "follow a run with the task signals or a Task subclass, and change its log lines with a filter on this module's logger",
         constants={
@@ -170,7 +175,7 @@ MODULES = {
         exported="appstr filter_hidden_settings sanitize_url",
     ),
     "celery.canvas": Names(
-        "maybe_unroll_group task_name_from",
+        "maybe_unroll_group",
         "read the fields of the signature, such as task and tasks",
         aliases={"maybe_subtask": "celery.canvas:maybe_signature"},
     ),
@@ -220,8 +225,8 @@ MODULES = {
         SentinelManagedSSLConnection W_REDIS_COMPRESSION_DISABLED W_REDIS_SSL_CERT_NONE W_REDIS_SSL_CERT_OPTIONAL""",
         "select Redis or Sentinel by its URL, in result_backend: Celeriac connects, waits for results and counts chords itself",
         exported="SentinelBackend",
+        instances={"SentinelBackend": _is_sentinel_backend},
     ),
-    "celery.result": Names("E_WOULDBLOCK", "call assert_will_not_block(), or write the text in your own code"),
     # The worker
     "celery.apps.worker": Names(
         """ARTLINES BANNER active_thread_count during_soft_shutdown install_HUP_not_supported_handler install_cry_handler
@@ -411,6 +416,7 @@ MODULES = {
         "use collections.deque with maxlen for a buffer, and app.conf or ChainMap for settings",
         constants={"REPR_LIMITED_SET": "<{name}({size}): maxlen={0.maxlen}, expires={0.expires}, minlen={0.minlen}>"},
         exported="BufferMap ConfigurationView Evictable Messagebuffer",
+        instances={"ConfigurationView": lambda value: isinstance(value, Settings)},
     ),
     "celery.utils.deprecated": Names("DEPRECATION_FMT PENDING_DEPRECATION_FMT", "call warn() of this module"),
     "celery.utils.dispatch.signal": Names(
@@ -482,7 +488,7 @@ def look_up(dotted_name: str) -> Any:
     if name in names.constants:
         value = names.constants[name]
         return value() if isinstance(value, FunctionType) else value
-    return make_placeholder(module, name, names.advice)
+    return make_placeholder(module, name, names.advice, names.instances.get(name))
 
 
 def exported_by(module: str) -> list[str]:

@@ -340,14 +340,22 @@ if that fails too.
 """
 
 
+_PLAIN_TYPES = (type(None), bool, int, float, str, bytes, list, tuple, set, frozenset, dict)
+
+
 class Placeholder(ABCMeta):
     """The type of what a program gets for a function, class or message of Celery that has no meaning here.
 
     A placeholder may be named, but any use of it raises an error with its advice. Each is an exception class without
-    instances, so it is valid in an annotation, and `isinstance` and ``except`` accept it and match nothing. This type
-    derives from `ABCMeta` so that the advice also appears if a subclass has an abstract class among its other bases.
+    instances, so it is valid in an annotation, and ``except`` accepts it and matches nothing. This type derives from
+    `ABCMeta` so that the advice also appears if a subclass has an abstract class among its other bases.
+
+    Another object may do here what an instance does in Celery, so `isinstance` and `issubclass` raise too. They answer
+    False only for plain data and for exceptions, which never take that place.
     """
 
+    celeriac_is_instance: Callable[[object], bool] | None = None
+    """The function that answers `isinstance`, if it is known which objects take the place of the instances."""
     celeriac_advice = ""
     """What to use instead. It is assigned last, and from then on the placeholder cannot be changed."""
 
@@ -359,6 +367,16 @@ class Placeholder(ABCMeta):
 
     def __call__(cls, *_: Any, **__: Any) -> NoReturn:
         raise NotImplementedError(cls._explain("cannot be called"))
+
+    def __instancecheck__(cls, instance: object) -> bool:
+        if cls.celeriac_is_instance is not None:
+            return cls.celeriac_is_instance(instance)
+        return cls.__subclasscheck__(type(instance))
+
+    def __subclasscheck__(cls, subclass: type) -> bool:
+        if subclass in _PLAIN_TYPES or issubclass(subclass, BaseException):
+            return subclass is cls
+        raise NotImplementedError(cls._explain("cannot be used with isinstance() or issubclass()"))
 
     def __getitem__(cls, _: object) -> NoReturn:
         raise NotImplementedError(cls._explain("has no items"))
@@ -382,9 +400,10 @@ class Placeholder(ABCMeta):
         return f"{cls.__module__}.{cls.__name__} {fault}{BEFORE_ADVICE}{cls.celeriac_advice}"
 
 
-def make_placeholder(module: str, name: str, instead: str) -> Placeholder:
+def make_placeholder(module: str, name: str, instead: str, is_instance: Callable[[object], bool] | None) -> Placeholder:
     """Return a new placeholder for a name of a module. `instead` is its advice."""
     placeholder = Placeholder(name, (BaseException,), {"__module__": module})
+    placeholder.celeriac_is_instance = is_instance
     placeholder.celeriac_advice = instead
     return placeholder
 

@@ -25,6 +25,7 @@ from celeriac._state import (
 from celeriac._state import register_app as _register_app  # noqa: F401 - the name that programs use
 from celeriac._state import set_current as _set_current_app  # noqa: F401 - the name that programs use
 from celeriac._state import set_default as set_default_app
+from celeriac.result.in_tasks import is_join_refused as task_join_will_block  # noqa: F401 - the name that programs use
 
 __all__ = [
     "app_or_default",
@@ -148,9 +149,9 @@ class _TaskStack:
         """The current task, or None."""
         return get_current_task()
 
-    def push(self, task: Any) -> None:
-        """Make `task` the current task, with the request that it has now."""
-        enter_run(Run(task, task.request))
+    def push(self, obj: Any) -> None:
+        """Make `obj` the current task, with the request that it has now."""
+        enter_run(Run(obj, obj.request))
 
     def pop(self) -> Any:
         """Undo the last `push`, and return its task."""
@@ -160,6 +161,8 @@ class _TaskStack:
 
 
 _task_stack = _TaskStack()
+push_current_task = _task_stack.push
+pop_current_task = _task_stack.pop
 
 
 def _leave_run() -> None:

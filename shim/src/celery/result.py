@@ -3,7 +3,9 @@
 from typing import Any
 
 from celeriac.result import *  # noqa: F403
-from celeriac.result import GroupResult
+from celeriac.result import E_WOULD_BLOCK, GroupResult
+
+E_WOULDBLOCK = E_WOULD_BLOCK
 
 
 class TaskSetResult(GroupResult[Any]):

@@ -49,7 +49,9 @@ class _Broadcaster:
     replies: list[dict[str, Any]] = field(default_factory=list, compare=False)
 
     def __call__(self, request: Request) -> None:
-        replies = self.control.broadcast(request.command, dict(request.arguments), self.destination, **self.options)
+        replies = self.control.broadcast(
+            request.command, arguments=dict(request.arguments), destination=self.destination, **self.options
+        )
         self.replies.extend(replies or ())
 
 
@@ -189,7 +191,9 @@ class Control:
         self, destination: str | Sequence[str] | None = None, timeout: float = TIMEOUT_S, **options: Any
     ) -> list[dict[str, Any]]:
         """Ping the nodes and return a ``{node: {"ok": "pong"}}`` for each one that replies."""
-        return self.broadcast("ping", destination=destination, timeout=timeout, reply=True, **options) or []
+        return (
+            self.broadcast("ping", arguments={}, destination=destination, timeout=timeout, reply=True, **options) or []
+        )
 
     def revoke(
         self,
@@ -325,9 +329,8 @@ class Control:
             destination: A node name or a list of names. Defaults to all nodes.
             **options: Options of `broadcast`.
         """
-        return self.broadcast(
-            "time_limit", {"task_name": task_name, "hard": hard, "soft": soft}, destination, **options
-        )
+        arguments = {"task_name": task_name, "hard": hard, "soft": soft}
+        return self.broadcast("time_limit", arguments=arguments, destination=destination, **options)
 
     def rate_limit(
         self,
@@ -342,7 +345,7 @@ class Control:
         with ``celeriac limits set``.
         """
         arguments = {"task_name": task_name, "rate_limit": rate_limit or 0}
-        return self.broadcast("rate_limit", arguments, destination, **options)
+        return self.broadcast("rate_limit", arguments=arguments, destination=destination, **options)
 
     def add_consumer(
         self,
@@ -359,7 +362,8 @@ class Control:
         The change ends with the worker. To keep it, start the worker with ``--queues``.
         """
         arguments = {"queue": queue, "exchange": exchange, "exchange_type": exchange_type, "routing_key": routing_key}
-        return self.broadcast("add_consumer", {**arguments, **(options or {})}, destination, **others)
+        arguments.update(options or {})
+        return self.broadcast("add_consumer", arguments=arguments, destination=destination, **others)
 
     def cancel_consumer(
         self, queue: str, destination: str | Sequence[str] | None = None, **options: Any
@@ -369,14 +373,14 @@ class Control:
         The change ends with the worker. To keep it, start the worker with ``--exclude-queues``, or stop all workers
         from consuming the queue with ``celeriac queues pause``.
         """
-        return self.broadcast("cancel_consumer", {"queue": queue}, destination, **options)
+        return self.broadcast("cancel_consumer", arguments={"queue": queue}, destination=destination, **options)
 
     def enable_events(self, destination: str | Sequence[str] | None = None, **options: Any) -> Any:
         """Make nodes send task events.
 
         The change ends with the worker. To keep it, turn on the setting ``worker_send_task_events``.
         """
-        return self.broadcast("enable_events", {}, destination, **options)
+        return self.broadcast("enable_events", arguments={}, destination=destination, **options)
 
     def disable_events(self, destination: str | Sequence[str] | None = None, **options: Any) -> Any:
         """Make nodes stop sending task events.
@@ -384,32 +388,32 @@ class Control:
         The change ends with the worker. To keep it, turn off ``worker_send_task_events``, and start the worker without
         ``--task-events``.
         """
-        return self.broadcast("disable_events", {}, destination, **options)
+        return self.broadcast("disable_events", arguments={}, destination=destination, **options)
 
     def heartbeat(self, destination: str | Sequence[str] | None = None, **options: Any) -> Any:
         """Make nodes send a heartbeat event now."""
-        return self.broadcast("heartbeat", {}, destination, **options)
+        return self.broadcast("heartbeat", arguments={}, destination=destination, **options)
 
     def pool_grow(self, n: int = 1, destination: str | Sequence[str] | None = None, **options: Any) -> Any:
         """Add `n` pool processes. A worker with autoscaling or a pool of fixed size replies with an error.
 
         The new size ends with the worker. To keep it, start the worker with ``--concurrency``.
         """
-        return self.broadcast("pool_grow", {"n": n}, destination, **options)
+        return self.broadcast("pool_grow", arguments={"n": n}, destination=destination, **options)
 
     def pool_shrink(self, n: int = 1, destination: str | Sequence[str] | None = None, **options: Any) -> Any:
         """Remove `n` pool processes. A worker with autoscaling or a pool of fixed size replies with an error.
 
         The new size ends with the worker. To keep it, start the worker with ``--concurrency``.
         """
-        return self.broadcast("pool_shrink", {"n": n}, destination, **options)
+        return self.broadcast("pool_shrink", arguments={"n": n}, destination=destination, **options)
 
     def autoscale(self, max: int, min: int, destination: str | Sequence[str] | None = None, **options: Any) -> Any:  # noqa: A002 - Celery's names
         """Change the bounds of the pool size of workers that were started with ``--autoscale``.
 
         The change ends with the worker. To keep it, give the bounds to the worker's ``--autoscale``.
         """
-        return self.broadcast("autoscale", {"max": max, "min": min}, destination, **options)
+        return self.broadcast("autoscale", arguments={"max": max, "min": min}, destination=destination, **options)
 
     def pool_restart(
         self,
@@ -424,15 +428,16 @@ class Control:
         The import of further `modules` ends with the worker. To keep it, list them in the setting ``imports``.
         """
         arguments = {"modules": modules, "reload": reload, "reloader": reloader}
-        return self.broadcast("pool_restart", arguments, destination, **options)
+        return self.broadcast("pool_restart", arguments=arguments, destination=destination, **options)
 
     def election(self, id: str, topic: str, action: Any = None, connection: Any = None) -> None:  # noqa: A002 - Celery's names
         """Start an election among Celery workers. Celeriac workers do not take part."""
-        self.broadcast("election", {"id": id, "topic": topic, "action": action}, connection=connection)
+        arguments = {"id": id, "topic": topic, "action": action}
+        self.broadcast("election", arguments=arguments, destination=None, connection=connection)
 
     def shutdown(self, destination: str | Sequence[str] | None = None, **options: Any) -> list[dict[str, Any]] | None:
         """Shut down all workers, or the named ones. Running tasks may finish; reserved tasks are requeued."""
-        return self.broadcast("shutdown", destination=destination, **options)
+        return self.broadcast("shutdown", arguments={}, destination=destination, **options)
 
     def purge(self, connection: Any = None) -> int:
         """Delete all waiting messages from the app's queues, as `app.operations.queues.purge` does.
@@ -548,7 +553,7 @@ class Inspect:
     def _ask(self, command: str, **arguments: Any) -> Any:
         replies = self.app.control.broadcast(
             command,
-            arguments={name: value for name, value in arguments.items() if value is not None},
+            arguments=arguments,
             destination=self.destination,
             reply=True,
             timeout=self.timeout,
@@ -576,7 +581,7 @@ class Inspect:
 
     def reserved(self, safe: bool | None = None) -> Any:
         """Return the tasks that are reserved but not started."""
-        return self._ask("reserved", safe=safe)
+        return self._ask("reserved", **_safe_argument(safe))
 
     def scheduled(self, safe: bool | None = None) -> Any:
         """Return the tasks in the node's queues that wait for their ETA. All consumers of a queue list the same ones.
@@ -584,7 +589,7 @@ class Inspect:
         A Celeriac node returns none on a broker that cannot list them, such as RabbitMQ or SQS, and never more than
         2,000. In both cases the caller gets a `CeleriacWarning`, because a task that is not listed may still wait.
         """
-        return self._ask("scheduled", safe=safe)
+        return self._ask("scheduled", **_safe_argument(safe))
 
     def revoked(self) -> Any:
         """Return the ids of the latest 10,000 revoked tasks that the node was notified of."""
@@ -592,7 +597,7 @@ class Inspect:
 
     def registered(self, *taskinfoitems: str) -> Any:
         """Return the names of the registered tasks, with the task attributes named in `taskinfoitems`."""
-        return self._ask("registered", taskinfoitems=list(taskinfoitems))
+        return self._ask("registered", taskinfoitems=taskinfoitems)
 
     registered_tasks = registered
 
@@ -611,7 +616,7 @@ class Inspect:
         """
         if len(ids) == 1 and isinstance(ids[0], (list, tuple)):
             ids = tuple(ids[0])
-        return self._ask("query_task", ids=list(ids))
+        return self._ask("query_task", ids=ids)
 
     def stack(self, task_id: str) -> Any:
         """Return the stack of a task, or None from a node that is not running it. See `app.operations.tasks.stack`."""
@@ -644,6 +649,11 @@ class Inspect:
     def objgraph(self, type: str = "Request", n: int = 200, max_depth: int = 10) -> Any:  # noqa: A002 - Celery's names
         """Request a graph of objects in memory. Celeriac workers reply that they do not support this."""
         return self._ask("objgraph", num=n, max_depth=max_depth, type=type)
+
+
+def _safe_argument(safe: bool | None) -> dict[str, bool]:
+    """Return `safe` as an argument if it is given. Celery's client never sends it with these commands."""
+    return {} if safe is None else {"safe": safe}
 
 
 def _misses_a_task(arguments: Mapping[str, Any], replies: Sequence[Reply]) -> bool:

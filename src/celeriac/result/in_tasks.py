@@ -43,12 +43,17 @@ def denied_join_result() -> Iterator[None]:
 
 def assert_will_not_block() -> None:
     """Raise RuntimeError if the caller is inside a task and is not allowed to wait for results."""
+    if is_join_refused():
+        raise RuntimeError(E_WOULD_BLOCK)
+
+
+def is_join_refused() -> bool:
+    """Return whether the caller is inside a task and is not allowed to wait for results."""
     may_join = _may_join.get()
     run = get_worker_run()
     if may_join or run is None:
-        return
-    if may_join is False or not _is_applied_like_celery(run):
-        raise RuntimeError(E_WOULD_BLOCK)
+        return False
+    return may_join is False or not _is_applied_like_celery(run)
 
 
 def _is_applied_like_celery(run: Run) -> bool:

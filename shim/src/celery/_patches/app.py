@@ -14,7 +14,7 @@ _SEND_TASK = """name args kwargs countdown eta task_id producer connection route
 link_error add_to_parent group_id group_index retries chord reply_to time_limit soft_time_limit root_id parent_id
 route_name shadow chain task_type replaced_task_nesting"""
 _send_task, _set_setting = Celeriac.send_task, Settings.__setitem__
-_add_defaults = Settings.add_defaults
+_add_defaults, _set_default = Settings.add_defaults, Settings.setdefault
 
 
 @extends(Celeriac)
@@ -45,6 +45,19 @@ class _Settings:
         if prefix != "_" and key.startswith(prefix) and key not in OLD_NAMES:
             self[key.removeprefix(prefix).lower()] = value
         _set_setting(self, key, value)
+
+    def setdefault(self: Any, key: str, default: Any = None) -> Any:
+        """Assign a setting that has no value, and return its value.
+
+        As in Celery, this does not read the configuration. Until that is read, only an assigned setting has a value.
+        """
+        if self.is_loaded:
+            return _set_default(self, key, default)
+
+        name = OLD_NAMES.get(key, key)
+        if name not in self.changes:
+            self[key] = default
+        return self.changes[name]
 
     def add_defaults(self: Any, d: Any = None, **named: Any) -> None:
         """Add defaults, which Celery names `d` and Celeriac `defaults`."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from contextvars import ContextVar
 from functools import wraps
 from typing import Any
@@ -14,11 +15,12 @@ from celery._attributes import extends
 
 _make_request = control.Control._request  # noqa: SLF001 - extended below
 _revoke = control.Control.revoke
+_revoke_by_stamps = control.Control.revoke_by_stamped_headers
 _broadcast = control.Control.broadcast
 _LATER_PARAMETERS = ("connection", "reply", "timeout", "limit", "callback", "channel", "pattern", "matcher")
 """The parameters of `broadcast` after ``destination``."""
 _revoking: ContextVar[Any] = ContextVar("celery_revoking", default=None)
-"""The `Control` whose `revoke` is calling a replaced `broadcast`."""
+"""The `Control` that is calling a replaced `broadcast` for a revocation."""
 
 
 class _DirectControl(control.Control):
@@ -35,6 +37,21 @@ def _store_and_send(
         task_id = [member for member in task_id if member is not None]
     given = {name: value for name, value in options.items() if value is not None}
     return _revoke(sender, [] if task_id is None else task_id, destination, terminate, signal or "SIGTERM", **given)
+
+
+_REVOCATIONS: dict[str, Callable[..., Any]] = {
+    "revoke": _store_and_send,
+    "revoke_by_stamped_headers": _revoke_by_stamps,
+}
+"""By command, the function that does the work when a replaced `broadcast` passes a revocation on to the original."""
+
+
+def _call_replaced_broadcast(sender: Any, command: str, arguments: Any, destination: Any, options: Any) -> Any:
+    token = _revoking.set(sender)
+    try:
+        return sender.broadcast(command, destination=destination, arguments=arguments, **options)
+    finally:
+        _revoking.reset(token)
 
 
 @extends(control.Control)
@@ -74,21 +91,32 @@ class _Control:
             return _store_and_send(self, task_id, destination, terminate, signal, **options)
 
         arguments = {"task_id": task_id, "terminate": terminate, "signal": signal}
-        token = _revoking.set(self)
-        try:
-            return self.broadcast("revoke", destination=destination, arguments=arguments, **options)
-        finally:
-            _revoking.reset(token)
+        return _call_replaced_broadcast(self, "revoke", arguments, destination, options)
+
+    @wraps(_revoke_by_stamps)
+    def revoke_by_stamped_headers(
+        self: Any,
+        headers: Any,
+        destination: Any = None,
+        terminate: bool = False,
+        signal: Any = "SIGTERM",
+        **options: Any,
+    ) -> Any:
+        if getattr(self.broadcast, "__func__", None) is _own_broadcast:
+            return _revoke_by_stamps(self, headers, destination, terminate, signal, **options)
+
+        arguments = {"headers": headers, "terminate": terminate, "signal": signal}
+        return _call_replaced_broadcast(self, "revoke_by_stamped_headers", arguments, destination, options)
 
     @wraps(_broadcast)
     def broadcast(
         self: Any, command: str, arguments: Any = None, destination: Any = None, *args: Any, **options: Any
     ) -> Any:
-        if command != "revoke" or _revoking.get() is not self:
+        if command not in _REVOCATIONS or _revoking.get() is not self:
             return _broadcast(self, command, arguments, destination, *args, **options)
 
         options.update(zip(_LATER_PARAMETERS, args, strict=False))
-        return _store_and_send(_DirectControl(self.app), destination=destination, **arguments, **options)
+        return _REVOCATIONS[command](_DirectControl(self.app), destination=destination, **arguments, **options)
 
 
 _own_broadcast = control.Control.broadcast

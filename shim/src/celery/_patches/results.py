@@ -25,6 +25,7 @@ _JOIN = "timeout propagate interval callback no_ack on_message"
 _read_meta = AsyncResult._meta  # noqa: SLF001
 _wait = AsyncResult._wait  # noqa: SLF001
 _read_current = ResultSet._read_current  # noqa: SLF001
+_ends = ResultSet._ends  # noqa: SLF001
 _set_backend = vars(AsyncResult)["backend"].fset
 _is_foreign_function = lru_cache(maxsize=64)(is_foreign)
 
@@ -62,6 +63,24 @@ class _ResultStore:
     def _meta(self: Any, task_id: str) -> ResultMeta:
         # A spy on `get_task_meta` leads here, so the result must not call that method again.
         return _read_meta(AsyncResult(task_id, app=self.app))
+
+    def get_state(self: Any, task_id: str) -> Any:
+        """Return the state in the record that `get_task_meta` gives."""
+        return self.get_task_meta(task_id)["status"]
+
+    get_status = get_state
+
+    def get_result(self: Any, task_id: str) -> Any:
+        """Return the value or exception in the record that `get_task_meta` gives."""
+        return self.get_task_meta(task_id).get("result")
+
+    def get_traceback(self: Any, task_id: str) -> Any:
+        """Return the traceback in the record that `get_task_meta` gives."""
+        return self.get_task_meta(task_id).get("traceback")
+
+    def get_children(self: Any, task_id: str) -> Any:
+        """Return the children in the record that `get_task_meta` gives."""
+        return self.get_task_meta(task_id).get("children")
 
 
 @extends(AsyncResult)
@@ -184,6 +203,26 @@ class _ResultSet:
             return _read_current(self)
         leaves = self.leaves()
         return leaves, [leaf.known() or leaf._meta() for leaf in leaves]  # noqa: SLF001 - our own class
+
+    def _ends(self: Any, timeout_s: Any, interval_s: float, on_message: Any, *args: Any, **options: Any) -> Any:
+        """Ask a replaced ``get_task_meta`` once for each task, and then wait for the store for the unfinished ones."""
+        if _replaced_reader(self) is None:
+            yield from _ends(self, timeout_s, interval_s, on_message, *args, **options)
+            return
+
+        self.check_sent()
+        unfinished = []
+        for leaf in self.leaves():
+            meta = leaf.known() or leaf._meta()  # noqa: SLF001 - our own class
+            if meta.status not in READY_STATES:
+                unfinished.append(leaf)
+                continue
+            if on_message is not None:
+                on_message(as_dict(meta))
+            yield leaf, meta
+
+        if unfinished:
+            yield from _ends(ResultSet(unfinished, app=self.app), timeout_s, interval_s, on_message, *args, **options)
 
     def _failed_join_report(self: Any) -> Iterator[Any]:
         return (result for result in self.results if result.state in PROPAGATE_STATES)

@@ -219,3 +219,9 @@ def _run_traced(run: Run, perform: Callable[[], JobResult]) -> JobResult:
 
 
 RUN_WRAPPERS[:] = [_run_traced]
+
+
+def get_task_name(request: Any, default: str) -> str:
+    """Return the name under which a call is shown: its ``shadow`` if it has one, or else `default`."""
+    shadow: str | None = getattr(request, "shadow", None)
+    return shadow or default

@@ -11,7 +11,6 @@ call as a trial, and adds *corrections* in keys that Celery ignores:
 
 - ``exc_text``: the text of the error.
 - ``exc_absent``: the names of the attributes that would get a wrong value. The reader removes them.
-- ``exc_fields``: the fields of an exception that is a dataclass, except those with ``repr=False``.
 - ``exc_group``: the message of an exception group, and the records of its members.
 - ``exc_variant``: for a class that a function has made, a checksum that tells it from others of the same name.
 - ``exc_bases`` and ``exc_defines``: the bases of the class, and the names that it adds to them. They are written for a
@@ -190,7 +189,7 @@ _CONTAINERS: Mapping[str, type] = {cls.__name__: cls for cls in (list, tuple, se
 def exception_record(
     exc: BaseException, encodable: Callable[[Any], object], carried: Mapping[str, Any] | None = None
 ) -> dict[str, Any]:
-    """Return the record of an exception, which holds no attributes but the fields of a dataclass. Never raises.
+    """Return the record of an exception, which holds none of its attributes. Never raises.
 
     Args:
         exc: The exception. If its arguments cannot be read, they are left out.
@@ -203,30 +202,12 @@ def exception_record(
     if isinstance(exc, OSError) and type(exc).__module__ == "builtins" and origin_of(exc) is None:
         args = cast("tuple[Any, ...]", exc.__reduce__()[1])  # with the file names, which `args` omits
     message = [_encodable_or_text(arg, encodable) for arg in args]
-    fields = _fields_of(exc, encodable)
-    record = _record(exc, message, {**(carried or {}), **fields}) | {"exc_message": message}
-    if fields:
-        record["exc_fields"] = fields
+    record = _record(exc, message, carried or {}, original_args=args) | {"exc_message": message}
     if members := members_of(exc):
         title = _encodable_or_text(cast("Any", exc).message, encodable)
         with suppress(RecursionError):  # the arguments still describe the members
             record["exc_group"] = [title, [exception_record(member, encodable) for member in members]]
     return record
-
-
-def _fields_of(exc: Any, encodable: Callable[[Any], object]) -> dict[str, Any]:
-    """Return the fields of a dataclass that can be stored. One that its repr omits may be a secret, and is left out."""
-    if not dataclasses.is_dataclass(type(exc)):
-        return {}
-
-    attributes = attributes_of(exc)
-    fields = {}
-    for field in dataclasses.fields(exc):
-        if field.repr and field.name in attributes:
-            with suppress(Exception):  # it cannot be encoded
-                encodable(attributes[field.name])
-                fields[field.name] = attributes[field.name]
-    return fields
 
 
 def identity_of(cls: ErrorClass) -> dict[str, Any]:
@@ -243,8 +224,13 @@ def _lineage_of(cls: ErrorClass) -> dict[str, Any]:
     return {"exc_bases": bases, "exc_defines": public_names(cls)}
 
 
-def _record(exc: BaseException, args: Sequence[Any], attributes: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the class of an exception, and the corrections for a reader that has these arguments and attributes."""
+def _record(
+    exc: BaseException, args: Sequence[Any], attributes: Mapping[str, Any], original_args: Sequence[Any] = ()
+) -> dict[str, Any]:
+    """Return the class of an exception, and the corrections for a reader that has these arguments and attributes.
+
+    `original_args` has the values that `args` stand for. With it, a field of a dataclass may show its argument's repr.
+    """
     # An instance of a stand-in is stored again as the record that it was read from.
     if origin := origin_of(exc):
         return {key: value for key, value in origin.record.items() if str(key).startswith("exc_")}
@@ -262,9 +248,27 @@ def _record(exc: BaseException, args: Sequence[Any], attributes: Mapping[str, An
     text = text_of(exc)
     if text is not None and not _shows_text(trial, exc, text):
         record["exc_text"] = text
-    if absent := sorted(wrong_attributes(trial, exc).keys() - attributes.keys()):
+
+    kept = attributes.keys() | _fields_from_args(trial, exc, args, original_args)
+    if absent := sorted(wrong_attributes(trial, exc).keys() - kept):
         record["exc_absent"] = absent
     return record
+
+
+def _fields_from_args(
+    trial: BaseException | None, exc: BaseException, args: Sequence[Any], original_args: Sequence[Any]
+) -> set[str]:
+    """Return the fields of a dataclass that hold an argument in `exc`, and what is stored for that one in `trial`."""
+    if trial is None or not dataclasses.is_dataclass(type(exc)):
+        return set()
+
+    expected, shown = attributes_of(exc), attributes_of(trial)
+    return {
+        name
+        for name in expected.keys() & shown.keys()
+        for original, stored in zip(original_args, args, strict=False)
+        if expected[name] is original and shown[name] is stored
+    }
 
 
 def _copied(args: Sequence[Any]) -> list[Any]:
@@ -318,7 +322,6 @@ def shortened_error(exc: BaseException, chars_max: int) -> BaseException:
     """Return an error of the same class that has nothing but the beginning of the text."""
     text = (text_of(exc) or format_exception(exc))[:chars_max]
     record = _record(exc, [text], {}) | {"exc_message": [text], "exc_text": text}
-    record.pop("exc_fields", None)
     record.pop("exc_group", None)
     return _rebuilt(record, [text], {})
 
@@ -390,8 +393,7 @@ def _read(record: Any, attributes: Mapping[str, Any], pickled: BaseException | N
         if "exc_group" in record:
             title, members = record["exc_group"]
             args = (title, [exception_from(member) for member in members])
-        fields = {key: value for key, value in record.get("exc_fields", {}).items() if not key.startswith("__")}
-        return _rebuilt(record, args, {**attributes, **fields}, pickled)
+        return _rebuilt(record, args, attributes, pickled)
     except (AttributeError, LookupError, RecursionError, TypeError, ValueError) as error:
         raise MalformedRecord(f"the record of the exception {name[:80]!r} is malformed: {error}") from None
 

@@ -145,55 +145,64 @@ class Declined(Exception):
     reason: object = "unknown"
 
 
-@dataclasses.dataclass(frozen=True, kw_only=True)
+@dataclasses.dataclass(frozen=True)
 class FrozenDeclined(Exception):
     code: int
-    reason: str = "unknown"
+    reason: object = "unknown"
 
 
 @dataclasses.dataclass(slots=True)
-class ExplainedDeclined(Exception):
+class SlottedDeclined(Exception):
     code: int
-    reason: str = "unknown"
-
-    def __post_init__(self):
-        Exception.__init__(self, f"{self.code}: {self.reason}")
+    reason: object = "unknown"
 
 
 @dataclasses.dataclass
-class DeclinedCard(Exception):
+class ExplainedDeclined(Exception):
     code: int
-    number: str = dataclasses.field(default="", repr=False)
+    reason: object = "unknown"
+
+    def __post_init__(self):
+        Exception.__init__(self, self.reason)
+
+
+DATACLASSES = [Declined, FrozenDeclined, SlottedDeclined]
 
 
 @pytest.mark.parametrize("serializer", ["json", "pickle"])
-@pytest.mark.parametrize(
-    "original",
-    [
-        Declined(51, "no funds"),
-        Declined(51, reason="no funds"),
-        Declined(code=51, reason={"limit": [1, 2]}),
-        FrozenDeclined(code=51, reason="no funds"),
-        ExplainedDeclined(51, "no funds"),
-    ],
-    ids=repr,
-)
-def test_an_error_that_is_a_dataclass_keeps_its_fields(original, serializer):
+@pytest.mark.parametrize("cls", DATACLASSES)
+def test_an_error_that_is_a_dataclass_keeps_the_fields_that_are_in_its_args(cls, serializer):
+    original = cls(51, {"limit": [1, 2]})
     error = read(read(original, serializer), serializer)
 
     assert (error, str(error)) == (original, str(original))
 
 
-def test_a_field_that_the_repr_omits_or_that_cannot_be_encoded_is_not_stored():
-    card = DeclinedCard(code=51, number=SECRET)
-    error = read(Declined(code=51, reason=object()))
+@pytest.mark.parametrize("cls", DATACLASSES)
+def test_a_field_in_args_that_cannot_be_encoded_arrives_as_its_repr(cls):
+    reason = object()
+    error = read(read(cls(51, reason)))
 
-    assert SECRET.encode() not in stored(card).payload
-    assert (read(card).code, hasattr(read(card), "number")) == (51, False)
+    assert isinstance(error, cls)
+    assert (error.code, error.reason) == (51, repr(reason))
+
+
+@pytest.mark.parametrize("cls", DATACLASSES)
+def test_a_field_that_is_not_in_args_is_not_stored_and_shows_no_default(cls):
+    original = cls(51, reason=SECRET)
+    error = read(original)
+
+    assert SECRET.encode() not in stored(original).payload
     assert (error.code, hasattr(error, "reason")) == (51, False)
 
 
-@pytest.mark.parametrize("record", [{"error": "quota"}, [1], {"exc_type": "KeyError", "exc_fields": 1}])
+def test_a_field_never_shows_the_argument_of_another_field():
+    error = read(ExplainedDeclined(51, object()))
+
+    assert (hasattr(error, "code"), hasattr(error, "reason")) == (False, False)
+
+
+@pytest.mark.parametrize("record", [{"error": "quota"}, [1], {"exc_type": "KeyError", "exc_group": 1}])
 def test_a_malformed_failure_raises_a_value_error_as_in_celery(record):
     with pytest.raises(DecodeError) as caught:
         exception_from(record)

@@ -101,8 +101,7 @@ def _with_corrections(exc: BaseException) -> BaseException:
     if _is_unchanged(copy, exc):
         return exc
     record = exception_record(exc, _round_trip, carried=attributes_of(copy))
-    lost = [name for name in _defaults_in(copy, exc) if name not in record.get("exc_fields", ())]
-    record["exc_absent"] = [*record.get("exc_absent", ()), *lost]
+    record["exc_absent"] = [*record.get("exc_absent", ()), *_defaults_in(copy, exc)]
     if "exc_group" in record:
         record["exc_group"][1] = [ensure_picklable(member) for member in members_of(exc)]
     carrier = _Carrier(exc, record)
