@@ -615,7 +615,7 @@ class Inspect:
         If a task is not found and the broker cannot list delayed tasks, as on RabbitMQ, this warns.
         """
         if len(ids) == 1 and isinstance(ids[0], (list, tuple)):
-            ids = tuple(ids[0])
+            return self._ask("query_task", ids=ids[0])
         return self._ask("query_task", ids=ids)
 
     def stack(self, task_id: str) -> Any:

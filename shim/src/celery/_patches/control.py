@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 from contextvars import ContextVar
 from functools import wraps
 from typing import Any
@@ -39,7 +38,7 @@ def _store_and_send(
     return _revoke(sender, [] if task_id is None else task_id, destination, terminate, signal or "SIGTERM", **given)
 
 
-_REVOCATIONS: dict[str, Callable[..., Any]] = {
+_REVOCATIONS: dict[str, Any] = {
     "revoke": _store_and_send,
     "revoke_by_stamped_headers": _revoke_by_stamps,
 }
