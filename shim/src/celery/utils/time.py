@@ -15,6 +15,7 @@ from dateutil.tz import tzlocal
 from celeriac._core.model.times.iso import parse_iso
 from celeriac._core.rules.retry import backoff_s
 from celeriac._core.rules.schedule.interval import next_rounded
+from celeriac.events.messages import utcoffset_h
 from celeriac.schedules.zones import zone_named
 
 DAYNAMES = ("sun", "mon", "tue", "wed", "thu", "fri", "sat")
@@ -145,9 +146,9 @@ def get_exponential_backoff_interval(factor: int, retries: int, maximum: int, fu
     return backoff_s(factor, retries, maximum, random.random() if full_jitter else None)
 
 
-def utcoffset() -> int:
+def utcoffset() -> float:
     """Return the hours that local time is behind UTC, as in the field ``utcoffset`` of an event."""
-    return -time.localtime().tm_gmtoff // 3600
+    return utcoffset_h(time.time())
 
 
 def adjust_timestamp(ts: float, offset: float, here: Callable[[], float] = utcoffset) -> float:

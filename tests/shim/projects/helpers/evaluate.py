@@ -4,7 +4,8 @@ An expression sees the names of its module, the app as `app`, and what this file
 """
 
 import contextlib, datetime as dt, errno, importlib, io, json, logging, multiprocessing, operator, os, pickle
-import signal, socket, threading, types, warnings
+import signal, socket, threading, time, types, warnings
+from unittest import mock
 from zoneinfo import ZoneInfo
 
 import celery, celery.signals
@@ -46,6 +47,15 @@ def warned(action):
     with warnings.catch_warnings(record=True) as seen:
         warnings.simplefilter("always")
         return action(), [warning.category.__name__ for warning in seen]
+
+
+def in_zone(zone, action):
+    try:
+        with mock.patch.dict(os.environ, TZ=zone):
+            time.tzset()
+            return action()
+    finally:
+        time.tzset()
 
 
 def run_beat(runner):

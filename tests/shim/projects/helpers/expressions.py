@@ -54,6 +54,8 @@ EXPRESSIONS = {
         is_naive(dt=NAIVE), str(localize(dt=NAIVE.replace(tzinfo=ZoneInfo("UTC")), tz=BERLIN)), str(localize(NAIVE, BERLIN)), str(make_aware(dt=NAIVE, tz=BERLIN)), str(to_utc(dt=NAIVE)), rate(r="6/m")
         str(maybe_make_aware(dt=NAIVE)), str(maybe_make_aware(NAIVE, BERLIN, False)), str(maybe_make_aware(NAIVE, naive_as_utc=False)), str(maybe_make_aware(NAIVE, tz=BERLIN)), str(maybe_iso8601(dt="2024-01-02T03:04:05+00:00"))
         timezone.tz_or_local("Europe/Berlin"), timezone.tz_or_local().utcoffset(dt.datetime.now()), timezone.to_local(NAIVE, BERLIN), timezone.to_system(AWARE) == AWARE
+        [in_zone(zone, utcoffset) for zone in ("UTC0", "EST5", "IST-5:30", "NST3:30", "NPT-5:45")]
+        in_zone("IST-5:30", lambda: adjust_timestamp(0, 0))
         maybe_timedelta(1.5), maybe_timedelta(None), [get_exponential_backoff_interval(2, retries, 10) for retries in range(4)]
         remaining(AWARE, TD(hours=1), AWARE), remaining(AWARE, TD(hours=1), AWARE, relative=True), remaining(AWARE, TD(days=1), AWARE + TD(days=1))
     """,
