@@ -52,7 +52,7 @@ class IdleNode:
     def start(self) -> None:
         """Wait for work, on threads of its own."""
         self._consumer.want(1)
-        self._consumer.step()
+        self._consumer.advance()
         self._renewer.start()
         self._emitter.start()
         threading.Thread(target=self._wait, daemon=True).start()
@@ -63,7 +63,7 @@ class IdleNode:
             pause_s = min(self._consumer.due_at - self._clock.monotonic(), 5.0)
             for _ in self._selector.select(max(0.0, pause_s)):
                 self._consumer.on_wakeup()
-            self._consumer.step()
+            self._consumer.advance()
 
     def _hear(self) -> None:
         while True:

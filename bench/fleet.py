@@ -110,7 +110,7 @@ def consumers(made, count, queues):
     def run(consumer):
         delivered = 0
         while consumer.due_at <= clock.monotonic():
-            for event in consumer.step():
+            for event in consumer.advance():
                 consumer.settle([Settlement(each.receipt, Ack()) for each in event.deliveries], ())
                 consumer.want(4)
                 delivered += len(event.deliveries)

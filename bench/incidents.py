@@ -79,7 +79,7 @@ def report_action(name, action):
     count, steps_s, cursor = 0, [], action.start()
     while cursor is not None:
         began = time.perf_counter()
-        step = action.step(cursor)
+        step = action.run_page(cursor)
         steps_s.append(time.perf_counter() - began)
         count, cursor = count + step.count, step.cursor
     each_us = sum(steps_s) / count * 1e6

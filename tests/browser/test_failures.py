@@ -112,7 +112,7 @@ def test_failures_are_found_from_the_chart_and_retried_by_search_selection_and_g
 
 
 def test_a_retry_shows_its_progress_and_is_stopped_and_repeated(page, shop, monkeypatch):
-    monkeypatch.setattr(letter_actions, "STEP_SIZE", 10)
+    monkeypatch.setattr(letter_actions, "PAGE_SIZE", 10)
     shop.operations.queues.pause("celery")
     seed_failures(shop, range(50))
     dialog = page.get_by_role("dialog")

@@ -10,7 +10,7 @@ import pytest
 from celeriac._core.model.times.iso import parse_iso
 from celeriac._core.wire import protocol2
 from celeriac._core.wire.broadcast import decode_broadcast_envelope, encode_broadcast_envelope
-from celeriac._core.wire.envelope import MARK, decode_envelope, encode_envelope, priority_step
+from celeriac._core.wire.envelope import MARK, decode_envelope, encode_envelope, list_level
 from celeriac._core.wire.headers import aware
 from support import vectors
 from support.paths import VECTORS
@@ -172,7 +172,7 @@ def test_a_priority_stands_in_the_list_in_which_celery_puts_it(name):
     for raw in described["raw"]["messages"]:
         queue, _, step = raw["key"].partition(options.get("sep", SEP))
         priority = decode_envelope(vectors.raw_bytes(raw["value"]), queue).message.priority
-        assert priority_step(priority, options.get("priority_steps", STEPS)) == int(step or 0)
+        assert list_level(priority, options.get("priority_steps", STEPS)) == int(step or 0)
 
 
 # ---------------------------------------------------------------- letters

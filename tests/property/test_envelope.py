@@ -15,7 +15,7 @@ from celeriac._core.model.errors import DecodeError
 from celeriac._core.model.message import Message
 from celeriac._core.wire import protocol1, protocol2
 from celeriac._core.wire.broadcast import decode_broadcast_envelope, encode_broadcast_envelope
-from celeriac._core.wire.envelope import MARK, decode_envelope, encode_envelope, priority_step
+from celeriac._core.wire.envelope import MARK, decode_envelope, encode_envelope, list_level
 from celeriac._core.wire.envelope_parts import RESERVED
 from celeriac._core.wire.headers import UNREADABLE, encode_mapping
 from celeriac._core.wire.serialization.serializers import JSON
@@ -101,7 +101,7 @@ def check(raw):
     assert (found.exchange + found.routing_key).encode() is not None
     assert found.attempts >= 0
     assert found.crashes >= 0
-    assert priority_step(message.priority, (0, 3, 6, 9)) in {0, 3, 6, 9}
+    assert list_level(message.priority, (0, 3, 6, 9)) in {0, 3, 6, 9}
     for read in (protocol2.decode_head, protocol2.decode_request):
         outcome_of(read, message, SAFE)
     again = decode_envelope(encode_envelope(message, tag="t"), "q").message

@@ -17,8 +17,8 @@ from msgspec.structs import replace
 
 from celeriac._core.engine import effects as fx
 from celeriac._core.engine import events as ev
+from celeriac._core.engine.handling import handle_events, new_state, start
 from celeriac._core.engine.pool_use import look_depth
-from celeriac._core.engine.step import new_state, start, step
 from celeriac._core.limits.lanes import ORDER, lane_of
 from celeriac._core.model.calls.call import Call
 from celeriac._core.model.calls.policy import EnginePolicy, KeyArgument, LaneRule, PoolPolicy, TaskPolicy
@@ -95,7 +95,7 @@ class Node:
                 self.events.append(ev.TasksSeen(frozenset(self.broker.backlog.next_tasks(self.queues, depth))))
         events, self.events = self.events, []
         if events:
-            self.carry_out(step(self.state, events, cluster.now()))
+            self.carry_out(handle_events(self.state, events, cluster.now()))
         return bool(events)
 
     def pop_startable(self):

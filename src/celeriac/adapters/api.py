@@ -57,7 +57,7 @@ from celeriac._core.model.ports import (
     Wakeups,
 )
 from celeriac._core.model.ports.adapter import Shortage
-from celeriac._core.model.ports.backlog import Change, QueueMeasure, ScannedMessage, ScanStep
+from celeriac._core.model.ports.backlog import Change, QueueMeasure, ScannedMessage, ScanPage
 from celeriac._core.model.ports.lanes import Lane, LaneCount, LaneCounts
 from celeriac._core.model.ports.markers import ForeignState
 from celeriac._core.model.ports.transfer import (
@@ -134,7 +134,7 @@ __all__ = [
     "Resource",
     "ResultWaits",
     "ResultWatch",
-    "ScanStep",
+    "ScanPage",
     "ScannedMessage",
     "ServerClock",
     "SettleResult",

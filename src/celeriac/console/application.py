@@ -226,7 +226,7 @@ def _responder(cluster: Cluster, endpoint: ApiEndpoint) -> Callable[[Request], A
     """Return the route function that reads an endpoint's parameters, calls its handler and logs an action.
 
     An action on many tasks may be carried out over several requests. Each of them has the parameter ``step``, a
-    `BulkStep`. Until the last step, `note_step` lists the action as unfinished.
+    `BulkPage`. Until the last step, `note_step` lists the action as unfinished.
     """
     kind = endpoint.params
     is_action = endpoint.method == "POST"

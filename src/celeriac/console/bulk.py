@@ -10,7 +10,7 @@ from msgspec.structs import asdict
 from celeriac.operations import BulkAction
 
 
-class BulkStep(Struct, frozen=True, forbid_unknown_fields=True):
+class BulkPage(Struct, frozen=True, forbid_unknown_fields=True):
     """The step that a request asks for."""
 
     cursor: str | None = None
@@ -18,10 +18,10 @@ class BulkStep(Struct, frozen=True, forbid_unknown_fields=True):
     dry_run: bool = False
 
 
-def answer_bulk(action: BulkAction, step: BulkStep | None) -> dict[str, Any]:
+def answer_bulk(action: BulkAction, step: BulkPage | None) -> dict[str, Any]:
     """Carry out one step and return its `BulkReport` with the cursor that it had as `start`. Without `step`, run all."""
     if step is None:
         report = action.run()
         return {"count": report.count} | ({"skipped": report.skipped} if report.skipped else {})
     start = step.cursor or action.start()
-    return {**asdict(action.step(start, dry_run=step.dry_run)), "start": start}
+    return {**asdict(action.run_page(start, dry_run=step.dry_run)), "start": start}

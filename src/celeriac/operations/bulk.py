@@ -15,7 +15,7 @@ from celeriac._core.model.errors import InvalidArgument
 
 T = TypeVar("T")
 
-STEP_SIZE = 500
+PAGE_SIZE = 500
 """The most tasks that one step reads or changes, so that no transaction blocks the workers for long."""
 
 
@@ -46,7 +46,7 @@ class BulkAction(ABC):
         """Return the cursor of the first step, which fixes the newest task that the action may change."""
 
     @abstractmethod
-    def step(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
+    def run_page(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
         """Carry out one step, or with `dry_run` only count its tasks. A step may count none and not be the last.
 
         Raises:
@@ -74,7 +74,7 @@ class BulkAction(ABC):
         warnings = Counter[str]()
         skipped = dict[str, str]()
         while cursor is not None:
-            step = self.step(cursor, dry_run=dry_run)
+            step = self.run_page(cursor, dry_run=dry_run)
             count = count + step.count
             workflow_count += step.workflow_count
             cursor = step.cursor

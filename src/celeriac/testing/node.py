@@ -29,7 +29,7 @@ from msgspec.structs import astuple
 
 from celeriac._core.engine import effects as fx
 from celeriac._core.engine import events as ev
-from celeriac._core.engine.step import new_state, start, step
+from celeriac._core.engine.handling import handle_events, new_state, start
 from celeriac._core.execution.coroutines import CoroutineRunner
 from celeriac._core.execution.failures import final_record
 from celeriac._core.execution.step_limits import StepLimits
@@ -262,7 +262,7 @@ class SandboxNode:
             events = self._claim()
 
         if events:
-            self._apply_effects(step(self._state, events, self._now()))
+            self._apply_effects(handle_events(self._state, events, self._now()))
             return True
 
         return any(map(self._run_batch, tuple(self._children.values())))

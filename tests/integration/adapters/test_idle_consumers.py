@@ -47,7 +47,7 @@ class Node:
     def run(self):
         if self.selector.select(0):
             self.consumer.on_wakeup()
-        for event in self.consumer.step():
+        for event in self.consumer.advance():
             self.got += event.deliveries
             self.consumer.want(self.demand)
         self.consumer.wakeups.rearm()

@@ -225,7 +225,7 @@ def test_inspect_imports_neither_rich_nor_worker_modules(folder: Path, node: Nod
         "from celeriac.cli import main\n"
         "code = main(['-A', 'proj', 'inspect', 'ping'])\n"
         "unwanted = {'rich', 'celeriac.cli.output.tables', 'celeriac.cli.commands.worker', 'celeriac.worker.node.loop', 'celeriac.worker.supervisor',\n"
-        "            'celeriac._core.engine.step', 'celeriac.worker.child.execute', 'multiprocessing'} & set(sys.modules)\n"
+        "            'celeriac._core.engine.handling', 'celeriac.worker.child.execute', 'multiprocessing'} & set(sys.modules)\n"
         "sys.exit(f'loaded: {unwanted}' if unwanted else code)\n"
     )
     done = subprocess.run(

@@ -10,7 +10,7 @@ import pytest
 from celeriac import Celeriac
 from celeriac.console import console_app
 from celeriac.operations import unfinished
-from celeriac.operations.bulk import STEP_SIZE
+from celeriac.operations.bulk import PAGE_SIZE
 from support.console import serving
 
 pytestmark = pytest.mark.slow
@@ -47,7 +47,7 @@ def test_rows_and_counts_name_the_arguments(app, console):
 @pytest.mark.parametrize("end", ["repeated", "dismissed"])
 def test_an_action_that_stops_early_is_listed_by_every_console(app, console, monkeypatch, end):
     with app.batch():
-        for order in range(2 * STEP_SIZE + 10):
+        for order in range(2 * PAGE_SIZE + 10):
             app.send_task("export", (order, "umbrella"), queue="exports")
 
     def listed(silence_s=0):
@@ -62,7 +62,7 @@ def test_an_action_that_stops_early_is_listed_by_every_console(app, console, mon
         other.post("/api/queues/move", json={**MOVE, "step": {"cursor": cursor}})
     assert listed(silence_s=3600) == []
     (action,) = listed()
-    assert (action["path"], action["user"], action["count"]) == ("queues/move", "ann", 2 * STEP_SIZE)
+    assert (action["path"], action["user"], action["count"]) == ("queues/move", "ann", 2 * PAGE_SIZE)
 
     if end == "repeated":
         last = console.post(f"/api/{action['path']}", json={**action["body"], "step": {}}).json()

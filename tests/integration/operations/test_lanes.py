@@ -14,7 +14,7 @@ from celeriac._core.model.message import Ack, Bury, ErrorSummary, Release, Settl
 from celeriac.cli import main
 from celeriac.console import console_app
 from celeriac.operations import FailureFilter, InvalidArgument, WaitingFilter
-from celeriac.operations.bulk import STEP_SIZE
+from celeriac.operations.bulk import PAGE_SIZE
 from support.console import serving
 from support.deploy import url_of
 from support.memory_app import plain_environment
@@ -119,13 +119,13 @@ def test_a_revoked_task_does_not_hold_up_its_lane_until_it_is_due(app, broker):
 @pytest.mark.parametrize("by_ids", [False, True])
 def test_no_task_of_a_held_lane_starts_while_the_lane_is_deleted(app, broker, by_ids):
     with app.batch():
-        ids = send(app, "post", "acme", 3 if by_ids else STEP_SIZE + 3)
+        ids = send(app, "post", "acme", 3 if by_ids else PAGE_SIZE + 3)
     delay_first(broker)
     action = app.operations.queues.deleting("celery", ids if by_ids else WaitingFilter())
     assert action.preview().count == len(ids)
     cursor, count = action.start(), 0
     while cursor is not None:
-        report = action.step(cursor)
+        report = action.run_page(cursor)
         cursor, count = report.cursor, count + report.count
         assert not broker.take(["celery"], 10, 0)
     assert count == len(ids)
@@ -174,13 +174,13 @@ def test_a_flattened_queue_has_the_same_tasks_and_no_lanes(app):
 def test_the_failures_of_a_key_are_retried_in_sending_order_whatever_their_errors(app, broker, by_ids):
     ids = send(app, "post", "acme", 3)
     with app.batch():
-        others = [app.tasks["post"].delay(number).id for number in range(STEP_SIZE)]
+        others = [app.tasks["post"].delay(number).id for number in range(PAGE_SIZE)]
     ids += send(app, "post", "acme", 3)
     errors = itertools.cycle([ErrorSummary("TimeoutError", ""), ErrorSummary("OSError", ""), ErrorSummary("A", "")])
     while held := broker.take(["celery"], 1000, 0):
         broker.settle([Settlement(each.receipt, Bury("", failed=True, error=next(errors))) for each in held])
     selection = [*reversed(ids[3:]), *others, *ids[:3]] if by_ids else FailureFilter()
-    assert app.operations.failures.retry(selection).count == STEP_SIZE + 6
+    assert app.operations.failures.retry(selection).count == PAGE_SIZE + 6
     found = []
     while held := broker.take(["celery"], 1000, 0):
         found += [each.message.id for each in held if each.message.id in ids]

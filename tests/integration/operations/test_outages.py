@@ -42,8 +42,8 @@ def waiting(app: Celeriac) -> dict[str, int]:
     [("redis", 1500), *(pytest.param(*each, marks=pytest.mark.proof) for each in (("redis", 300), ("postgres", 7000)))],
 )
 def test_an_action_is_completed_after_an_outage(request, tmp_path, capsys, monkeypatch, store, stride_bytes, action):
-    monkeypatch.setattr("celeriac.operations.waiting.actions.STEP_SIZE", 4)
-    monkeypatch.setattr("celeriac.operations.failed.actions.STEP_SIZE", 4)
+    monkeypatch.setattr("celeriac.operations.waiting.actions.PAGE_SIZE", 4)
+    monkeypatch.setattr("celeriac.operations.failed.actions.PAGE_SIZE", 4)
     monkeypatch.setattr("celeriac.operations.failed.actions._LOCK_S", 1.0)
     url = url_of(request, store, tmp_path)
     port = urlsplit(url).port

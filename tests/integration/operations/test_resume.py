@@ -191,7 +191,7 @@ def test_a_worker_knows_whether_its_broker_keeps_failures(url, backend):
 
 
 def test_the_warning_about_other_members_covers_the_whole_selection(shop, monkeypatch):
-    monkeypatch.setattr(letter_actions, "STEP_SIZE", 1)
+    monkeypatch.setattr(letter_actions, "PAGE_SIZE", 1)
 
     @shop.app.task(name="other", bind=True, shared=False)
     def other(task):

@@ -249,7 +249,7 @@ def test_a_task_that_was_revoked_after_its_failure_is_not_retried_and_stays_kept
 
 @pytest.mark.parametrize("app", STORES, indirect=True)
 def test_an_action_leaves_out_what_fails_after_its_preview(app, monkeypatch):
-    monkeypatch.setattr(letter_actions, "STEP_SIZE", 2)
+    monkeypatch.setattr(letter_actions, "PAGE_SIZE", 2)
     seed_failures(app, range(5))
     by_filter = app.operations.failures.retrying(FailureFilter())
     by_id = app.operations.failures.retrying([f"order-{order}" for order in range(5)])
@@ -272,7 +272,7 @@ def test_an_action_leaves_out_what_fails_after_its_preview(app, monkeypatch):
 @pytest.mark.never_rerun
 @pytest.mark.parametrize("store", ["redis", *(pytest.param(each, marks=pytest.mark.proof) for each in SQL_STORES)])
 def test_two_operators_at_once_run_each_task_once_although_it_fails_again(request, tmp_path, monkeypatch, store):
-    monkeypatch.setattr(letter_actions, "STEP_SIZE", 7)
+    monkeypatch.setattr(letter_actions, "PAGE_SIZE", 7)
     with deployed(tmp_path, broker_url=url_of(request, store, tmp_path)) as app, ThreadPoolExecutor() as threads:
         seed_failures(app, range(100))
         actions = [each.failures.retrying(FailureFilter()) for each in (app.operations, app.operations.without_pickle)]
@@ -301,7 +301,7 @@ def test_an_interrupted_command_is_repeated_for_the_rest(app, tmp_path: Path, ca
 
 @pytest.mark.parametrize("app", ["sqlite", "redis"], indirect=True)
 def test_the_filter_of_dead_letters_covers_parked_messages_in_steps_and_no_failures(app, monkeypatch):
-    monkeypatch.setattr(letter_actions, "STEP_SIZE", 2)
+    monkeypatch.setattr(letter_actions, "PAGE_SIZE", 2)
     seed_failures(app, range(2))
     broker, progress = app._celeriac.producer.broker(), []
     for number in range(6):

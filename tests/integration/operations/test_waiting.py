@@ -140,7 +140,7 @@ def test_one_tenant_is_found_and_its_tasks_are_moved_run_now_and_deleted(app, dr
 
 
 def test_running_all_now_leaves_the_retries_that_it_causes(app, monkeypatch):
-    monkeypatch.setattr("celeriac.operations.waiting.actions.STEP_SIZE", 2)
+    monkeypatch.setattr("celeriac.operations.waiting.actions.PAGE_SIZE", 2)
     flood(app, ["acme"] * 5, countdown=3600)
     broker, action = app._celeriac.producer.broker(), app.operations.queues.running_now("celery", WaitingFilter())
 
@@ -329,10 +329,10 @@ def test_an_action_finds_the_tasks_that_a_limit_delays_while_it_runs(app):
     ids = flood(app, ["acme"] * 620)
     settle(app, 10, Release(3600))
     action = app.operations.queues.moving("celery", ACME, to="slow")
-    report = action.step(action.start())
+    report = action.run_page(action.start())
     settle(app, 10, Release(60))
     while report.cursor:
-        report = action.step(report.cursor)
+        report = action.run_page(report.cursor)
     assert (waiting(app), sorted(waiting(app, "slow"))) == ([], sorted(ids))
 
 

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-from celeriac._core.engine import step as engine
+from celeriac._core.engine import handling as engine
 from celeriac._core.engine.effects import (
     Effect,
     ExitNode,
@@ -131,7 +131,7 @@ class SimNode:
                 marks += child.marks()
             events = [*events, *marks, Tick()]
         if events:
-            self._carry(engine.step(self.state, in_batches(events), now))
+            self._carry(engine.handle_events(self.state, in_batches(events), now))
             for event in events:
                 if isinstance(event, LeaseLost):
                     for receipt in event.receipts:

@@ -3,8 +3,8 @@
 import pytest
 
 from celeriac._core.engine.events import ChildDied, ChildReady, Now
+from celeriac._core.engine.handling import handle_events, start
 from celeriac._core.engine.state import ChildState, EngineState
-from celeriac._core.engine.step import start, step
 from celeriac._core.model.calls.policy import EnginePolicy, PoolPolicy
 from celeriac._core.model.message import Depth
 from celeriac.worker.health import ConsumerStatus, NodeStatus, StallDetector
@@ -64,5 +64,5 @@ def test_healthy_samples_are_not_reported_as_stalls(samples, depths):
 def test_a_pool_without_a_process_stalls_only_after_a_failed_start(events, is_stall):
     engine = EngineState(EnginePolicy(), {})
     start(engine, Now(0.0, 0.0))
-    step(engine, events, Now(1.0, 1.0))
+    handle_events(engine, events, Now(1.0, 1.0))
     assert bool(stall_after([node()._replace(engine=engine)] * 9, [])) is is_stall

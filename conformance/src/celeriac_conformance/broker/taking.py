@@ -69,7 +69,7 @@ def _wait_for_deliveries(
 
 
 def _step(consumer: BrokerConsumer) -> Sequence[Delivery]:
-    for event in consumer.step():
+    for event in consumer.advance():
         if isinstance(event, Arrived):
             return event.deliveries
     if consumer.outage:

@@ -1,11 +1,11 @@
-"""The engine, which decides what a worker does next: `step(state, events, now) -> effects`.
+"""The engine, which decides what a worker does next: `handle_events(state, events, now) -> effects`.
 
 A worker has to behave correctly when a crash, a revocation and a shutdown coincide, and such cases are hard to arrange
 with real processes. Its decisions are therefore made by a state machine that uses no I/O, clock or randomness. The node
 (`worker/node/loop.py`) reports what has happened as *events*, and carries out the *effects* that the engine returns.
 `tests/simulation/` runs the same engine through thousands of crashes.
 
-Read `step.py` first, with `events.py`, `effects.py` and `state.py` beside it. A *job* is a message that the node has
+Read `handling.py` first, with `events.py`, `effects.py` and `state.py` beside it. A *job* is a message that the node has
 claimed. `demand.py` asks for messages, `arrivals.py` examines each one, `dispatch.py` gives the job to a child,
 `running.py` follows it there, and `settle.py` decides how it leaves the node. Limited jobs are described in
 `_core/limits/__init__.py`. With several pools, `pool_use.py` decides which of them the node claims for.

@@ -1,6 +1,6 @@
 """The engine's first decision about each message that the node has claimed.
 
-`step` calls `on_delivered` with the messages of one claim. A message that is to run becomes a *job* (`InFlightJob`) and
+`handle_events` calls `on_delivered` with the messages of one claim. A message that is to run becomes a *job* (`InFlightJob`) and
 joins the *backlog* of its pool, where it waits until `celeriac._core.engine.dispatch` assigns it to a child. Most
 messages are *plain*, which means that they need none of the checks below, and are queued in bulk
 (`celeriac._core.engine.plain`).
@@ -46,11 +46,11 @@ from celeriac._core.engine.state import (
     ALONE_WAIT_S,
     UNKNOWN_NAMES_MAX,
     UNKNOWN_NOTE_S,
+    EngineOutput,
     EngineState,
     InFlightJob,
     MessageState,
     PoolState,
-    StepOutput,
 )
 from celeriac._core.engine.unfit import should_try
 from celeriac._core.limits.lanes import is_lane_of
@@ -71,7 +71,7 @@ _ONCE_RARE = 0.001
 """A smaller share is rounded to zero."""
 
 
-def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput) -> None:
+def on_delivered(state: EngineState, event: Delivered, now: Now, out: EngineOutput) -> None:
     """Refuse the delivered messages that must not run, and add the others to the backlog."""
     if state.limits.refilling:
         note_claim(state, event)
@@ -136,7 +136,7 @@ def _is_resuming(state: EngineState, job: InFlightJob) -> bool:
     return may_have_places(job) and not job.is_only_compared and job.task.name not in state.limits.paused
 
 
-def on_places_found(state: EngineState, event: PlacesFound, now: Now, out: StepOutput) -> None:
+def on_places_found(state: EngineState, event: PlacesFound, now: Now, out: EngineOutput) -> None:
     """Queue a durable job for a slot if its task has kept its places, and otherwise for its limits."""
     job = next((job for job in state.resuming if job.seq == event.seq), None)
     # The node also renews the places of jobs that are no longer in `resuming`. The answer to that finds no job here.
@@ -197,7 +197,7 @@ def _release_time(state: EngineState, now: Now) -> float:
     return inf
 
 
-def _accept(state: EngineState, arrival: Arrival, release_at: float, now: Now, out: StepOutput) -> InFlightJob | None:
+def _accept(state: EngineState, arrival: Arrival, release_at: float, now: Now, out: EngineOutput) -> InFlightJob | None:
     """Return the job of a message that is to run. Settle any other message, or queue its failure path, and return None."""
     head = arrival.head
     delivery = arrival.delivery
@@ -234,7 +234,7 @@ def _accept(state: EngineState, arrival: Arrival, release_at: float, now: Now, o
     return job
 
 
-def _warn_if_id_is_reused(delivery: Delivery, head: Head, out: StepOutput) -> None:
+def _warn_if_id_is_reused(delivery: Delivery, head: Head, out: EngineOutput) -> None:
     if delivery.reuses_revoked_id:
         text = (
             f"Task {head.task}[{head.id}] is discarded, because it was sent under an id that had been revoked. "
@@ -279,7 +279,7 @@ def _queue_crashed(state: EngineState, job: InFlightJob, now: Now) -> None:
     state.backlog_of(job).append(job)
 
 
-def _moves_into_order(state: EngineState, delivery: Delivery, rule: LaneRule, out: StepOutput) -> bool:
+def _moves_into_order(state: EngineState, delivery: Delivery, rule: LaneRule, out: EngineOutput) -> bool:
     """Move a message of an ordered task to its lane, if it was sent to another lane. Return whether it was moved."""
     if not rule.is_ordered or delivery.cancelled or is_lane_of(rule, delivery.message.lane):
         return False
@@ -316,7 +316,7 @@ def _end_without_run(
     task: TaskPolicy | None,
     final: FinalState,
     now: Now,
-    out: StepOutput,
+    out: EngineOutput,
 ) -> None:
     """Give a message a final state without running it.
 
@@ -338,7 +338,7 @@ def _end_without_run(
         settle_arrival(out, arrival, ACK, final, task)
 
 
-def _bury_undecodable(arrival: Arrival, out: StepOutput) -> None:
+def _bury_undecodable(arrival: Arrival, out: EngineOutput) -> None:
     reason = arrival.decode_error or "the head of the message could not be read"
     final = FinalState(FAILURE, "DecodeError", (reason,), discard_reason="undecodable")
     settle_arrival(out, arrival, Bury(reason), final, task=None)
@@ -349,7 +349,7 @@ def _bury_undecodable(arrival: Arrival, out: StepOutput) -> None:
     out.effects.append(LogMessage("error", "message_dead_lettered", text, fields))
 
 
-def _fail_at_crash_limit(state: EngineState, job: InFlightJob, now: Now, out: StepOutput) -> None:
+def _fail_at_crash_limit(state: EngineState, job: InFlightJob, now: Now, out: EngineOutput) -> None:
     crashes = job.arrival.delivery.crashes
     reason = f"{crashes} runs of this task ended with the death of their process"
     text = f"Task {job.head.task}[{job.head.id}] fails and becomes a dead letter: {reason}."
@@ -358,7 +358,7 @@ def _fail_at_crash_limit(state: EngineState, job: InFlightJob, now: Now, out: St
     schedule_failure_path(state, out, now, job, Bury(reason), final, again=True)
 
 
-def _unknown(state: EngineState, arrival: Arrival, head: Head, now: Now, out: StepOutput) -> None:
+def _unknown(state: EngineState, arrival: Arrival, head: Head, now: Now, out: EngineOutput) -> None:
     name = head.task
     shown_name = name if len(name) <= _NAME_CHARS_MAX else f"{name[:_NAME_CHARS_MAX]}..."
     if state.policy.task_unknown == "fail":

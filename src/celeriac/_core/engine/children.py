@@ -27,10 +27,10 @@ from celeriac._core.engine.state import (
     SPARE,
     STUCK,
     ChildState,
+    EngineOutput,
     EngineState,
     PendingSpawn,
     PoolState,
-    StepOutput,
 )
 from celeriac._core.model.calls.policy import ISOLATED_CHILDREN_MAX, extra_slots_max
 
@@ -47,7 +47,7 @@ def respawn_delay_s(failures: int, delay_max_s: float) -> float:
     return min(delay_max_s, _RESPAWN_FIRST_S * 2.0 ** min(failures - 2, _DOUBLINGS_MAX))
 
 
-def spawn(state: EngineState, out: StepOutput, pool: PoolState, failures: int = 0, *, alone: bool = False) -> None:
+def spawn(state: EngineState, out: EngineOutput, pool: PoolState, failures: int = 0, *, alone: bool = False) -> None:
     """Start one child, now or, if the pool has as many as it has room for, when one of them has exited."""
     if alone:
         capacity = ISOLATED_CHILDREN_MAX - len(pool.alone)
@@ -67,7 +67,7 @@ def spawn(state: EngineState, out: StepOutput, pool: PoolState, failures: int = 
     out.effects.append(SpawnChild(child.id, pool.name, alone))
 
 
-def spawn_due(state: EngineState, now: Now, out: StepOutput) -> None:
+def spawn_due(state: EngineState, now: Now, out: EngineOutput) -> None:
     """Start the children whose restart delay has passed."""
     due_starts = [start for start in state.spawns if start.at <= now.monotonic]
     state.spawns = [start for start in state.spawns if start.at > now.monotonic]
@@ -75,7 +75,7 @@ def spawn_due(state: EngineState, now: Now, out: StepOutput) -> None:
         spawn(state, out, start.pool, start.failures, alone=start.alone)
 
 
-def kill(child: ChildState, out: StepOutput) -> None:
+def kill(child: ChildState, out: EngineOutput) -> None:
     """Kill a child. Its running jobs do not count a crash."""
     if child.killed:
         return
@@ -84,7 +84,7 @@ def kill(child: ChildState, out: StepOutput) -> None:
     out.effects.append(KillChild(child.id))
 
 
-def mark_for_kill(state: EngineState, child: ChildState, seq: int, now: Now, out: StepOutput) -> None:
+def mark_for_kill(state: EngineState, child: ChildState, seq: int, now: Now, out: EngineOutput) -> None:
     """Replace a child whose job `seq` ignores an interrupt, and kill it once its other running jobs finish."""
     if seq in child.stuck_seqs or child.killed:
         return
@@ -114,7 +114,7 @@ def unmark_for_kill(state: EngineState, child: ChildState, seq: int) -> None:
         child.leaving = False
 
 
-def leave_if_empty(state: EngineState, child: ChildState, now: Now, out: StepOutput) -> None:
+def leave_if_empty(state: EngineState, child: ChildState, now: Now, out: EngineOutput) -> None:
     """Retire a leaving child that is empty, or kill a child with a stuck job if all its jobs are interrupted."""
     if child.stuck_seqs and all(job.interrupted for job in child.in_flight.values()):
         kill(child, out)
@@ -127,7 +127,7 @@ def leave_if_empty(state: EngineState, child: ChildState, now: Now, out: StepOut
         state.alarm(now.monotonic + RETIRE_WAIT_S, END, child.id)
 
 
-def begin_retirement(state: EngineState, child: ChildState, now: Now, out: StepOutput) -> None:
+def begin_retirement(state: EngineState, child: ChildState, now: Now, out: EngineOutput) -> None:
     """Handle a child that has decided to exit. If it still has jobs, its replacement may start now."""
     child.leaving = True
     child.retired = True
@@ -142,7 +142,7 @@ def begin_retirement(state: EngineState, child: ChildState, now: Now, out: StepO
         _replace_early(state, child, out)
 
 
-def _replace_early(state: EngineState, child: ChildState, out: StepOutput) -> None:
+def _replace_early(state: EngineState, child: ChildState, out: EngineOutput) -> None:
     """Start the successor of a child that still has jobs, unless it runs batches, of which only one may run at a time."""
     needs_successor = child.replace and not state.stopping
     if needs_successor and not child.pool_state.policy.is_for_batches:
@@ -164,7 +164,7 @@ def update_slots(state: EngineState, child: ChildState) -> None:
     child.slots = child.base + min(child.waits, extra_max)
 
 
-def resize_child(state: EngineState, child: ChildState, slots: int, now: Now, out: StepOutput) -> None:
+def resize_child(state: EngineState, child: ChildState, slots: int, now: Now, out: EngineOutput) -> None:
     """Change the number of slots of a child. Running jobs continue even if there are now too many."""
     child.base = slots
     update_slots(state, child)
@@ -176,7 +176,7 @@ def resize_child(state: EngineState, child: ChildState, slots: int, now: Now, ou
     out.effects.append(ResizeChild(child.id, slots))
 
 
-def on_child_up(state: EngineState, event: ChildReady, now: Now, out: StepOutput) -> None:
+def on_child_up(state: EngineState, event: ChildReady, now: Now, out: EngineOutput) -> None:
     """Mark a child as ready for jobs."""
     child = state.children.get(event.child)
     if child is None or child.up:

@@ -34,10 +34,10 @@ from celeriac._core.engine.state import (
     FAILURE_PATH_TRIES_MAX,
     INTERRUPT_DEATH_S,
     ChildState,
+    EngineOutput,
     EngineState,
     InFlightJob,
     PendingSpawn,
-    StepOutput,
 )
 from celeriac._core.model.marks.attempts import Cause
 from celeriac._core.model.message import Bury, Release, Verdict
@@ -47,7 +47,7 @@ _NAMED_MAX = 5
 """Tasks named in the text of one log message. Its fields list all of them."""
 
 
-def on_died(state: EngineState, event: ChildDied, now: Now, out: StepOutput) -> None:
+def on_died(state: EngineState, event: ChildDied, now: Now, out: EngineOutput) -> None:
     """Treat a dead child's running jobs as crashed, requeue its unstarted jobs, and replace it."""
     child = state.children.pop(event.child, None)
     if child is None:
@@ -79,7 +79,7 @@ def on_died(state: EngineState, event: ChildDied, now: Now, out: StepOutput) -> 
 
 
 def _replace_child(
-    state: EngineState, child: ChildState, failures: int, now: Now, out: StepOutput, *, was_host: bool
+    state: EngineState, child: ChildState, failures: int, now: Now, out: EngineOutput, *, was_host: bool
 ) -> None:
     """Schedule the successor of a dead child if one is needed. `failures` counts the consecutive failed starts."""
     pool = child.pool_state
@@ -94,7 +94,7 @@ def _replace_child(
             state.spawns.append(PendingSpawn(respawn_at, pool, failures))
 
 
-def _sort_out(child: ChildState, event: ChildDied, out: StepOutput) -> tuple[list[InFlightJob], list[InFlightJob]]:
+def _sort_out(child: ChildState, event: ChildDied, out: EngineOutput) -> tuple[list[InFlightJob], list[InFlightJob]]:
     """Return the crashed and the unstarted jobs of a dead child. Other jobs are dropped or released here."""
     running = set(event.running)
     unstarted: list[InFlightJob] = []
@@ -134,7 +134,9 @@ def _died_of_interrupt(child: ChildState, now: Now) -> bool:
     return now.monotonic - child.interrupted_at <= INTERRUPT_DEATH_S
 
 
-def _crash(state: EngineState, job: InFlightJob, reason: str, now: Now, out: StepOutput, *, is_blameless: bool) -> str:
+def _crash(
+    state: EngineState, job: InFlightJob, reason: str, now: Now, out: EngineOutput, *, is_blameless: bool
+) -> str:
     """Retry, fail or bury a job that was running when its child died. Return what was done, for the log.
 
     `is_blameless` means that the node has killed the child, or that the child has died of an interrupt. A job that
@@ -181,7 +183,7 @@ def _crash_failure_path(
     verdict: Verdict,
     final: FinalState,
     now: Now,
-    out: StepOutput,
+    out: EngineOutput,
     *,
     is_blameless: bool,
 ) -> None:
@@ -202,7 +204,7 @@ def _note_death(
     crashed: Sequence[InFlightJob],
     dispositions: Sequence[str],
     now: Now,
-    out: StepOutput,
+    out: EngineOutput,
 ) -> None:
     """Log a child's death. It is an error only if the node has neither expected nor caused it.
 

@@ -39,12 +39,12 @@ from celeriac._core.engine.limiter import Limiter
 from celeriac._core.engine.settle import hand_back, settle_without_child
 from celeriac._core.engine.state import (
     START_WAIT_S,
+    EngineOutput,
     EngineState,
     InFlightJob,
     LaneSearch,
     PoolState,
     Skipped,
-    StepOutput,
 )
 from celeriac._core.limits.lanes import FAIR
 from celeriac._core.model.message import Release
@@ -210,7 +210,7 @@ def expected_capacity(pool: PoolState, now: Now) -> int:
     return 0
 
 
-def release_overdue(state: EngineState, pool: PoolState, out: StepOutput, now: Now) -> None:
+def release_overdue(state: EngineState, pool: PoolState, out: EngineOutput, now: Now) -> None:
     """Hand back jobs that found no slot in time, and settle failure paths that found no child.
 
     When a job of the backlog goes back, so do the jobs that arrived after it and would overtake it: those of the
@@ -236,7 +236,7 @@ def _is_served(state: EngineState, pool: PoolState) -> bool:
 
 
 def _release_due(
-    state: EngineState, queue: deque[InFlightJob], due_by: float, now: Now, out: StepOutput, *, alone: bool
+    state: EngineState, queue: deque[InFlightJob], due_by: float, now: Now, out: EngineOutput, *, alone: bool
 ) -> None:
     """Release the jobs of a queue whose time is up at `due_by`. `alone` is True for a queue of suspects."""
     if not any(job.release_at <= due_by for job in queue):
@@ -265,7 +265,7 @@ def _release_due(
         _release_limited_behind(state, first_released, now, out)
 
 
-def _release_limited_behind(state: EngineState, released_job: InFlightJob, now: Now, out: StepOutput) -> None:
+def _release_limited_behind(state: EngineState, released_job: InFlightJob, now: Now, out: EngineOutput) -> None:
     """Hand back the limited jobs that came after a released job. Otherwise they would take the next idle slots.
 
     The candidates are the pool's `limited_behind`, which `celeriac._core.engine.limits` fills from `state.limited`.
@@ -313,7 +313,7 @@ def _is_recent(skipped: Skipped, now_s: float) -> bool:
     return now_s < skipped.since_at + 2 * _SKIPPED_PERIOD_S
 
 
-def _release(state: EngineState, job: InFlightJob, now: Now, out: StepOutput, *, alone: bool) -> None:
+def _release(state: EngineState, job: InFlightJob, now: Now, out: EngineOutput, *, alone: bool) -> None:
     """Hand back one job or settle its failure path, and record what that means for the next requests.
 
     The first case that applies decides what else happens:

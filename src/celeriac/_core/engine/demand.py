@@ -1,6 +1,6 @@
 """The decision of whether to claim more messages from the broker, and how many.
 
-`step` calls `request_messages` after it has assigned the waiting jobs to children. The node should claim enough
+`handle_events` calls `request_messages` after it has assigned the waiting jobs to children. The node should claim enough
 messages to keep its children busy, but no more, because other workers cannot run a message that this node holds.
 
 Each child may hold a number of jobs that is called its *depth* (`celeriac._core.engine.prefetch`). The *capacity* of a
@@ -33,7 +33,7 @@ from celeriac._core.engine.deferral import can_take_messages, expected_capacity,
 from celeriac._core.engine.effects import RequestMessages
 from celeriac._core.engine.events import Now
 from celeriac._core.engine.prefetch import prefetch_count
-from celeriac._core.engine.state import EngineState, PoolState, StepOutput
+from celeriac._core.engine.state import EngineOutput, EngineState, PoolState
 
 _LIMITED_PER_SLOT = 3
 """The depth for each slot while jobs with a rate limit or a concurrency limit wait for an idle slot.
@@ -57,7 +57,7 @@ class _Room(Struct, frozen=True, gc=False):
     """
 
 
-def request_messages(state: EngineState, now: Now, out: StepOutput) -> None:
+def request_messages(state: EngineState, now: Now, out: EngineOutput) -> None:
     """Emit a `RequestMessages` effect sized to the free prefetch capacity of the pools in use."""
     may_block_queues = state.mixed and not state.policy.searches
     if may_block_queues and state.phase == "serving":
@@ -107,7 +107,7 @@ def request_messages(state: EngineState, now: Now, out: StepOutput) -> None:
         out.take = RequestMessages(limit)
 
 
-def _request_without_search(state: EngineState, now: Now, out: StepOutput) -> None:
+def _request_without_search(state: EngineState, now: Now, out: EngineOutput) -> None:
     """Request messages for several pools, as `celeriac._core.engine.blocked_queues` describes.
 
     A *dormant* pool starts its children only when its first task arrives. For its sake, the node asks for a message

@@ -1,6 +1,6 @@
 """The assignment of waiting jobs to the children that will run them.
 
-A *job* is a message that the node has claimed. It waits in the *backlog* of its pool until `step` calls
+A *job* is a message that the node has claimed. It waits in the *backlog* of its pool until `handle_events` calls
 `dispatch_backlog`, which happens in every step in which the backlog is not empty, unless the idle slots are being kept
 for jobs with limits. The result is one `RunJobs` effect for each child that gets jobs.
 
@@ -26,13 +26,20 @@ from math import inf
 from celeriac._core.engine.effects import RecallJobs, RecordStart, RunJobs, SettleItem
 from celeriac._core.engine.events import Confirmed, Now
 from celeriac._core.engine.settle import ACK, hand_back, revoke
-from celeriac._core.engine.state import NEEDS_CONFIRMATION, ChildState, EngineState, InFlightJob, PoolState, StepOutput
+from celeriac._core.engine.state import (
+    NEEDS_CONFIRMATION,
+    ChildState,
+    EngineOutput,
+    EngineState,
+    InFlightJob,
+    PoolState,
+)
 
 Runs = dict[int, list[InFlightJob]]
 """The jobs that can be sent at once, by the id of their child."""
 
 
-def dispatch_backlog(state: EngineState, pool: PoolState, now: Now, out: StepOutput) -> None:
+def dispatch_backlog(state: EngineState, pool: PoolState, now: Now, out: EngineOutput) -> None:
     """Dispatch a pool's backlog evenly to idle slots first, and then up to each child's prefetch depth."""
     runs: Runs = {}
     ready_children = [child for child in pool.hosts if child.takes_jobs]
@@ -45,7 +52,7 @@ def dispatch_backlog(state: EngineState, pool: PoolState, now: Now, out: StepOut
 
 
 def _fill_slots(
-    state: EngineState, pool: PoolState, children: list[ChildState], runs: Runs, now: Now, out: StepOutput
+    state: EngineState, pool: PoolState, children: list[ChildState], runs: Runs, now: Now, out: EngineOutput
 ) -> None:
     """Give each child one job in turn until its slots are full."""
     backlog = pool.backlog
@@ -104,7 +111,7 @@ def _pop_for_prefetch(backlog: deque[InFlightJob], count: int) -> list[InFlightJ
     return jobs
 
 
-def dispatch_to_idle(state: EngineState, child: ChildState, job: InFlightJob, now: Now, out: StepOutput) -> None:
+def dispatch_to_idle(state: EngineState, child: ChildState, job: InFlightJob, now: Now, out: EngineOutput) -> None:
     """Dispatch one job to a child that has an idle slot."""
     child.progress_at = now.monotonic
     child.blocked = False
@@ -112,7 +119,7 @@ def dispatch_to_idle(state: EngineState, child: ChildState, job: InFlightJob, no
         out.effects.append(RunJobs(child.id, (job,)))
 
 
-def _assign(state: EngineState, child: ChildState, job: InFlightJob, now: Now, out: StepOutput) -> bool:
+def _assign(state: EngineState, child: ChildState, job: InFlightJob, now: Now, out: EngineOutput) -> bool:
     """Make a job one of the child's. Return whether it can be sent now, without a confirmation from the broker."""
     child.in_flight[job.seq] = job
     job.sent_at = now.monotonic
@@ -130,14 +137,14 @@ def _load(child: ChildState) -> float:
     return len(child.in_flight) / child.slots
 
 
-def _request_confirmation(state: EngineState, child: ChildState, job: InFlightJob, out: StepOutput) -> None:
+def _request_confirmation(state: EngineState, child: ChildState, job: InFlightJob, out: EngineOutput) -> None:
     """Reserve the slot until the broker confirms the job's early acknowledgement, or has recorded its start."""
     job.phase = "confirming"
     child.awaiting += 1
     _ask_broker(state, job, out)
 
 
-def _ask_broker(state: EngineState, job: InFlightJob, out: StepOutput) -> None:
+def _ask_broker(state: EngineState, job: InFlightJob, out: EngineOutput) -> None:
     receipt = job.arrival.delivery.receipt
     assert receipt not in state.confirming, "a message must not await two confirmations"
     state.confirming[receipt] = job
@@ -147,7 +154,7 @@ def _ask_broker(state: EngineState, job: InFlightJob, out: StepOutput) -> None:
         out.items.append(SettleItem(receipt, ACK, confirm=True))
 
 
-def on_confirmed(state: EngineState, event: Confirmed, now: Now, out: StepOutput) -> None:
+def on_confirmed(state: EngineState, event: Confirmed, now: Now, out: EngineOutput) -> None:
     """Run the jobs that the broker has acknowledged early or recorded as starting, and drop the stale ones.
 
     A job is *stale* if the broker has answered that this node no longer holds its message.
@@ -162,7 +169,7 @@ def on_confirmed(state: EngineState, event: Confirmed, now: Now, out: StepOutput
             _start_confirmed(state, job, now, out)
 
 
-def _start_confirmed(state: EngineState, job: InFlightJob, now: Now, out: StepOutput) -> None:
+def _start_confirmed(state: EngineState, job: InFlightJob, now: Now, out: EngineOutput) -> None:
     """Send a confirmed job to its child, unless a cancellation, a shutdown or the child's exit has come in between."""
     may_run = job.cancel is None and state.may_start(job)
     if job.message_state == "needs_early_ack":
@@ -207,7 +214,7 @@ def _stop_awaiting(state: EngineState, job: InFlightJob, *, keep: bool) -> Child
     return None
 
 
-def recall(child: ChildState, jobs: Sequence[InFlightJob], out: StepOutput) -> None:
+def recall(child: ChildState, jobs: Sequence[InFlightJob], out: EngineOutput) -> None:
     """Ask a child to return those of these jobs that it has not started."""
     for job in jobs:
         job.phase = "recalled"

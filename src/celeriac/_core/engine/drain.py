@@ -28,17 +28,17 @@ from celeriac._core.engine.state import (
     KILL,
     UNWIND_WAIT_S,
     ChildState,
+    EngineOutput,
     EngineState,
     InFlightJob,
     PoolState,
-    StepOutput,
 )
 
 _WAITS_NOTE_S = 2.0
 """The delay before the warning, because a job that waits for a task on another worker may resume by then."""
 
 
-def on_stop(state: EngineState, event: StopRequested, now: Now, out: StepOutput) -> None:
+def on_stop(state: EngineState, event: StopRequested, now: Now, out: EngineOutput) -> None:
     """Begin the shutdown, or shorten its grace period."""
     ends_at = inf if event.grace_s is None else now.monotonic + event.grace_s
     state.ends_at = min(state.ends_at, ends_at)
@@ -61,7 +61,7 @@ def on_stop(state: EngineState, event: StopRequested, now: Now, out: StepOutput)
     _empty_backlogs(state, out)
 
 
-def drain(state: EngineState, now: Now, out: StepOutput) -> None:
+def drain(state: EngineState, now: Now, out: EngineOutput) -> None:
     """Advance the shutdown as far as is possible now."""
     now_s = now.monotonic
     if now_s >= state.ends_at:
@@ -93,7 +93,7 @@ def drain(state: EngineState, now: Now, out: StepOutput) -> None:
         out.exit = ExitNode(state.code)
 
 
-def _end_grace(state: EngineState, now: Now, out: StepOutput) -> None:
+def _end_grace(state: EngineState, now: Now, out: EngineOutput) -> None:
     """Interrupt the jobs that outlast the grace period, and kill all children after `EXIT_WAIT_S` more."""
     is_first = state.phase == "draining"
     if now.monotonic < state.ends_at + EXIT_WAIT_S:
@@ -121,7 +121,7 @@ def _must_conclude_here(state: EngineState, job: InFlightJob) -> bool:
     return job.is_local_failure_path or (state.policy.single_process and job.is_failure_path)
 
 
-def _spawn_for_failure_paths(state: EngineState, pool: PoolState, out: StepOutput) -> None:
+def _spawn_for_failure_paths(state: EngineState, pool: PoolState, out: EngineOutput) -> None:
     """Start a child during the shutdown if none is left for the failure paths that only this node can run."""
     if state.phase == "overdue" or any(not child.leaving for child in pool.hosts):
         return
@@ -132,7 +132,7 @@ def _spawn_for_failure_paths(state: EngineState, pool: PoolState, out: StepOutpu
         spawn(state, out, pool)
 
 
-def _stop_jobs(state: EngineState, child: ChildState, now: Now, out: StepOutput, *, is_first: bool) -> None:
+def _stop_jobs(state: EngineState, child: ChildState, now: Now, out: EngineOutput, *, is_first: bool) -> None:
     """Interrupt a child's jobs after the grace period, each as soon as it is seen to run.
 
     `is_first` is True in the first step after the grace period. That step also sets the alarms for killing the
@@ -151,7 +151,7 @@ def _stop_jobs(state: EngineState, child: ChildState, now: Now, out: StepOutput,
             recall(child, unstarted, out)
 
 
-def _empty_backlogs(state: EngineState, out: StepOutput) -> None:
+def _empty_backlogs(state: EngineState, out: EngineOutput) -> None:
     """Hand back the jobs that are in no child, except those that must finish on this node and still can.
 
     During the grace period, failure paths and acknowledged jobs stay if a child is there to run them. After it, only
@@ -175,7 +175,7 @@ def _empty_backlogs(state: EngineState, out: StepOutput) -> None:
                     hand_back(out, job)
 
 
-def _warn_of_waits(state: EngineState, now_s: float, out: StepOutput) -> None:
+def _warn_of_waits(state: EngineState, now_s: float, out: EngineOutput) -> None:
     """Warn once if all remaining jobs are waiting for the results of other tasks.
 
     They are not interrupted: another worker may be running those tasks, and a job that is handed back would send them

@@ -1,6 +1,6 @@
 """The effects through which the engine tells the node what to do.
 
-The engine makes the node's decisions, but does no I/O. `celeriac._core.engine.step.step` therefore returns a list of
+The engine makes the node's decisions, but does no I/O. `celeriac._core.engine.handling.handle_events` therefore returns a list of
 the immutable values of this module, and the node's loop (`celeriac.worker.node.loop`) carries them out in order. If an
 effect has an answer, that arrives in a later step as one of the events in `celeriac._core.engine.events`.
 

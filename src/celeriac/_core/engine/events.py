@@ -2,7 +2,7 @@
 
 The engine makes the node's decisions, but does no I/O. The node's loop (`celeriac.worker.node.loop`) therefore turns
 everything that it learns from the broker, its children, signals and remote control into the immutable values of this
-module. It passes them to `celeriac._core.engine.step.step` in batches, in the order in which they occurred. The engine
+module. It passes them to `celeriac._core.engine.handling.handle_events` in batches, in the order in which they occurred. The engine
 answers with the effects in `celeriac._core.engine.effects`.
 
 A *job* is a message that the node has claimed and not yet settled with the broker. In all events, `seq` is the number

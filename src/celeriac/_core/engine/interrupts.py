@@ -10,7 +10,7 @@ from __future__ import annotations
 from celeriac._core.engine.effects import FinalState, InterruptJob, Job, LogLevel, LogMessage
 from celeriac._core.engine.events import Now, TasksCancelled
 from celeriac._core.engine.settle import SHUTDOWN_FINAL
-from celeriac._core.engine.state import HARD, KILL, SOFT, ChildState, EngineState, InFlightJob, StepOutput
+from celeriac._core.engine.state import HARD, KILL, SOFT, ChildState, EngineOutput, EngineState, InFlightJob
 from celeriac._core.model.marks.cancel_scope import scope_of
 from celeriac._core.model.states import FAILURE, REVOKED
 
@@ -20,7 +20,7 @@ _BATCH_SLACK_S = 2.0
 
 
 def mark_started(
-    state: EngineState, child: ChildState, job: InFlightJob, started_at: float, now: Now, out: StepOutput
+    state: EngineState, child: ChildState, job: InFlightJob, started_at: float, now: Now, out: EngineOutput
 ) -> None:
     """Record that a job started at monotonic time `started_at`, and set the alarms for its time limits."""
     job.phase = "running"
@@ -59,7 +59,7 @@ def limits_of(state: EngineState, job: Job) -> tuple[float | None, float | None]
 
 
 def enforce_hard_limit(
-    state: EngineState, child: ChildState, job: InFlightJob, limit_s: float, now: Now, out: StepOutput
+    state: EngineState, child: ChildState, job: InFlightJob, limit_s: float, now: Now, out: EngineOutput
 ) -> None:
     """Interrupt a job that has exceeded its hard time limit, and log it."""
     if job.final is None:
@@ -70,7 +70,7 @@ def enforce_hard_limit(
     interrupt_job(state, child, job, now, out)
 
 
-def interrupt_job(state: EngineState, child: ChildState, job: InFlightJob, now: Now, out: StepOutput) -> None:
+def interrupt_job(state: EngineState, child: ChildState, job: InFlightJob, now: Now, out: EngineOutput) -> None:
     """Stop a job at its hard limit or for a lost lease, and schedule the kill of its child in case the job continues."""
     state.alarm(now.monotonic + state.policy.interrupt_wait_s, KILL, child.id, job.seq)
     if job.interrupted:
@@ -84,7 +84,7 @@ def interrupt_job(state: EngineState, child: ChildState, job: InFlightJob, now: 
         out.effects.append(InterruptJob(child.id, job.seq, "hard"))
 
 
-def interrupt_for_shutdown(child: ChildState, job: InFlightJob, now: Now, out: StepOutput) -> None:
+def interrupt_for_shutdown(child: ChildState, job: InFlightJob, now: Now, out: EngineOutput) -> None:
     """Interrupt a job that is still running after the grace period, and log it."""
     job.final = SHUTDOWN_FINAL
     job.interrupted = True
@@ -99,7 +99,7 @@ def interrupt_for_shutdown(child: ChildState, job: InFlightJob, now: Now, out: S
 
 
 def stop_revoked(
-    state: EngineState, child: ChildState, job: InFlightJob, revocation: TasksCancelled, now: Now, out: StepOutput
+    state: EngineState, child: ChildState, job: InFlightJob, revocation: TasksCancelled, now: Now, out: EngineOutput
 ) -> None:
     """Stop a running job that has been revoked, if the revocation or the job's caller asks for that."""
     if not (revocation.terminate or _is_interruptible(job)):
@@ -128,7 +128,7 @@ def terminate(
     job: InFlightJob,
     signal: str,
     now: Now,
-    out: StepOutput,
+    out: EngineOutput,
     *,
     final: FinalState = _TERMINATED,
 ) -> None:
@@ -140,7 +140,9 @@ def terminate(
         state.alarm(now.monotonic + state.policy.unwind_wait_s, KILL, child.id, job.seq)
 
 
-def _signal_job(child: ChildState, job: InFlightJob, signal: str, final: FinalState, now: Now, out: StepOutput) -> None:
+def _signal_job(
+    child: ChildState, job: InFlightJob, signal: str, final: FinalState, now: Now, out: EngineOutput
+) -> None:
     """Ask a running job to end in the state `final`, unless its end is already decided."""
     if job.final is not None or job.message_state == "lost":
         return

@@ -31,7 +31,7 @@ from msgspec.structs import replace
 from celeriac._core.engine.effects import FindPlaces, FreePlaces, KeepPlaces, SettleItem
 from celeriac._core.engine.events import JobFinished, Now
 from celeriac._core.engine.limiter import Holder
-from celeriac._core.engine.state import EPSILON_S, EngineState, InFlightJob, StepOutput
+from celeriac._core.engine.state import EPSILON_S, EngineOutput, EngineState, InFlightJob
 from celeriac._core.limits.kept_places import KEPT_S, KeptPlaces, holder_of, stamp_of
 from celeriac._core.limits.lanes import LIMIT, is_kept_lane, kept_lane
 from celeriac._core.model.marks.attempts import Cause
@@ -65,7 +65,7 @@ def _can_keep_places(job: InFlightJob) -> bool:
     return job.task.is_durable and limits is not None and bool(limits.shared)
 
 
-def look_for_places(state: EngineState, job: InFlightJob, now: Now, out: StepOutput) -> None:
+def look_for_places(state: EngineState, job: InFlightJob, now: Now, out: EngineOutput) -> None:
     """Hold a job until the state store has said whether its task has kept places."""
     job.held_at = now.monotonic
     job.release_at = now.monotonic + _ANSWER_WAIT_S
@@ -83,7 +83,7 @@ def note_holder(state: EngineState, job: InFlightJob, buckets: tuple[str, ...], 
         state.limits.keep_open(bucket, frozenset())
 
 
-def follow_holders(state: EngineState, gone_seqs: set[int], now: Now, out: StepOutput) -> None:
+def follow_holders(state: EngineState, gone_seqs: set[int], now: Now, out: EngineOutput) -> None:
     """Forget the holders whose jobs have left the node, and renew the places of the others."""
     limits = state.limits
     for seq in gone_seqs:
@@ -96,7 +96,7 @@ def follow_holders(state: EngineState, gone_seqs: set[int], now: Now, out: StepO
         limits.wake_at = min(limits.wake_at, holder.renew_at)
 
 
-def follow_resuming(state: EngineState, now: Now, out: StepOutput) -> None:
+def follow_resuming(state: EngineState, now: Now, out: EngineOutput) -> None:
     """Leave room for the jobs that wait for an answer, and hand back those that cannot wait any longer."""
     now_s = now.monotonic + EPSILON_S
     for job in list(state.resuming):
@@ -110,7 +110,7 @@ def follow_resuming(state: EngineState, now: Now, out: StepOutput) -> None:
             state.limits.wake_at = min(state.limits.wake_at, slot_kept_until)
 
 
-def keep_or_free(state: EngineState, job: InFlightJob, event: JobFinished, out: StepOutput) -> tuple[Message, ...]:
+def keep_or_free(state: EngineState, job: InFlightJob, event: JobFinished, out: EngineOutput) -> tuple[Message, ...]:
     """Keep or free the places of a job that a child has finished, and return its follow-ups.
 
     - If the run has paused, the task keeps its places for the continuation, which is among the follow-ups.
@@ -139,7 +139,7 @@ def keep_or_free(state: EngineState, job: InFlightJob, event: JobFinished, out: 
     return event.follow_ups
 
 
-def keep_if_repeated(state: EngineState, interrupted: Sequence[InFlightJob], now: Now, out: StepOutput) -> None:
+def keep_if_repeated(state: EngineState, interrupted: Sequence[InFlightJob], now: Now, out: EngineOutput) -> None:
     """Keep the places of those interrupted durable jobs that this step returns to their queues.
 
     Call it after the verdicts of the jobs have been added to `out.items`.
@@ -163,14 +163,14 @@ def keep_if_repeated(state: EngineState, interrupted: Sequence[InFlightJob], now
         out.effects.append(KeepPlaces(holder_of(message), places, is_new=job.seq in state.limits.permits))
 
 
-def free_at_end(state: EngineState, job: InFlightJob, unsent: Sequence[Message], out: StepOutput) -> None:
+def free_at_end(state: EngineState, job: InFlightJob, unsent: Sequence[Message], out: EngineOutput) -> None:
     """Free the places of a task that the node ends. `unsent` are its follow-ups that the broker has refused."""
     has_places_to_free = may_have_places(job) or (unsent and _can_keep_places(job))
     if has_places_to_free:
         _free(state, job, out, only_of=None)
 
 
-def _free(state: EngineState, job: InFlightJob, out: StepOutput, only_of: str | None) -> None:
+def _free(state: EngineState, job: InFlightJob, out: EngineOutput, only_of: str | None) -> None:
     out.effects.append(FreePlaces(holder_of(job.arrival.delivery.message), only_of))
     for name in _buckets_of(state, job):
         if bucket := state.limits.buckets.get(name):

@@ -59,7 +59,7 @@ from celeriac._core.engine.limiter import Bucket, Limiter
 from celeriac._core.engine.pool_size import start_dormant_pool
 from celeriac._core.engine.reserve import child_for_reserve, expected_reserve, reserve_max
 from celeriac._core.engine.settle import hand_back
-from celeriac._core.engine.state import ALONE_WAIT_S, EPSILON_S, EngineState, InFlightJob, PoolState, StepOutput
+from celeriac._core.engine.state import ALONE_WAIT_S, EPSILON_S, EngineOutput, EngineState, InFlightJob, PoolState
 from celeriac._core.limits.buckets import RARE_S, bucket_id
 from celeriac._core.limits.definitions import NO_KEY, with_task_rate
 from celeriac._core.model.calls.policy import TaskLimits, TaskPolicy
@@ -83,7 +83,7 @@ _SCARCE_S = 2.0
 _OBSERVED_WEIGHT = 0.2
 
 
-def apply_limits(state: EngineState, now: Now, out: StepOutput) -> None:
+def apply_limits(state: EngineState, now: Now, out: EngineOutput) -> None:
     """Release the permits of finished jobs, start the limited jobs that are due, and request permits for others.
 
     A permit expires if its job finds no slot, so idle slots are kept free while a request is outstanding. For each
@@ -136,10 +136,10 @@ def apply_limits(state: EngineState, now: Now, out: StepOutput) -> None:
         # A backlog that does not fit into the other idle slots would take the kept ones, so it is not dispatched.
         pool.is_reserved = count > 0 and len(pool.backlog) > _idle_slots(pool) - count
 
-    _finish_step(state, now, out)
+    _finish_pass(state, now, out)
 
 
-def _finish_step(state: EngineState, now: Now, out: StepOutput) -> None:
+def _finish_pass(state: EngineState, now: Now, out: EngineOutput) -> None:
     """Look after kept places and lanes, and note whether the next step has to apply limits."""
     limits = state.limits
     if state.resuming:
@@ -176,7 +176,7 @@ def _follow_first_calls(state: EngineState, now_s: float) -> None:
 
 
 def _advance_line(
-    state: EngineState, now: Now, out: StepOutput
+    state: EngineState, now: Now, out: EngineOutput
 ) -> tuple[dict[Limiter, list[InFlightJob]], Counter[Limiter]]:
     """Start the limited jobs that are due, and hand back those that cannot stay.
 
@@ -247,7 +247,7 @@ def _behind_backlog(state: EngineState) -> set[int]:
 
 
 def _hand_back_if_due(
-    state: EngineState, job: InFlightJob, limiter: Limiter, overdue: set[Limiter], now: Now, out: StepOutput
+    state: EngineState, job: InFlightJob, limiter: Limiter, overdue: set[Limiter], now: Now, out: EngineOutput
 ) -> bool:
     """Hand a job back if it has expired or waited too long, or the node is stopping. Return whether it was.
 
@@ -291,7 +291,7 @@ def _outlasts_hold(job: InFlightJob, limiter: Limiter, now_s: float) -> bool:
     return max(now_s, ask_at) >= job.held_at + _REFUSED_HOLD_MAX_S
 
 
-def _try_start(state: EngineState, job: InFlightJob, limiter: Limiter, runs: Runs, now: Now, out: StepOutput) -> bool:
+def _try_start(state: EngineState, job: InFlightJob, limiter: Limiter, runs: Runs, now: Now, out: EngineOutput) -> bool:
     """Dispatch a job if its limit allows that now and a child can take it. `runs` collects the jobs of a reserve.
 
     The job takes the first of these that applies:
@@ -360,7 +360,7 @@ def _observe_pace(limiter: Limiter, waited_s: float) -> None:
     limiter.observed_s += (pace_s - limiter.observed_s) * _OBSERVED_WEIGHT
 
 
-def _await_slot(state: EngineState, pool: PoolState, count: int, now: Now, out: StepOutput) -> None:
+def _await_slot(state: EngineState, pool: PoolState, count: int, now: Now, out: EngineOutput) -> None:
     pool.limited_ready += count
     if pool.dormant:
         start_dormant_pool(state, pool, now, out)
@@ -400,7 +400,7 @@ def _is_open(state: EngineState, limiter: Limiter, now_s: float) -> bool:
 
 
 def _request_permits(
-    state: EngineState, jobs: Sequence[InFlightJob], limiter: Limiter, kept_slots: int, now: Now, out: StepOutput
+    state: EngineState, jobs: Sequence[InFlightJob], limiter: Limiter, kept_slots: int, now: Now, out: EngineOutput
 ) -> None:
     """Request permits for these jobs, or wait for a slot. `kept_slots` idle slots are kept for others."""
     now_s = now.monotonic
@@ -451,7 +451,7 @@ def _request_permits(
     out.effects.append(request)
 
 
-def on_permits(state: EngineState, event: PermitsAnswered, now: Now, out: StepOutput) -> None:
+def on_permits(state: EngineState, event: PermitsAnswered, now: Now, out: EngineOutput) -> None:
     """Give the granted permits to the first jobs in line, and note when each bucket may be asked again."""
     now_s = now.monotonic
     limiter = state.limits.limiters[event.limiter]
@@ -555,26 +555,26 @@ def _not_held(state: EngineState, seqs: set[int]) -> set[int]:
     return gone_seqs
 
 
-def _return_unused_turns(state: EngineState, out: StepOutput) -> None:
+def _return_unused_turns(state: EngineState, out: EngineOutput) -> None:
     """Give back the turns of the jobs that have lost their permit, or have left the line without starting."""
     permitted_seqs = {job.seq for job in state.limited if job.permit_at is not None}
     for seq in state.limits.rare_turns.keys() - permitted_seqs:
         out.effects.append(ReturnTurns(state.limits.rare_turns.pop(seq)))
 
 
-def _release_permits(state: EngineState, seqs: Iterable[int], out: StepOutput) -> None:
+def _release_permits(state: EngineState, seqs: Iterable[int], out: EngineOutput) -> None:
     counts = Counter(state.limits.permits.pop(seq, ()) for seq in seqs)
     for buckets, count in counts.items():
         _release_places(buckets, count, out)
 
 
-def _release_places(buckets: Sequence[Bucket], count: int, out: StepOutput) -> None:
+def _release_places(buckets: Sequence[Bucket], count: int, out: EngineOutput) -> None:
     for bucket in buckets:
         bucket.note_release()
         out.effects.append(ReleasePermits(bucket.id, count))
 
 
-def on_overrides(state: EngineState, event: OverridesChanged, _now: Now, _out: StepOutput) -> None:
+def on_overrides(state: EngineState, event: OverridesChanged, _now: Now, _out: EngineOutput) -> None:
     """Let the jobs that wait for a changed limit ask again, also those in skipped lanes."""
     changed = event.buckets
     for limiter in state.limits.limiters.values():
@@ -591,7 +591,7 @@ def _reconsider(state: EngineState, limiter: Limiter) -> None:
         state.limits.changed.add(limiter)
 
 
-def on_rate_limit(state: EngineState, event: RateLimitChanged, now: Now, out: StepOutput) -> None:
+def on_rate_limit(state: EngineState, event: RateLimitChanged, now: Now, out: EngineOutput) -> None:
     """Change the rate limit of a task, also for its jobs that are waiting."""
     old_policy = state.tasks.get(event.task)
     if old_policy is None:
@@ -611,7 +611,7 @@ def on_rate_limit(state: EngineState, event: RateLimitChanged, now: Now, out: St
         admit(state, waiting_jobs, now, out)
 
 
-def on_pauses(state: EngineState, event: PausesChanged, _now: Now, out: StepOutput) -> None:
+def on_pauses(state: EngineState, event: PausesChanged, _now: Now, out: EngineOutput) -> None:
     """Give paused tasks a limit that allows no start, and hand back their unstarted jobs. Lift it from the others."""
     for name in sorted(event.tasks ^ state.limits.paused):
         if old_policy := state.tasks.get(name):

@@ -17,7 +17,7 @@ from __future__ import annotations
 from celeriac._core.engine.children import kill, leave_if_empty, resize_child, spawn, start_idle_timer
 from celeriac._core.engine.dispatch import dispatch_to_idle, recall, unstarted_jobs
 from celeriac._core.engine.events import Now, ResizeRequested
-from celeriac._core.engine.state import ALONE_MAX, LINGER_S, SPARE, ChildState, EngineState, PoolState, StepOutput
+from celeriac._core.engine.state import ALONE_MAX, LINGER_S, SPARE, ChildState, EngineOutput, EngineState, PoolState
 
 
 def count_missing(state: EngineState, pool: PoolState) -> int:
@@ -33,7 +33,7 @@ def count_missing(state: EngineState, pool: PoolState) -> int:
     return pool.target + stand_ins - staying_count - pending_count
 
 
-def adjust_children(state: EngineState, pool: PoolState, now: Now, out: StepOutput) -> None:
+def adjust_children(state: EngineState, pool: PoolState, now: Now, out: EngineOutput) -> None:
     """Add children in place of those whose jobs wait, or turn surplus children into spares."""
     if state.stopping:
         return
@@ -92,7 +92,7 @@ def _cancel_spawns(state: EngineState, pool: PoolState, count_max: int) -> int:
     return cancelled_count
 
 
-def retire_spare(state: EngineState, child: ChildState, now: Now, out: StepOutput) -> None:
+def retire_spare(state: EngineState, child: ChildState, now: Now, out: EngineOutput) -> None:
     """Retire a spare or isolation child if it has been idle for long enough, else check again later."""
     child.has_idle_alarm = False
     if child not in child.pool_state.spares and not child.alone:
@@ -111,7 +111,7 @@ def retire_spare(state: EngineState, child: ChildState, now: Now, out: StepOutpu
         leave_if_empty(state, child, now, out)
 
 
-def on_resize(state: EngineState, event: ResizeRequested, now: Now, out: StepOutput) -> None:
+def on_resize(state: EngineState, event: ResizeRequested, now: Now, out: EngineOutput) -> None:
     """Grow a pool, or shrink it by retiring idle children first and the others once they are empty."""
     pool = state.default_pool if event.pool is None else state.pools.get(event.pool)
     if pool is None:
@@ -138,7 +138,7 @@ def on_resize(state: EngineState, event: ResizeRequested, now: Now, out: StepOut
     pool.target = max(1, pool.target)
 
 
-def _resize(state: EngineState, pool: PoolState, now: Now, out: StepOutput) -> None:
+def _resize(state: EngineState, pool: PoolState, now: Now, out: EngineOutput) -> None:
     if state.stopping:
         return
 
@@ -162,7 +162,7 @@ def _resize(state: EngineState, pool: PoolState, now: Now, out: StepOutput) -> N
         leave_if_empty(state, child, now, out)
 
 
-def start_dormant_pool(state: EngineState, pool: PoolState, now: Now, out: StepOutput) -> None:
+def start_dormant_pool(state: EngineState, pool: PoolState, now: Now, out: EngineOutput) -> None:
     """Start an on-demand pool that has received its first task."""
     pool.dormant = False
     pool.started_at = now.monotonic
@@ -170,7 +170,7 @@ def start_dormant_pool(state: EngineState, pool: PoolState, now: Now, out: StepO
         spawn(state, out, pool)
 
 
-def _dispatch_suspect_to_main(state: EngineState, pool: PoolState, now: Now, out: StepOutput) -> None:
+def _dispatch_suspect_to_main(state: EngineState, pool: PoolState, now: Now, out: EngineOutput) -> None:
     """Run suspect jobs one at a time in the main process, because their code may not work in a fork.
 
     Other jobs continue beside the suspect, so a crash ends them too. That makes none of them a dead letter, because a
@@ -183,7 +183,7 @@ def _dispatch_suspect_to_main(state: EngineState, pool: PoolState, now: Now, out
             return
 
 
-def dispatch_suspects(state: EngineState, pool: PoolState, now: Now, out: StepOutput) -> None:
+def dispatch_suspects(state: EngineState, pool: PoolState, now: Now, out: EngineOutput) -> None:
     """Give each suspect job its own child, starting up to `ALONE_MAX` of them."""
     suspects = pool.suspects
     if pool.policy.in_main:
@@ -196,7 +196,7 @@ def dispatch_suspects(state: EngineState, pool: PoolState, now: Now, out: StepOu
         _spawn_for_suspects(state, pool, out)
 
 
-def _spawn_for_suspects(state: EngineState, pool: PoolState, out: StepOutput) -> None:
+def _spawn_for_suspects(state: EngineState, pool: PoolState, out: EngineOutput) -> None:
     # A child whose job waits is not counted, because the awaited task may be a suspect too.
     waiting_count = min(state.policy.extra_max, sum(1 for child in pool.alone if child.waits))
     child_count = sum(1 for child in pool.alone if not child.leaving) - waiting_count

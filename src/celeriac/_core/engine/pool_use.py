@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from celeriac._core.engine.events import Now, TasksSeen
-from celeriac._core.engine.state import EngineState, PoolState, StepOutput
+from celeriac._core.engine.state import EngineOutput, EngineState, PoolState
 
 _IN_USE_S = 5.0
 
@@ -35,7 +35,7 @@ def note_use(state: EngineState, pools: Collection[PoolState], now: Now) -> None
     state.pools_in_use = used_at
 
 
-def on_tasks_seen(state: EngineState, event: TasksSeen, now: Now, _out: StepOutput) -> None:
+def on_tasks_seen(state: EngineState, event: TasksSeen, now: Now, _out: EngineOutput) -> None:
     """Put the pools of the tasks that come next in use."""
     may_be_any_task = "" in event.names
     if may_be_any_task:

@@ -10,7 +10,7 @@ The number of jobs that a child may hold, running and queued together, is its *d
 for that.
 
 By default, the depth adapts to the speed of the jobs. A new child gets one job for each slot. After every step in which
-a child has finished jobs, `step` calls `update_prefetch`. It updates the child's average time per job, and sets the
+a child has finished jobs, `handle_events` calls `update_prefetch`. It updates the child's average time per job, and sets the
 depth to the number of jobs that the child finishes in `EnginePolicy.reserve_s`, which is about a tenth of a second. For
 example, a child with one slot holds 100 jobs that take 1 ms each, but only one job that takes a second. The depth at
 most doubles in one update. It never exceeds `EnginePolicy.depth_max`, unless the child has more slots than that.
@@ -20,7 +20,7 @@ an outcome and receive the next message. If a refill is slow, the depth also cov
 during two refills. These extra jobs are the child's *lead*. A child gets no lead if its jobs are much longer than a
 refill, or if its usual depth is large enough anyway.
 
-The average can be wrong, as when a slow task follows many fast ones. `step` therefore calls `check_overruns` on a
+The average can be wrong, as when a slow task follows many fast ones. `handle_events` therefore calls `check_overruns` on a
 timer. A child *overruns* if it has finished no job for `EnginePolicy.overrun_s`. The engine then *recalls* the queued
 jobs, which means that it asks the child to return them. It does the same if a job has been queued for twice
 `reserve_s`. Both times are longer for a child with a lead. A returned job goes to another child or, if none has room in
@@ -38,7 +38,7 @@ from math import ceil, inf
 
 from celeriac._core.engine.dispatch import queued_jobs, recall
 from celeriac._core.engine.events import Now, PrefetchChanged, RunReport
-from celeriac._core.engine.state import EPSILON_S, ChildState, EngineState, InFlightJob, StepOutput
+from celeriac._core.engine.state import EPSILON_S, ChildState, EngineOutput, EngineState, InFlightJob
 from celeriac._core.model.message import Message
 
 NOMINAL_MULTIPLIER = 4
@@ -80,7 +80,7 @@ def prefetch_count(state: EngineState, extra: int | None = None) -> int:
     return base if extra is None else max(1, base + extra)
 
 
-def on_prefetch(state: EngineState, event: PrefetchChanged, _now: Now, _out: StepOutput) -> None:
+def on_prefetch(state: EngineState, event: PrefetchChanged, _now: Now, _out: EngineOutput) -> None:
     """Change the number of messages that the default pool holds. Those that it has already still run."""
     state.default_pool.prefetch_extra = event.extra
     state.pinned = event.extra is not None or state.policy.prefetch_multiplier is not None
@@ -150,7 +150,7 @@ def _allowance_s(state: EngineState, child: ChildState) -> float:
     return _WAIT_FACTOR_MAX * (_REFILLS_AHEAD * state.refill_s + (child.avg_s or 0.0))
 
 
-def check_overruns(state: EngineState, now: Now, out: StepOutput) -> None:
+def check_overruns(state: EngineState, now: Now, out: EngineOutput) -> None:
     """Find children whose jobs run longer than expected, and recall the jobs queued behind those."""
     now_s = now.monotonic
     overrun_s = state.policy.overrun_s
@@ -180,7 +180,7 @@ def check_overruns(state: EngineState, now: Now, out: StepOutput) -> None:
             child.check_at = min(child.progress_at + allowance_s, now_s) + overrun_s
 
 
-def recall_queued(state: EngineState, child: ChildState, now_s: float, out: StepOutput) -> None:
+def recall_queued(state: EngineState, child: ChildState, now_s: float, out: EngineOutput) -> None:
     """Recall the jobs that are queued behind a child's running jobs."""
     jobs = queued_jobs(child)
     if not jobs or child.killed:

@@ -1,6 +1,6 @@
 """The engine's handlers for what happens to a job after it has been sent to a child.
 
-A *job* is a message that the node has claimed and not yet settled. `step` calls the functions of this module for the
+A *job* is a message that the node has claimed and not yet settled. `handle_events` calls the functions of this module for the
 following events. The death of a child is handled in `celeriac._core.engine.crashes`.
 
 - A job starts (`on_started`). Children only note a start in shared memory, which the node reads from time to time, so
@@ -81,9 +81,9 @@ from celeriac._core.engine.state import (
     STUCK,
     Alarm,
     ChildState,
+    EngineOutput,
     EngineState,
     InFlightJob,
-    StepOutput,
 )
 from celeriac._core.engine.unfit import on_unfit
 from celeriac._core.engine.waits import stop_waiting
@@ -102,7 +102,7 @@ _CUT_SHORT = frozenset({FAILURE, RETRY})
 """The states that an interrupted job reports, because its body sees an ordinary error. The node knows the cause."""
 
 
-def on_finished(state: EngineState, event: JobFinished, now: Now, out: StepOutput) -> None:
+def on_finished(state: EngineState, event: JobFinished, now: Now, out: EngineOutput) -> None:
     """Settle a finished job together with its records and follow-up messages."""
     child = state.children.get(event.child)
     if child is None:
@@ -114,7 +114,7 @@ def on_finished(state: EngineState, event: JobFinished, now: Now, out: StepOutpu
     _after_finished(state, child, now, out, is_retiring=event.retiring)
 
 
-def on_succeeded(state: EngineState, event: JobsSucceeded, now: Now, out: StepOutput) -> None:
+def on_succeeded(state: EngineState, event: JobsSucceeded, now: Now, out: EngineOutput) -> None:
     """Acknowledge the plain jobs to which nothing has happened since they were sent, and finish others one by one."""
     child = state.children.get(event.child)
     if child is None:
@@ -145,7 +145,7 @@ def on_succeeded(state: EngineState, event: JobsSucceeded, now: Now, out: StepOu
         _after_finished(state, child, now, out, is_retiring=False)
 
 
-def _after_finished(state: EngineState, child: ChildState, now: Now, out: StepOutput, *, is_retiring: bool) -> None:
+def _after_finished(state: EngineState, child: ChildState, now: Now, out: EngineOutput, *, is_retiring: bool) -> None:
     if not child.in_flight and child.pool_state.spares:
         swap_with_spare(state, child, now)
     if is_retiring and not child.retired:
@@ -162,7 +162,7 @@ def _count_finished(state: EngineState, child: ChildState, count: int) -> None:
 
 
 def _free_slot(
-    state: EngineState, child: ChildState, job: InFlightJob, event: JobFinished, now: Now, out: StepOutput
+    state: EngineState, child: ChildState, job: InFlightJob, event: JobFinished, now: Now, out: EngineOutput
 ) -> None:
     """Remove a finished job from its child, and count it for the child's prefetch depth."""
     del child.in_flight[job.seq]
@@ -191,7 +191,7 @@ def _has_found_commit(job: InFlightJob, event: JobFinished) -> bool:
     return job.is_failure_path and event.state == SUCCESS
 
 
-def _settle_finished(state: EngineState, job: InFlightJob, event: JobFinished, now: Now, out: StepOutput) -> None:
+def _settle_finished(state: EngineState, job: InFlightJob, event: JobFinished, now: Now, out: EngineOutput) -> None:
     """Settle a job with the outcome that its child has reported, unless the node knows better.
 
     The cases, in the order of the code:
@@ -223,7 +223,7 @@ def _settle_finished(state: EngineState, job: InFlightJob, event: JobFinished, n
         _settle_as_reported(state, job, event, now, out)
 
 
-def _settle_as_reported(state: EngineState, job: InFlightJob, event: JobFinished, now: Now, out: StepOutput) -> None:
+def _settle_as_reported(state: EngineState, job: InFlightJob, event: JobFinished, now: Now, out: EngineOutput) -> None:
     verdict = event.verdict
     has_committed = _has_found_commit(job, event)
     may_change_verdict = not has_committed and (job.verdict is not None or type(verdict) is Bury)
@@ -277,7 +277,7 @@ def _may_stay_for_turn(state: EngineState, job: InFlightJob, event: JobFinished)
     return copy.id == job.head.id and WAITING_BYTES not in copy.properties
 
 
-def _queue_for_turn(state: EngineState, compared: InFlightJob, properties: bytes, now: Now, out: StepOutput) -> None:
+def _queue_for_turn(state: EngineState, compared: InFlightJob, properties: bytes, now: Now, out: EngineOutput) -> None:
     """Queue a compared call in this node again, now to run, with the `properties` of the copy that the child has made.
 
     The copy itself is not published, because it would have to wait behind the whole backlog of its queue.
@@ -296,7 +296,7 @@ def _queue_for_turn(state: EngineState, compared: InFlightJob, properties: bytes
     admit(state, [job], now, out)
 
 
-def on_refused(state: EngineState, event: OutcomeRefused, now: Now, out: StepOutput) -> None:
+def on_refused(state: EngineState, event: OutcomeRefused, now: Now, out: EngineOutput) -> None:
     """Run the failure path for an outcome that cannot be committed. Its message becomes a dead letter."""
     head = event.head
     final = FinalState(*event.final)
@@ -309,7 +309,7 @@ def on_refused(state: EngineState, event: OutcomeRefused, now: Now, out: StepOut
     schedule_failure_path(state, out, now, job, verdict, final)
 
 
-def on_started(state: EngineState, event: JobStarted, now: Now, out: StepOutput) -> None:
+def on_started(state: EngineState, event: JobStarted, now: Now, out: EngineOutput) -> None:
     """Start the time limits of a job that was observed running."""
     child = state.children.get(event.child)
     if child is None:
@@ -319,7 +319,7 @@ def on_started(state: EngineState, event: JobStarted, now: Now, out: StepOutput)
         mark_started(state, child, job, event.at, now, out)
 
 
-def on_returned(state: EngineState, event: JobsReturned, now: Now, out: StepOutput) -> None:
+def on_returned(state: EngineState, event: JobsReturned, now: Now, out: EngineOutput) -> None:
     """Requeue the unstarted jobs that a child returned, and mark the recalled jobs that it kept as started.
 
     A retiring child is the exception: it returns all its jobs unasked, and later frames never reach it.
@@ -354,7 +354,7 @@ def on_returned(state: EngineState, event: JobsReturned, now: Now, out: StepOutp
         leave_if_empty(state, child, now, out)
 
 
-def fire_alarms(state: EngineState, now: Now, out: StepOutput) -> None:
+def fire_alarms(state: EngineState, now: Now, out: EngineOutput) -> None:
     """Handle the alarms that are due.
 
     `END` is for a child that should have exited, and `SPARE` for one that may no longer be needed. `KILL` is for a job
@@ -385,7 +385,7 @@ def fire_alarms(state: EngineState, now: Now, out: StepOutput) -> None:
             _enforce_time_limit(state, child, alarm, now, out)
 
 
-def _enforce_time_limit(state: EngineState, child: ChildState, alarm: Alarm, now: Now, out: StepOutput) -> None:
+def _enforce_time_limit(state: EngineState, child: ChildState, alarm: Alarm, now: Now, out: EngineOutput) -> None:
     job = child.in_flight[alarm.seq]
     if job.started_at is None:
         return
@@ -421,7 +421,7 @@ def _drop_stale_alarms(state: EngineState) -> None:
     state.alarms = live_alarms
 
 
-def _kill_if_empty(state: EngineState, child: ChildState, now: Now, out: StepOutput) -> None:
+def _kill_if_empty(state: EngineState, child: ChildState, now: Now, out: EngineOutput) -> None:
     """Kill a child that should have exited by now, or look again later if it still has jobs."""
     if child.in_flight:
         # The child exits when its jobs finish, and their own limits bound that.
@@ -430,7 +430,7 @@ def _kill_if_empty(state: EngineState, child: ChildState, now: Now, out: StepOut
         kill(child, out)
 
 
-def on_cancelled(state: EngineState, event: TasksCancelled, now: Now, out: StepOutput) -> None:
+def on_cancelled(state: EngineState, event: TasksCancelled, now: Now, out: EngineOutput) -> None:
     """Revoke cancelled jobs that have not started, and terminate running ones if requested."""
     ids = set(event.ids)
     for queue in state.backlogs:
@@ -460,7 +460,7 @@ def _note_if_revoked(job: InFlightJob, ids: set[str]) -> bool:
 
 
 def _cancel_in_child(
-    state: EngineState, child: ChildState, jobs: list[InFlightJob], event: TasksCancelled, now: Now, out: StepOutput
+    state: EngineState, child: ChildState, jobs: list[InFlightJob], event: TasksCancelled, now: Now, out: EngineOutput
 ) -> None:
     """Recall those of a child's cancelled jobs that were not seen to start, and terminate the others if requested."""
     jobs_to_recall: list[InFlightJob] = []
@@ -477,7 +477,7 @@ def _cancel_in_child(
         recall(child, jobs_to_recall, out)
 
 
-def on_terminated_to_keep(state: EngineState, event: TasksTerminatedToKeep, now: Now, out: StepOutput) -> None:
+def on_terminated_to_keep(state: EngineState, event: TasksTerminatedToKeep, now: Now, out: EngineOutput) -> None:
     """Terminate the running jobs with these ids, so that they become dead letters."""
     for child in state.children.values():
         for job in child.in_flight.values():
@@ -485,7 +485,7 @@ def on_terminated_to_keep(state: EngineState, event: TasksTerminatedToKeep, now:
                 terminate(state, child, job, "SIGTERM", now, out, final=KEPT_FINAL)
 
 
-def on_limits(state: EngineState, event: TimeLimitsChanged, now: Now, out: StepOutput) -> None:  # noqa: ARG001 - nothing is done at once
+def on_limits(state: EngineState, event: TimeLimitsChanged, now: Now, out: EngineOutput) -> None:  # noqa: ARG001 - nothing is done at once
     """Change a task's time limits. Running jobs keep the limits that they started with."""
     old_policy = state.tasks.get(event.task)
     if old_policy is None:
@@ -497,7 +497,7 @@ def on_limits(state: EngineState, event: TimeLimitsChanged, now: Now, out: StepO
             job.task = policy
 
 
-def on_lease_lost(state: EngineState, event: LeaseLost, now: Now, out: StepOutput) -> None:
+def on_lease_lost(state: EngineState, event: LeaseLost, now: Now, out: EngineOutput) -> None:
     """Drop unstarted jobs and interrupt running jobs whose lease is lost, without settling them.
 
     Jobs that are acknowledged early, or about to be, have no lease to lose. For them a failed renewal means nothing,

@@ -1,6 +1,6 @@
 """The engine's state, which describes the node's pools, children, claimed messages and timers.
 
-The node creates one `EngineState` at its start and passes it to every call of `celeriac._core.engine.step.step`. The
+The node creates one `EngineState` at its start and passes it to every call of `celeriac._core.engine.handling.handle_events`. The
 state is mutable data without I/O. While the node runs, only the engine changes it, although other parts of the node
 read it.
 
@@ -534,7 +534,7 @@ class QueueBlock(NamedTuple):
 class EngineState:
     """Everything that the engine of one node remembers between steps.
 
-    `celeriac._core.engine.step.new_state` creates it from the worker's settings and the policies of the registered
+    `celeriac._core.engine.handling.new_state` creates it from the worker's settings and the policies of the registered
     tasks. Every event handler receives it and changes it in place.
     """
 
@@ -786,10 +786,10 @@ class EngineState:
         return not has_jobs and not self.confirming
 
 
-class StepOutput(Struct):
+class EngineOutput(Struct):
     """The effects that the handlers collect during one step.
 
-    `step` creates an instance and passes it to every handler. At the end it returns `effects`, followed by one `Settle`
+    `handle_events` creates an instance and passes it to every handler. At the end it returns `effects`, followed by one `Settle`
     effect with all `items`, the request for messages in `take`, and `exit`.
     """
 

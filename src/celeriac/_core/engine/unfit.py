@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from celeriac._core.engine.effects import FinalState, LogMessage, SettleItem
 from celeriac._core.engine.events import Now
 from celeriac._core.engine.settle import ACK, schedule_failure_path
-from celeriac._core.engine.state import EngineState, InFlightJob, StepOutput
+from celeriac._core.engine.state import EngineOutput, EngineState, InFlightJob
 from celeriac._core.model.marks.unfit import UNFIT_BYTES, UnfitMark, marked_copy, read_mark
 from celeriac._core.model.message import Bury, Record, history_of
 from celeriac._core.model.states import FAILURE
@@ -21,7 +21,7 @@ _REMEMBERED_MAX = 100_000
 
 
 def on_unfit(
-    state: EngineState, job: InFlightJob, problem: str, records: tuple[Record, ...], now: Now, out: StepOutput
+    state: EngineState, job: InFlightJob, problem: str, records: tuple[Record, ...], now: Now, out: EngineOutput
 ) -> None:
     """Settle a job whose arguments its task's function has refused. `records` take back the state STARTED."""
     delivery = job.arrival.delivery
@@ -38,7 +38,7 @@ def on_unfit(
         _fail(state, job, problem, now, out)
 
 
-def should_try(state: EngineState, job: InFlightJob, now: Now, out: StepOutput) -> bool:
+def should_try(state: EngineState, job: InFlightJob, now: Now, out: EngineOutput) -> bool:
     """Return whether to run a job. If this worker has already found it unfit, settle it instead."""
     delivery = job.arrival.delivery
     mark = read_mark(delivery.message) if UNFIT_BYTES in delivery.message.properties else None
@@ -54,7 +54,7 @@ def should_try(state: EngineState, job: InFlightJob, now: Now, out: StepOutput) 
 
 
 def _park_or_fail(
-    state: EngineState, job: InFlightJob, mark: UnfitMark, now: Now, out: StepOutput, records: tuple[Record, ...] = ()
+    state: EngineState, job: InFlightJob, mark: UnfitMark, now: Now, out: EngineOutput, records: tuple[Record, ...] = ()
 ) -> None:
     problem = state.unfit_calls[job.head.id, mark.since_at]
     wait_s = state.policy.unfit_wait_s
@@ -65,7 +65,7 @@ def _park_or_fail(
         _fail(state, job, f"{problem}; no worker that it fits took it in {wait_s:g} s (task_unfit_wait_s)", now, out)
 
 
-def _fail(state: EngineState, job: InFlightJob, text: str, now: Now, out: StepOutput) -> None:
+def _fail(state: EngineState, job: InFlightJob, text: str, now: Now, out: EngineOutput) -> None:
     """Make the job a dead letter, because not every task and broker keeps failures."""
     final = FinalState(FAILURE, "TypeError", (text,), discard_reason="unfit")
     schedule_failure_path(state, out, now, job, Bury(text), final, again=True)

@@ -13,13 +13,13 @@ from celeriac._core.engine.events import JobResumed, JobWaiting, Now
 from celeriac._core.engine.interrupts import mark_started
 from celeriac._core.engine.pool_size import adjust_children
 from celeriac._core.engine.prefetch import recall_queued
-from celeriac._core.engine.state import ChildState, EngineState, InFlightJob, PoolState, StepOutput
+from celeriac._core.engine.state import ChildState, EngineOutput, EngineState, InFlightJob, PoolState
 
 _WARNING_INTERVAL_S = 60.0
 """The interval between warnings that more jobs are waiting than can be replaced."""
 
 
-def on_waits(state: EngineState, event: JobWaiting, now: Now, out: StepOutput) -> None:
+def on_waits(state: EngineState, event: JobWaiting, now: Now, out: EngineOutput) -> None:
     """Free the slot of a job that has begun to wait."""
     child = state.children.get(event.child)
     if child is None:
@@ -51,7 +51,7 @@ def on_waits(state: EngineState, event: JobWaiting, now: Now, out: StepOutput) -
         _warn_of_deadlock(pool, now, out)
 
 
-def on_resumes(state: EngineState, event: JobResumed, now: Now, out: StepOutput) -> None:
+def on_resumes(state: EngineState, event: JobResumed, now: Now, out: EngineOutput) -> None:
     """Handle a job that has resumed."""
     child = state.children.get(event.child)
     if child is None:
@@ -67,7 +67,7 @@ def on_resumes(state: EngineState, event: JobResumed, now: Now, out: StepOutput)
         recall_queued(state, child, now.monotonic, out)
 
 
-def stop_waiting(state: EngineState, child: ChildState, job: InFlightJob, now: Now, out: StepOutput) -> None:
+def stop_waiting(state: EngineState, child: ChildState, job: InFlightJob, now: Now, out: EngineOutput) -> None:
     """Remove the extra capacity for a waiting job that has resumed or ended."""
     job.phase = "running"
     child.waits -= 1
@@ -77,7 +77,7 @@ def stop_waiting(state: EngineState, child: ChildState, job: InFlightJob, now: N
         adjust_children(state, child.pool_state, now, out)
 
 
-def _warn_of_deadlock(pool: PoolState, now: Now, out: StepOutput) -> None:
+def _warn_of_deadlock(pool: PoolState, now: Now, out: EngineOutput) -> None:
     if now.monotonic - pool.noted_at >= _WARNING_INTERVAL_S:
         pool.noted_at = now.monotonic
         text = (

@@ -107,7 +107,7 @@ class Envelope(NamedTuple):
     routing_key: str
 
 
-def priority_step(priority: Priority, steps: Sequence[int]) -> int:
+def list_level(priority: Priority, steps: Sequence[int]) -> int:
     """Return the priority step whose list holds messages of this priority. Lower steps are delivered first.
 
     On Redis, a queue has one list for each of a few priorities, the `steps`. As with Celery, 0 is the highest priority
@@ -116,11 +116,11 @@ def priority_step(priority: Priority, steps: Sequence[int]) -> int:
     Raises:
         BrokerRejected: The priority is invalid.
     """
-    return _round_to_step(_number(priority), tuple(steps))
+    return _round_to_level(_number(priority), tuple(steps))
 
 
 @cache
-def _round_to_step(number: int, steps: tuple[int, ...]) -> int:
+def _round_to_level(number: int, steps: tuple[int, ...]) -> int:
     below = [step for step in steps if step <= number]
     return max(below) if below else min(steps)
 

@@ -36,7 +36,7 @@ from celeriac._core.model.ports.backlog import (
     Change,
     QueueMeasure,
     ScannedMessage,
-    ScanStep,
+    ScanPage,
 )
 from celeriac._core.wire.envelope import decode_envelope, encode_envelope, with_counters
 from celeriac.adapters.base.backlog import (
@@ -52,7 +52,7 @@ from celeriac.adapters.redis.client.errors import check_replies
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Argument, Command
-from celeriac.adapters.redis.keys import HIGH_STEP, RedisKeys, sent_at_of
+from celeriac.adapters.redis.keys import HIGH_LEVEL, RedisKeys, sent_at_of
 from celeriac.adapters.redis.lanes import RedisLanes, Stored, has_entry, with_entry
 from celeriac.adapters.redis.placeholders import is_placeholder
 
@@ -116,7 +116,7 @@ class RedisBacklog(Backlog):
         self._keys = keys
         self._lanes = RedisLanes(shared, keys)
 
-    def scan(self, queue: str, state: WaitingState | None, cursor: str | None, limit: int) -> ScanStep:
+    def scan(self, queue: str, state: WaitingState | None, cursor: str | None, limit: int) -> ScanPage:
         """Return the next messages after `cursor`."""
         in_lanes = self._read_lanes(queue, state, cursor, limit)
         if in_lanes is not None:
@@ -124,21 +124,21 @@ class RedisBacklog(Backlog):
         else:
             _, entries, after = self._read(queue, state, cursor, limit)
         views = [each.view for each in entries if each.is_task_in(state)]
-        return ScanStep(views, after, len(entries) - len(views))
+        return ScanPage(views, after, len(entries) - len(views))
 
     def change(
         self, queue: str, state: WaitingState | None, cursor: str | None, limit: int, change: Change
-    ) -> ScanStep:
+    ) -> ScanPage:
         """Change the next messages after `cursor`."""
         in_lanes = self._read_lanes(queue, state, cursor, limit)
         if in_lanes is not None:
             entries, after = in_lanes
-            return ScanStep(self._apply(queue, None, 0, _choose(entries, state, change), change), after)
+            return ScanPage(self._apply(queue, None, 0, _choose(entries, state, change), change), after)
 
         start, entries, after = self._read(queue, state, cursor, limit)
         chosen = _choose(entries, state, change)
         if not start.part:
-            return ScanStep(self._apply(queue, start, len(entries), chosen, change), after)
+            return ScanPage(self._apply(queue, start, len(entries), chosen, change), after)
 
         # The cursor is in a list. After too many slow removals, change nothing, and start a rotation at its front.
         if chosen and start.place > DEEP_FROM:
@@ -146,7 +146,7 @@ class RedisBacklog(Backlog):
             if length - start.place > DEEP_FROM:
                 start = start._replace(deep=start.deep + len(chosen))
             if start.deep > _DEEP_REMOVALS_MAX:
-                return ScanStep([], encode_cursor(*_Cursor(start.part, to_rotate=2 * length)))
+                return ScanPage([], encode_cursor(*_Cursor(start.part, to_rotate=2 * length)))
 
         changed = self._apply(queue, start, len(entries), chosen, change)
         gone = {each.stored for each, _ in chosen}
@@ -162,7 +162,7 @@ class RedisBacklog(Backlog):
             if kept and has_all:
                 start = start._replace(place=start.place + len(kept), last=_checksum(kept[-1].raw))
             after = encode_cursor(*start._replace(place=start.place + len(changed) * change.makes_ready))
-        return ScanStep(changed, after)
+        return ScanPage(changed, after)
 
     def seek(self, queue: str, state: WaitingState, task_id: str) -> str | None:
         """Return a cursor shortly before the likely position of a task, or None.
@@ -282,7 +282,7 @@ class RedisBacklog(Backlog):
             found += [view for view in views if view.state == "ready"][-1:]
 
         if has_lanes:
-            stored = [each for step in self._keys.lane_steps for each in self._lanes.in_turn(queue, step, 1)]
+            stored = [each for step in self._keys.lane_levels for each in self._lanes.in_turn(queue, step, 1)]
             found += [each.view for each in _lane_entries(queue, stored, now)]
         return found
 
@@ -298,7 +298,7 @@ class RedisBacklog(Backlog):
         for queue in filled:  # one request each, so that the server serves others in between
             sizes = limit_per_queue(limit, len(filled)), LOOK_BYTES_MAX, len(keys.steps)
             names = [*places[queue], *keys.turns(queue)]
-            texts.update(self._shared.eval(script("next_tasks"), names, [*sizes, *keys.lane_steps]))
+            texts.update(self._shared.eval(script("next_tasks"), names, [*sizes, *keys.lane_levels]))
         return set(map(_task_name, texts))
 
     def measure(self, queue: str, mark: object = None) -> QueueMeasure:
@@ -508,7 +508,7 @@ def _list_step(entry: bytes) -> int:
     """Return the step of the list to which the message of an entry goes if it leaves its lane."""
     # In b"acme f3 0000000000000000", the step is the 3, which is followed by a space and 16 digits.
     step = entry[-18:-17].decode()
-    return 0 if step == HIGH_STEP else int(step)
+    return 0 if step == HIGH_LEVEL else int(step)
 
 
 def _due_entries(queue: str, reply: Sequence[bytes], now: float) -> list[_Entry]:

@@ -54,7 +54,7 @@ from celeriac.adapters.base.priorities import QueueOrder, ordered_priority
 from celeriac.adapters.redis.admin import RedisAdmin
 from celeriac.adapters.redis.backlog import RedisBacklog
 from celeriac.adapters.redis.bus import RedisBus
-from celeriac.adapters.redis.claims import STEP_S, RedisClaims
+from celeriac.adapters.redis.claims import SETTLE_S, RedisClaims
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.url import RedisAddress, merge_url_options
 from celeriac.adapters.redis.consumer import RedisQueueListener
@@ -120,7 +120,7 @@ class RedisBroker(Broker):
 
         shared = SharedRedisConnection(address, f"celeriac-{secrets.token_hex(6)}")
         # The thread that renews the lease also sweeps, so no reply may be awaited long enough for the lease to expire.
-        bounded = replace(address, timeout_s=min(STEP_S, address.timeout_s))
+        bounded = replace(address, timeout_s=min(SETTLE_S, address.timeout_s))
         # Background traffic uses the maintenance connection, so that it never delays a step.
         maintenance = SharedRedisConnection(bounded, "celeriac-maintenance")
         self._bulk = SharedRedisConnection(address, f"celeriac-{secrets.token_hex(6)}")
@@ -242,7 +242,7 @@ class RedisBroker(Broker):
             self._claims.leave()
             # An autoscaler that reads only the list would otherwise start too few workers for what is left.
             if self.lanes.has_skipped:  # this worker has left messages in their lanes, which may wait for a limit
-                self.lanes.list_backlog(list(self._consumed), self._claims.step_timeout_s)
+                self.lanes.list_backlog(list(self._consumed), self._claims.settle_timeout_s)
             if self._work_test is not None and self._consumed:
                 self.advertise_work(list(self._consumed), self._work_test)
         with suppress(*STORE_ERRORS):
@@ -259,7 +259,7 @@ class RedisBroker(Broker):
 
         Some autoscalers read only the length of that list, and would otherwise start no worker.
         """
-        search = WorkSearch(self._shared, self._keys, has_work, self._claims.step_timeout_s)
+        search = WorkSearch(self._shared, self._keys, has_work, self._claims.settle_timeout_s)
         for queue in queues or self.admin.own_queues():
             search.advertise(queue)
 
@@ -315,7 +315,7 @@ class RedisBroker(Broker):
 
         got: Sequence[Delivery] = wakeups.take_buffered(queues, limit)
         if not got:
-            got = self._step((), queues, limit).deliveries
+            got = self._settle_and_claim((), queues, limit).deliveries
             if listener is not None:
                 listener.note_poll(was_futile=not got)
         if active is not None:
@@ -334,13 +334,13 @@ class RedisBroker(Broker):
     def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> SettleResult:
         """Commit verdicts, result records and follow-ups, and claim the next messages, in one atomic step."""
         if then_take is None:
-            return self._claims.step(settlements, NO_DEMAND) if settlements else SettleResult()
+            return self._claims.settle_and_claim(settlements, NO_DEMAND) if settlements else SettleResult()
 
         buffered = self.wakeups.take_buffered(then_take.queues, then_take.limit)
         missing_count = then_take.limit - len(buffered)
         queues = then_take.queues if missing_count else ()
         try:
-            settled = self._step(settlements, queues, missing_count)
+            settled = self._settle_and_claim(settlements, queues, missing_count)
         except BaseException:
             self.wakeups.restore_buffered(buffered)
             raise
@@ -354,7 +354,7 @@ class RedisBroker(Broker):
         self.wakeups.note_demand(then_take.limit - len(buffered) - len(settled.deliveries))
         return SettleResult(settled.stale, (*buffered, *settled.deliveries)) if buffered else settled
 
-    def _step(self, settlements: Sequence[Settlement], queues: Sequence[str], limit: int) -> SettleResult:
+    def _settle_and_claim(self, settlements: Sequence[Settlement], queues: Sequence[str], limit: int) -> SettleResult:
         self._consumed.update(queues)
         listener = self.wakeups.listener if limit > 0 else None
         # A *partial* claim leaves out some of the queues on which the listener waits.
@@ -366,12 +366,12 @@ class RedisBroker(Broker):
         uses_survey = claims_from_many and not is_partial and not self._queue_order.is_fixed
         if uses_survey:
             now = time.time()
-            settled = self._surveyed(queues).step(settlements, limit, notice)
+            settled = self._surveyed(queues).settle_and_claim(settlements, limit, notice)
             if len(settled.deliveries) < limit:  # the queues that the survey has left out have no delayed messages
                 self._publisher.forget_due(now, queues)
         else:
             queues = self._queue_order.arrange(queues, limit) if len(queues) > 1 else queues
-            settled = self._claims.step(settlements, ClaimDemand(queues, limit, idle_notice=notice))
+            settled = self._claims.settle_and_claim(settlements, ClaimDemand(queues, limit, idle_notice=notice))
 
         self._queue_order.end_turns(settled.deliveries)
         if listener is not None:
@@ -407,7 +407,7 @@ class RedisBroker(Broker):
                 listener.wait(self._wait_timeout(queues, left_s))
                 got = listener.drain()
                 if not got and self._should_poll(listener, queues):
-                    got = list(self._step((), queues, limit).deliveries)
+                    got = list(self._settle_and_claim((), queues, limit).deliveries)
                     listener.note_poll(was_futile=False)  # nothing else would poll soon
             got += listener.stop()
         except BaseException:
@@ -453,7 +453,7 @@ class RedisBroker(Broker):
         if owner.is_registered:
             running = " ".join(map(str, keys))
             command = self._keys.even_when_full("HSET", self._keys.owner(owner.name), "running", running)
-            self._maintenance.call(*command, timeout_s=self._claims.step_timeout_s)
+            self._maintenance.call(*command, timeout_s=self._claims.settle_timeout_s)
 
     def sweep(self) -> int:
         """Requeue the claims of dead workers and remove expired data, unless another process is the janitor."""

@@ -1,8 +1,8 @@
 """Waiting for messages without polling, using one blocked connection per list.
 
 A queue consists of several Redis lists, one for each range of priorities. The number that selects a list is its
-*priority step*, and every variable named ``step`` holds such a number. The *step script* (``step.lua``) is unrelated to
-it: that script claims messages, and `RedisClaims.step` runs it. It claims them in the name of the lease *owner*, an
+*priority step*, and every variable named ``step`` holds such a number. The *step script* (``settle_and_claim.lua``) is unrelated to
+it: that script claims messages, and `RedisClaims.settle_and_claim` runs it. It claims them in the name of the lease *owner*, an
 identity that the process replaces with a new one if it loses its lease.
 
 To begin a *wait*, a connection sends two commands in one write. The first is a BLMOVE, which blocks until the list has
@@ -54,7 +54,7 @@ from celeriac.adapters.redis.lease_scripts import (
     IdleNotice,
     Inbox,
     RedisLeaseOwner,
-    parse_step_reply,
+    parse_settle_reply,
 )
 from celeriac.adapters.redis.wakeups import RedisWakeupSubscriber
 
@@ -291,7 +291,7 @@ class RedisQueueListener:
 
             if self._wakeup.subscribe():
                 self._poll.register(self._wakeup.conn.fileno(), READABLE)
-                if self._wakeup.confirm(claims.step_timeout_s):
+                if self._wakeup.confirm(claims.settle_timeout_s):
                     self.request_poll()
         except STORE_ERRORS:
             # After any failure the caller must poll, or it would never notice that the server has recovered.
@@ -302,7 +302,7 @@ class RedisQueueListener:
         """Ask the server once whether waits can be ended, and use wakeups for all lists if they cannot."""
         if self._claims.unblocking is Unblocking.NOT_ASKED:
             # No connection has the id 0.
-            self._note_unblock(self._shared.run((("CLIENT", "UNBLOCK", 0),), self._claims.step_timeout_s)[0])
+            self._note_unblock(self._shared.run((("CLIENT", "UNBLOCK", 0),), self._claims.settle_timeout_s)[0])
         if self._claims.unblocking is Unblocking.REFUSED:
             self._reset_connections()
             self._waiters = {}
@@ -339,7 +339,7 @@ class RedisQueueListener:
         waiter.replies = []
         waiter.is_unconfirmed = True
         # Both commands are sent together, so the server claims the message as soon as the wait ends.
-        conn.send((wait, claims.scripts.step_command(owner, EMPTY, demand, waiter.slot, waiter.number)))
+        conn.send((wait, claims.scripts.settle_and_claim_command(owner, EMPTY, demand, waiter.slot, waiter.number)))
         waiter.is_armed = True
         waiter.waits += 1
         waiter.armed_at = time.monotonic()
@@ -348,11 +348,11 @@ class RedisQueueListener:
         """Connect and register the inbox for the current owner, after returning the unread claims of earlier waits."""
         claims = self._claims
         if not claims.owner.is_registered or claims.has_pending_work:
-            claims.step((), NO_DEMAND)
+            claims.settle_and_claim((), NO_DEMAND)
 
         conn = waiter.conn
         if not conn.is_open:
-            conn.connect(claims.step_timeout_s)
+            conn.connect(claims.settle_timeout_s)
             self._by_fd[conn.fileno()] = waiter
             self._poll.register(conn.fileno(), READABLE)
 
@@ -360,11 +360,11 @@ class RedisQueueListener:
         step, queue = waiter.inbox
         replies = conn.run(
             (
-                ("SCRIPT", "LOAD", claims.scripts.step.text),
+                ("SCRIPT", "LOAD", claims.scripts.settle_and_claim.text),
                 ("SCRIPT", "LOAD", script("run_at_maxmemory").text),
                 self._keys.even_when_full("HSET", self._keys.owner(owner.name), f"inbox:{step}:{queue}", 1),
             ),
-            claims.step_timeout_s,
+            claims.settle_timeout_s,
         )
         for reply in replies:
             conn.check(reply)
@@ -460,10 +460,10 @@ class RedisQueueListener:
             self._claims.replace_owner(owner)
             return []
 
-        answer = parse_step_reply(response)
+        answer = parse_settle_reply(response)
         if conn.address.replicas and answer.envelopes:
             try:
-                ReplicaWait(conn).wait(conn.run, self._claims.step_timeout_s)
+                ReplicaWait(conn).wait(conn.run, self._claims.settle_timeout_s)
             except STORE_ERRORS:
                 self._claims.error_epoch += 1
                 self._drop(waiter)
@@ -588,7 +588,7 @@ class RedisQueueListener:
             self._drop(waiter)
 
     def _drop(self, waiter: _ListWaiter) -> None:
-        """Close a waiter's connection. If a reply is unread, the next `RedisClaims.step` requeues what it claimed."""
+        """Close a waiter's connection. If a reply is unread, the next `RedisClaims.settle_and_claim` requeues what it claimed."""
         waiter.is_armed = False
         if waiter.is_unconfirmed and waiter.owner is not None:
             self._claims.abandon_claim(UnconfirmedClaim(waiter.owner, waiter.slot, waiter.number, waiter.inbox))

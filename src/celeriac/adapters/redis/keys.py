@@ -10,7 +10,7 @@ message in its stored JSON form. A *claim key* is not a Redis key, but the numbe
 - ``owner:<owner>`` (hash), with these fields:
 
   - ``last_key``: the last claim key issued.
-  - ``last_request``, ``stale``: the request number of the last run of ``step.lua``, which settles and claims messages,
+  - ``last_request``, ``stale``: the request number of the last run of ``settle_and_claim.lua``, which settles and claims messages,
     and the positions of the receipts in it whose claims were no longer held.
   - ``last_wait``: the number of the last request in which a blocked connection has received a message.
   - ``claim:<slot>``: the last claim of a connection. The *slot* numbers the owner's connections.
@@ -57,8 +57,8 @@ from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.transport import Command
 
 DEFAULT_SEP = "\x06\x16"
-DEFAULT_STEPS = (0, 3, 6, 9)
-HIGH_STEP = "+"
+DEFAULT_LEVELS = (0, 3, 6, 9)
+HIGH_LEVEL = "+"
 """The step of the priority "high" in lanes, which sorts before the digits of the others."""
 BINDINGS_TTL_MS = 3_600_000
 """How long Celery keeps the bindings of an exchange that is no longer declared."""
@@ -94,13 +94,13 @@ class RedisKeys:
         self,
         prefix: str = "",
         sep: str = DEFAULT_SEP,
-        steps: Sequence[int] = DEFAULT_STEPS,
+        steps: Sequence[int] = DEFAULT_LEVELS,
         unacked: tuple[str, str, str] = _UNACKED,
     ) -> None:
         self.prefix = prefix
         self.sep = sep
         self.steps = tuple(steps)
-        self.lane_steps = (HIGH_STEP, *map(str, steps))
+        self.lane_levels = (HIGH_LEVEL, *map(str, steps))
         """The steps as they stand in the entries of lanes, in delivery order."""
 
         self.unacked, self.unacked_index, self.unacked_mutex = (prefix + name for name in unacked)
@@ -188,7 +188,7 @@ class RedisKeys:
 
     def turns(self, queue: str) -> tuple[str, ...]:
         """Return the keys of the sorted sets that say which lane of a queue is served next, one per priority step."""
-        return tuple(f"{self.own_prefix}turns:{step}:{queue}" for step in self.lane_steps)
+        return tuple(f"{self.own_prefix}turns:{step}:{queue}" for step in self.lane_levels)
 
     def paused_lanes(self, queue: str) -> str:
         """Return the key of the hash of a queue's paused lanes."""

@@ -30,7 +30,7 @@ from celeriac._core.wire.envelope import (
     decode_envelope,
     lane_name,
     lane_text,
-    priority_step,
+    list_level,
     with_lane_entry,
 )
 from celeriac.adapters.base.lanes import check_lane_names
@@ -38,7 +38,7 @@ from celeriac.adapters.redis.client.errors import check_replies
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Command
-from celeriac.adapters.redis.keys import HIGH_STEP, RedisKeys, sent_at_of
+from celeriac.adapters.redis.keys import HIGH_LEVEL, RedisKeys, sent_at_of
 
 _CHUNK = 500
 _SEARCHED_LANES_MAX = 5
@@ -63,9 +63,9 @@ def has_entry(message: Message) -> bool:
     return bool(message.lane) or message.priority == "high"
 
 
-def lane_step(priority: Priority, steps: Sequence[int]) -> str:
+def lane_level(priority: Priority, steps: Sequence[int]) -> str:
     """Return the step of a priority as it stands in entries. Raises `BrokerRejected`."""
-    return HIGH_STEP if priority == "high" else str(priority_step(priority, steps))
+    return HIGH_LEVEL if priority == "high" else str(list_level(priority, steps))
 
 
 def with_entry(envelope: bytes, message: Message, steps: Sequence[int]) -> bytes:
@@ -74,11 +74,11 @@ def with_entry(envelope: bytes, message: Message, steps: Sequence[int]) -> bytes
     The entry of a message in the fair lane "acme" with the step 3 is ``acme f3 0000000000000000``.
     """
     if not message.lane:
-        lane = b"%b f%b" % (NO_LANE_TEXT, HIGH_STEP.encode())
+        lane = b"%b f%b" % (NO_LANE_TEXT, HIGH_LEVEL.encode())
     elif message.ordered:
         lane = b"%b o%d" % (lane_text(message.lane), steps[0])
     else:
-        lane = b"%b f%b" % (lane_text(message.lane), lane_step(message.priority, steps).encode())
+        lane = b"%b f%b" % (lane_text(message.lane), lane_level(message.priority, steps).encode())
     return with_lane_entry(envelope, b"%b %016x" % (lane, 0))
 
 
@@ -156,7 +156,7 @@ class RedisLanes(Lanes):
         return {lane_name(name): label.decode() for name, label in zip(names, labels, strict=True) if label is not None}
 
     def _change_pauses(self, queue: str, action: str, names: Sequence[str], label: str) -> None:
-        arguments = [queue, action, label, "".join(self._keys.lane_steps), *stored_names(names)]
+        arguments = [queue, action, label, "".join(self._keys.lane_levels), *stored_names(names)]
         self._shared.eval_write(script("pause_lanes"), [self._keys.own_prefix], arguments)
 
     def _describe(self, queue: str, limit: int, only: str) -> list[Lane]:
@@ -217,7 +217,7 @@ class RedisLanes(Lanes):
 
     def in_turn(self, queue: str, step: str, limit: int) -> list[Stored]:
         """Return the first message of each of the next `limit` lanes of a priority step."""
-        turns = self._shared.call("ZRANGE", self._keys.turns(queue)[self._keys.lane_steps.index(step)], 0, limit)
+        turns = self._shared.call("ZRANGE", self._keys.turns(queue)[self._keys.lane_levels.index(step)], 0, limit)
         index = self._keys.lanes(queue).entries
         # A turn such as "acme f" and the step give the beginning of the lane's entries, "acme f3".
         starts = [turn + step.encode() for turn in turns[:limit]]
@@ -227,7 +227,7 @@ class RedisLanes(Lanes):
         """Return the next messages with the priority "high": those without a lane, and the first of each lane."""
         start = NO_LANE_TEXT + b" "
         read = ("ZRANGEBYLEX", self._keys.lanes(queue).entries, b"[" + start, b"(%b~" % start, "LIMIT", 0, limit)
-        return list(dict([*self._found(queue, [read]), *self.in_turn(queue, HIGH_STEP, limit)]).items())
+        return list(dict([*self._found(queue, [read]), *self.in_turn(queue, HIGH_LEVEL, limit)]).items())
 
     def at_ranks(self, queue: str, ranks: Iterable[int]) -> list[Stored]:
         """Return the ready messages among the entries at these ranks."""

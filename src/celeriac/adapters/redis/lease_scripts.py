@@ -1,6 +1,6 @@
 """Requests and replies of the Lua scripts that settle, claim, renew and recover. Each call is one round trip.
 
-A *step* is one run of ``step.lua``, which settles finished messages and claims new ones. A field named ``step`` means
+A *step* is one run of ``settle_and_claim.lua``, which settles finished messages and claims new ones. A field named ``step`` means
 something else: the *priority step*, which selects one of a queue's lists. Each claim has a *key*, a number that its
 lease owner counts up, and is stored on the server under a *tag* that contains the owner and the key. An *envelope* is a
 message in its stored JSON form, and the *due set* of a queue holds its delayed messages. Positions count from 1, as in
@@ -28,7 +28,7 @@ from celeriac.adapters.redis.client.transport import Command
 from celeriac.adapters.redis.dead_letters import IndexArguments
 from celeriac.adapters.redis.diagnostics import log_bad_keys
 from celeriac.adapters.redis.keys import RedisKeys
-from celeriac.adapters.redis.lanes import lane_step
+from celeriac.adapters.redis.lanes import lane_level
 
 _encode = msgspec.msgpack.Encoder().encode
 LOST = b"lost"
@@ -40,12 +40,12 @@ SHORT = b"short"
 NO_CLAIM = 0
 """The position of a settlement without a receipt."""
 AWAIT_WAKEUPS = b"1"
-"""In `StepReply.due`, in place of the time after `POLL_LATER`: producers will send wakeups for the connection's list.
+"""In `SettleReply.due`, in place of the time after `POLL_LATER`: producers will send wakeups for the connection's list.
 
 The list holds a message that waits for a limit (``list_limited.lua``), so a blocking read would return at once.
 """
 POLL_LATER = -1
-"""In `StepReply.due`, in place of a queue: the waiting connection must not block again at once."""
+"""In `SettleReply.due`, in place of a queue: the waiting connection must not block again at once."""
 
 
 class HeldClaim(msgspec.Struct, frozen=True, gc=False):
@@ -67,15 +67,15 @@ class Inbox(NamedTuple):
     queue: str
 
 
-class StepVerdict(msgspec.Struct, tag_field="kind", gc=False):
-    """What ``step_verdicts.lua`` does with a message besides removing its claim. The field "kind" names the action."""
+class ScriptVerdict(msgspec.Struct, tag_field="kind", gc=False):
+    """What ``verdicts.lua`` does with a message besides removing its claim. The field "kind" names the action."""
 
     position: int
-    """The position of the claim in `StepBatch.tags`."""
+    """The position of the claim in `SettleBatch.tags`."""
     queue: str
 
 
-class ReleaseVerdict(StepVerdict, tag="release"):
+class ReleaseVerdict(ScriptVerdict, tag="release"):
     """Return the message to its place with these counts, or to the due set if `after_s` is positive."""
 
     step: int
@@ -87,14 +87,14 @@ class ReleaseVerdict(StepVerdict, tag="release"):
     keeps_turn: bool
 
 
-class DelayVerdict(StepVerdict, tag="delay"):
+class DelayVerdict(ScriptVerdict, tag="delay"):
     """Move a message that was claimed before its ETA to the due set, unchanged."""
 
     step: int
     due_at: float
 
 
-class BuryVerdict(StepVerdict, tag="bury"):
+class BuryVerdict(ScriptVerdict, tag="bury"):
     """Store the message as a dead letter or failure, or park it if `index` is None."""
 
     step: int
@@ -108,25 +108,25 @@ class BuryVerdict(StepVerdict, tag="bury"):
     """The message, if it was acknowledged before it ran and so has no claim."""
 
 
-class OrderedAckVerdict(StepVerdict, tag="ack_ordered"):
+class OrderedAckVerdict(ScriptVerdict, tag="ack_ordered"):
     """Free the message's ordered lane, or give its position there to the envelope `retry`."""
 
     retry: msgspec.Raw | None = None
 
 
-class LaneFollowUp(StepVerdict, tag="lane_follow_up"):
+class LaneFollowUp(ScriptVerdict, tag="lane_follow_up"):
     """Publish a follow-up that has a lane."""
 
     envelope: msgspec.Raw
 
 
-class HighFollowUp(StepVerdict, tag="high_follow_up"):
+class HighFollowUp(ScriptVerdict, tag="high_follow_up"):
     """Publish a follow-up that has the priority "high" and no lane."""
 
     envelope: msgspec.Raw
 
 
-class StepBatch:
+class SettleBatch:
     """The settlements of one step, in the script's format. Positions in `tags` start at 1."""
 
     __slots__ = (
@@ -151,7 +151,7 @@ class StepBatch:
         key holds a SUCCESS, which is never replaced.
         """
         self.tags: list[str] = []
-        self.verdicts: list[StepVerdict] = []
+        self.verdicts: list[ScriptVerdict] = []
 
         self.records: list[bytes] = []
         """Flat pairs of key and value."""
@@ -200,7 +200,7 @@ def _digest_unless_success(value: bytes, formats: ResultFormats) -> list[str]:
     return [] if record_of("", value, formats).state == SUCCESS else [sha1(value, usedforsecurity=False).hexdigest()]
 
 
-EMPTY = StepBatch()
+EMPTY = SettleBatch()
 
 
 class SkippedChange(NamedTuple):
@@ -236,13 +236,13 @@ class ClaimDemand(NamedTuple):
 NO_DEMAND = ClaimDemand((), 0)
 
 
-class StepReply(NamedTuple):
+class SettleReply(NamedTuple):
     """The decoded reply of the step script."""
 
     key_before: int
     """The claim key that precedes the key of the first envelope."""
     stale: Sequence[int]
-    """The positions in `StepBatch.tags` of the claims that were no longer held."""
+    """The positions in `SettleBatch.tags` of the claims that were no longer held."""
     runs: Sequence[int]
     """Flat triples of priority step, queue position and count, giving the origin of the envelopes."""
     envelopes: Sequence[bytes]
@@ -283,7 +283,7 @@ class LeaseScripts:
             "PREFIX": _quoted(keys.prefix),
             "SEP": _quoted(keys.sep),
             "STEPS": "{" + ", ".join(map(str, keys.steps)) + "}",
-            "ORDERED_STEP": _quoted(lane_step(ordered_priority, keys.steps)),
+            "ORDERED_STEP": _quoted(lane_level(ordered_priority, keys.steps)),
             "UNACKED": _quoted(keys.unacked),
             "INDEX": _quoted(keys.unacked_index),
             "RESULT_DB": str(result_db),
@@ -292,13 +292,13 @@ class LeaseScripts:
         }
         head = "".join(f"local {name} = {value}\n" for name, value in names.items())
 
-        self.step = _with_constants("step", head)
+        self.settle_and_claim = _with_constants("settle_and_claim", head)
         self.extend = _with_constants("extend", head)
         self.recover = _with_constants("recover", head)
         self._key = keys.leases
 
-    def step_command(
-        self, owner: RedisLeaseOwner, batch: StepBatch, demand: ClaimDemand, slot: int = 0, number: int = 0
+    def settle_and_claim_command(
+        self, owner: RedisLeaseOwner, batch: SettleBatch, demand: ClaimDemand, slot: int = 0, number: int = 0
     ) -> Command:
         """Build the command for one step.
 
@@ -325,7 +325,7 @@ class LeaseScripts:
                 demand.idle_notice,
             )
         )
-        return self.step.command([self._key], [request, *batch.records, *batch.follow_ups])
+        return self.settle_and_claim.command([self._key], [request, *batch.records, *batch.follow_ups])
 
     def extend_command(
         self,
@@ -372,7 +372,7 @@ class RedisLeaseOwner:
         server loses its latest writes, or an old receipt could match a new claim.
         """
         self.last_wait = 0
-        """The `StepReply.last_wait` of the latest step that has claimed messages without blocking."""
+        """The `SettleReply.last_wait` of the latest step that has claimed messages without blocking."""
         self.lease_s = lease_s
         self.is_registered = False
         """Whether the server has registered this owner. From then on, being unknown there means the lease is lost."""
@@ -382,14 +382,14 @@ class RedisLeaseOwner:
         """The version of the set of skipped lanes that the server has for this owner, or 0 if that is not known."""
 
 
-def parse_step_reply(reply: Any) -> StepReply:
+def parse_settle_reply(reply: Any) -> SettleReply:
     """Decode a step reply other than `LOST`, and log the bad keys that it reports."""
-    if not isinstance(reply, list) or len(reply) != len(StepReply._fields):
+    if not isinstance(reply, list) or len(reply) != len(SettleReply._fields):
         raise StoreRejected(f"unexpected reply {reply!r} from the step script; is the server Redis-compatible?")
     *fields, (seconds, micros), bad_keys = reply
     if bad_keys:
         log_bad_keys(bad_keys)
-    return StepReply._make((*fields, int(seconds) + int(micros) / 1e6, bad_keys))
+    return SettleReply._make((*fields, int(seconds) + int(micros) / 1e6, bad_keys))
 
 
 @lru_cache(maxsize=64)

@@ -155,7 +155,7 @@ class RedisWakeups(Wakeups):
         due_times = self._publisher.due_times.copy()
         due_queues = [queue for queue, due_at in due_times.items() if due_at <= now and queue in queues]
         if due_queues:
-            self._claims.step((), ClaimDemand(due_queues, limit=0))
+            self._claims.settle_and_claim((), ClaimDemand(due_queues, limit=0))
 
     def wake_listener(self, queue: str) -> None:
         """Return this queue's buffered messages to the server and wake the local waiters."""

@@ -8,7 +8,7 @@ from typing import Any
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.redis.client.cluster import key_slot
 from celeriac.adapters.redis.client.url import SCHEMES, RedisAddress, parse_count
-from celeriac.adapters.redis.keys import DEFAULT_SEP, DEFAULT_STEPS, RedisKeys
+from celeriac.adapters.redis.keys import DEFAULT_LEVELS, DEFAULT_SEP, RedisKeys
 from celeriac.adapters.redis.results import RecordLayout
 
 _VISIBILITY_S = 3600.0
@@ -34,7 +34,7 @@ def build_keys(address: RedisAddress, options: Mapping[str, Any]) -> RedisKeys:
 
 def _steps(given: Any) -> Sequence[int]:
     if given is None:
-        return DEFAULT_STEPS
+        return DEFAULT_LEVELS
     steps = sorted(given) if isinstance(given, Sequence) and not isinstance(given, (str, bytes)) else []
     if not steps or any(type(step) is not int or step not in _NUMBERS for step in steps):
         raise StoreMisconfigured(f"priority_steps={given!r}: expected a list of integers from 0 to 9")

@@ -79,7 +79,7 @@ class WorkSearch:
                 return True
         # Only the first message of each lane, its head, is read. If a head does not decide for its whole lane, the
         # messages behind it may need a worker, so the search assumes that they do.
-        turns = chain.from_iterable(self._lanes.in_turn(queue, step, _LANES_MAX) for step in self._keys.lane_steps)
+        turns = chain.from_iterable(self._lanes.in_turn(queue, step, _LANES_MAX) for step in self._keys.lane_levels)
         heads = [_ready_view(raw, queue) for _, raw in turns]
         if len(heads) >= _LANES_MAX or not all(_stands_for_lane(head.message) for head in heads):
             return True

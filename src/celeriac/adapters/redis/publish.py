@@ -14,7 +14,7 @@ from collections.abc import Collection, Sequence
 
 from celeriac._core.model.message import Message
 from celeriac._core.system.fork import after_fork_each
-from celeriac._core.wire.envelope import encode_envelope, priority_step
+from celeriac._core.wire.envelope import encode_envelope, list_level
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Command
 from celeriac.adapters.redis.exchanges import RedisExchanges
@@ -128,7 +128,7 @@ class RedisPublisher:
         envelope = encode_envelope(message, tag=tag, reply_to=self._reply_to)
         if message.eta_at is not None:
             self.note_due(message.queue, message.eta_at)
-        step = priority_step(message.priority, self._keys.steps)
+        step = list_level(message.priority, self._keys.steps)
         if has_entry(message):
             envelope = with_entry(envelope, message, self._keys.steps)
         return self._keys.list_of(message.queue, step), envelope

@@ -1,6 +1,6 @@
 """Claims from many queues, of which most are usually empty.
 
-A *step* is one run of the script that settles and claims messages (`RedisClaims.step`). It examines each queue that the
+A *step* is one run of the script that settles and claims messages (`RedisClaims.settle_and_claim`). It examines each queue that the
 request names, so its cost grows with their number. A consumer with many queues therefore first makes a *survey*: it
 asks with EXISTS which queues have messages, and for a short time names only those. (A variable named ``step`` means
 something else: the priority step, which selects one of a queue's lists. A higher one is delivered later.)
@@ -85,18 +85,20 @@ class SurveyedQueues:
         self._packed_commands = pack(self._commands)
         self._survey = _Survey()
 
-    def step(self, settlements: Sequence[Settlement], limit: int, idle_notice: IdleNotice | None) -> SettleResult:
-        """Settle and claim like `RedisClaims.step`. Fewer than `limit` messages are returned only after a new survey."""
+    def settle_and_claim(
+        self, settlements: Sequence[Settlement], limit: int, idle_notice: IdleNotice | None
+    ) -> SettleResult:
+        """Settle and claim like `RedisClaims.settle_and_claim`. Fewer than `limit` messages are returned only after a new survey."""
         # First claim from the queues of the last survey, if that is still valid.
         is_valid = time.monotonic() < self._survey.valid_until
         likely_queues = self._next_queues(limit, limit + _SPARE_QUEUES) if is_valid else ()
         settled = SettleResult()
         if likely_queues:
-            settled = self._claims.step(settlements, ClaimDemand(likely_queues, limit))
+            settled = self._claims.settle_and_claim(settlements, ClaimDemand(likely_queues, limit))
             if settled.deliveries:
                 self._widen_if_passed_over(likely_queues, settled.deliveries[-1].message.queue)
         elif settlements:  # before the survey, which has to see their follow-ups
-            settled = self._claims.step(settlements, NO_DEMAND)
+            settled = self._claims.settle_and_claim(settlements, NO_DEMAND)
         missing_count = limit - len(settled.deliveries)
         if missing_count <= 0:
             return settled
@@ -105,7 +107,7 @@ class SurveyedQueues:
         try:
             self._survey = self._new_survey()
             demand = ClaimDemand(self._next_queues(limit, len(self.queues)), missing_count, idle_notice=idle_notice)
-            deliveries = (*settled.deliveries, *self._claims.step((), demand).deliveries)
+            deliveries = (*settled.deliveries, *self._claims.settle_and_claim((), demand).deliveries)
         except STORE_ERRORS:
             self._claims.error_epoch += 1  # so the caller polls again, and gets the error then
             if settlements or settled.deliveries:
@@ -157,4 +159,4 @@ class SurveyedQueues:
         return _Survey(frozenset(plain), frozenset(others), valid_until)
 
     def _run(self, commands: Sequence[Command], packed: bytes = b"") -> list[Any]:
-        return self._shared.run(commands, self._claims.step_timeout_s, packed)
+        return self._shared.run(commands, self._claims.settle_timeout_s, packed)

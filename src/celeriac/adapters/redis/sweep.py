@@ -27,7 +27,7 @@ from typing import Any, NamedTuple
 
 from celeriac._core.model.errors import BrokerRejected
 from celeriac._core.system.fork import after_fork_each
-from celeriac._core.wire.envelope import priority_step
+from celeriac._core.wire.envelope import list_level
 from celeriac.adapters.base.errors import StoreRejected
 from celeriac.adapters.redis.cancellations import CancellationExpirer
 from celeriac.adapters.redis.client.errors import check_replies
@@ -152,7 +152,7 @@ def _step(envelope: dict[str, Any], keys: RedisKeys) -> int:
     if not isinstance(number, int):
         return keys.steps[0]
     try:
-        return priority_step(min(max(number, 0), 9), keys.steps)
+        return list_level(min(max(number, 0), 9), keys.steps)
     except BrokerRejected:
         return keys.steps[0]
 

@@ -33,7 +33,7 @@ from celeriac._core.model.ports.transfer import (
     StoredMessage,
     Transfer,
 )
-from celeriac._core.wire.envelope import decode_envelope, priority_step, with_counters
+from celeriac._core.wire.envelope import decode_envelope, list_level, with_counters
 from celeriac._core.wire.records import SAVED_GROUP
 from celeriac.adapters.base.records import TASK_KEY, key_prefix, record_of
 from celeriac.adapters.redis.admin import decode_claimed
@@ -238,7 +238,7 @@ class RedisBrokerTransfer(_RedisTransfer, SharedBrokerTransfer):
             fields = BuryVerdict(
                 position=0,
                 queue=message.queue,
-                step=priority_step(message.priority, self._keys.steps),
+                step=list_level(message.priority, self._keys.steps),
                 task_id=message.id,
                 task=message.task,
                 reason="" if each.burial is None else each.burial.reason,
@@ -281,7 +281,7 @@ class RedisBrokerTransfer(_RedisTransfer, SharedBrokerTransfer):
 
     def level_of(self, priority: Priority) -> int:
         """Return the level of a priority."""
-        return _HIGH_LEVEL if priority == "high" else _LEVELS[priority_step(priority, self._keys.steps)]
+        return _HIGH_LEVEL if priority == "high" else _LEVELS[list_level(priority, self._keys.steps)]
 
     def priority_at(self, level: int) -> Priority:
         """Return the priority for a level."""

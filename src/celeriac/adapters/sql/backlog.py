@@ -27,7 +27,7 @@ from celeriac._core.model.ports.backlog import (
     Change,
     QueueMeasure,
     ScannedMessage,
-    ScanStep,
+    ScanPage,
 )
 from celeriac._core.runtime.batches import batched
 from celeriac.adapters.base.backlog import (
@@ -78,21 +78,21 @@ class SqlBacklog(Backlog):
         self._db = db
         self._lanes = lanes
 
-    def scan(self, queue: str, state: WaitingState | None, cursor: str | None, limit: int) -> ScanStep:
+    def scan(self, queue: str, state: WaitingState | None, cursor: str | None, limit: int) -> ScanPage:
         """Read the next waiting messages after `cursor`."""
         start = decode_position(cursor) if cursor else (DELAYED, 0, 0)
         return self._db.read(_scan, queue, state, start, limit, timeout=BULK)
 
     def change(
         self, queue: str, state: WaitingState | None, cursor: str | None, limit: int, change: Change
-    ) -> ScanStep:
+    ) -> ScanPage:
         """Change the next waiting messages after `cursor`."""
         step = self.scan(queue, state, cursor, limit)
         rewritten = [(old, new) for old in step.messages if (new := change.rewrite(old)) != "keep"]
         changes = [(old, None if isinstance(new, str) else rows_of([new])[0]) for old, new in rewritten]
         if not changes:
-            return ScanStep([], step.cursor)
-        return ScanStep(self._db.write(_change, queue, changes, change.makes_ready), step.cursor)
+            return ScanPage([], step.cursor)
+        return ScanPage(self._db.write(_change, queue, changes, change.makes_ready), step.cursor)
 
     def seek(self, queue: str, state: WaitingState, task_id: str) -> str | None:
         """Return a cursor shortly before a task, if one is found."""
@@ -143,7 +143,7 @@ def _view(row: Any) -> ScannedMessage:
     )
 
 
-def _scan(conn: sa.Connection, queue: str, state: WaitingState | None, start: Position, limit: int) -> ScanStep:
+def _scan(conn: sa.Connection, queue: str, state: WaitingState | None, start: Position, limit: int) -> ScanPage:
     """Return the next messages after `start`: the delayed rows, the ready ones, and then those in lanes.
 
     `state` is the state that the caller asks for, "ready" or "delayed". `stored` is the state of the cursor's row in
@@ -165,7 +165,7 @@ def _scan(conn: sa.Connection, queue: str, state: WaitingState | None, start: Po
             found += map(_view, conn.execute(query))
 
     after = found[-1].cursor if len(found) == limit else None
-    return ScanStep([each for each in found if state in {None, each.state}], after)
+    return ScanPage([each for each in found if state in {None, each.state}], after)
 
 
 def _change(

@@ -31,7 +31,7 @@ from celeriac._core.model.ports.backlog import (
     Change,
     QueueMeasure,
     ScannedMessage,
-    ScanStep,
+    ScanPage,
 )
 from celeriac.adapters.base.backlog import (
     LOOK_BYTES_MAX,
@@ -88,13 +88,13 @@ class SqliteBacklog(Backlog):
     def __init__(self, handle: StoreHandle) -> None:
         self._handle = handle
 
-    def scan(self, queue: str, state: WaitingState | None, cursor: str | None, limit: int) -> ScanStep:
+    def scan(self, queue: str, state: WaitingState | None, cursor: str | None, limit: int) -> ScanPage:
         """Read the next waiting messages after `cursor`."""
         return self._handle.connection().read(_scan, queue, state, cursor, limit)
 
     def change(
         self, queue: str, state: WaitingState | None, cursor: str | None, limit: int, change: Change
-    ) -> ScanStep:
+    ) -> ScanPage:
         """Change the next waiting messages after `cursor`."""
         step = self.scan(queue, state, cursor, limit)
         changes: list[tuple[ScannedMessage, PackedMessage | None]] = []
@@ -105,7 +105,7 @@ class SqliteBacklog(Backlog):
             elif rewritten != "keep":
                 changes.append((old, messages_sql.pack([rewritten])[0]))
         if not changes:
-            return ScanStep([], step.cursor)
+            return ScanPage([], step.cursor)
 
         changed = self._handle.connection().write(
             _change, self._handle.store.queues, queue, changes, change.makes_ready
@@ -114,7 +114,7 @@ class SqliteBacklog(Backlog):
         freed = {queue for old in changed if old.message.ordered}
         for target in freed | {new.queue for _, new in changes if new is not None}:
             self._handle.store.notify_queue(target)
-        return ScanStep(changed, step.cursor)
+        return ScanPage(changed, step.cursor)
 
     def seek(self, queue: str, state: WaitingState, task_id: str) -> str | None:
         """Return a cursor shortly before a task, if one is found."""
@@ -181,7 +181,7 @@ def _read(
     return found
 
 
-def _scan(conn: ClockedConnection, queue: str, state: WaitingState | None, cursor: str | None, limit: int) -> ScanStep:
+def _scan(conn: ClockedConnection, queue: str, state: WaitingState | None, cursor: str | None, limit: int) -> ScanPage:
     """Return the next messages after `cursor`."""
     now = conn.clock.wall()
     if cursor:
@@ -200,7 +200,7 @@ def _scan(conn: ClockedConnection, queue: str, state: WaitingState | None, curso
         found += _read(conn, queue, start, limit - len(found))
 
     after = found[-1].cursor if len(found) == limit else None
-    return ScanStep([each for each in found if state in {None, each.state}], after)
+    return ScanPage([each for each in found if state in {None, each.state}], after)
 
 
 class _Waiting(NamedTuple):

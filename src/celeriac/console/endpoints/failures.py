@@ -8,7 +8,7 @@ from msgspec import Struct
 from msgspec.structs import asdict
 
 from celeriac._core.model.message import ErrorSummary
-from celeriac.console.bulk import BulkStep, answer_bulk
+from celeriac.console.bulk import BulkPage, answer_bulk
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Name, Time, action, query
 from celeriac.operations import DeadLetterFilter, FailureFilter, InvalidArgument
@@ -57,7 +57,7 @@ def _error_to_dict(error: ErrorSummary) -> dict[str, Any]:
 
 @action("failures/retry")
 def retry(
-    cluster: Cluster, ids: tuple[Name, ...] = (), match: _Match | None = None, step: BulkStep | None = None
+    cluster: Cluster, ids: tuple[Name, ...] = (), match: _Match | None = None, step: BulkPage | None = None
 ) -> dict[str, Any]:
     """Retry the tasks with these ids, or all that `match`."""
     return answer_bulk(cluster.operations.failures.retrying(_selection(ids, match)), step)
@@ -65,7 +65,7 @@ def retry(
 
 @action("failures/delete")
 def delete(
-    cluster: Cluster, ids: tuple[Name, ...] = (), match: _Match | None = None, step: BulkStep | None = None
+    cluster: Cluster, ids: tuple[Name, ...] = (), match: _Match | None = None, step: BulkPage | None = None
 ) -> dict[str, Any]:
     """Delete the failures with these ids, or all that `match`."""
     return answer_bulk(cluster.operations.failures.deleting(_selection(ids, match)), step)

@@ -18,7 +18,7 @@ from msgspec.structs import asdict
 from celeriac._core.model.errors import InvalidArgument
 from celeriac._core.model.message import WaitingState
 from celeriac.console.as_data import task_to_dict
-from celeriac.console.bulk import BulkStep, answer_bulk
+from celeriac.console.bulk import BulkPage, answer_bulk
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Name, action, query
 from celeriac.operations import BulkAction, WaitingFilter
@@ -88,7 +88,7 @@ def move(
     queue: Name | None = None,
     ids: _Ids = (),
     match: _Match | None = None,
-    step: BulkStep | None = None,
+    step: BulkPage | None = None,
 ) -> dict[str, Any]:
     """Move the waiting tasks with these ids, or all that `match`, to another queue."""
     moving = partial(cluster.operations.queues.moving, to=to)
@@ -101,7 +101,7 @@ def delete(
     queue: Name | None = None,
     ids: _Ids = (),
     match: _Match | None = None,
-    step: BulkStep | None = None,
+    step: BulkPage | None = None,
 ) -> dict[str, Any]:
     """Delete the waiting tasks with these ids, or all that `match`."""
     return answer_bulk(_selected(cluster, cluster.operations.queues.deleting, queue, ids, match), step)
@@ -113,7 +113,7 @@ def run_now(
     queue: Name | None = None,
     ids: _Ids = (),
     match: _Match | None = None,
-    step: BulkStep | None = None,
+    step: BulkPage | None = None,
 ) -> dict[str, Any]:
     """Make the delayed tasks with these ids, or all that `match`, ready."""
     return answer_bulk(_selected(cluster, cluster.operations.queues.running_now, queue, ids, match), step)

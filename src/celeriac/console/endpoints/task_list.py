@@ -15,7 +15,7 @@ from msgspec.structs import asdict
 
 from celeriac._core.model.errors import CeleriacError
 from celeriac.console.as_data import task_to_dict
-from celeriac.console.bulk import BulkStep, answer_bulk
+from celeriac.console.bulk import BulkPage, answer_bulk
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Limit, Name, Time, action, query
 from celeriac.operations import InvalidArgument
@@ -141,7 +141,7 @@ def revoke(
     ids: tuple[Name, ...] = (),
     match: _Match | None = None,
     terminate: bool = False,
-    step: BulkStep | None = None,
+    step: BulkPage | None = None,
 ) -> dict[str, Any]:
     """Revoke the tasks with these ids, or all that `match`. With `terminate`, also stop those that are running."""
     if bool(ids) == (match is not None):

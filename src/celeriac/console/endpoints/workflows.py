@@ -8,7 +8,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import asdict, replace
 
 from celeriac.console.as_data import LISTED_CHARS_MAX, progress_to_dict
-from celeriac.console.bulk import BulkStep, answer_bulk
+from celeriac.console.bulk import BulkPage, answer_bulk
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Limit, Name, action, query
 from celeriac.operations import InvalidArgument, WorkflowFilter, WorkflowGraph, WorkflowSummary
@@ -63,7 +63,7 @@ def workflow(cluster: Cluster, id: Name) -> WorkflowGraph:  # noqa: A002 - a key
 
 @action("workflows/retry")
 def retry(
-    cluster: Cluster, ids: tuple[Name, ...] = (), match: _Match | None = None, step: BulkStep | None = None
+    cluster: Cluster, ids: tuple[Name, ...] = (), match: _Match | None = None, step: BulkPage | None = None
 ) -> dict[str, Any]:
     """Retry the workflows with these ids, or the failed ones that `match`."""
     return answer_bulk(cluster.operations.workflows.retrying(_selection(ids, match)), step)
@@ -71,7 +71,7 @@ def retry(
 
 @action("workflows/cancel")
 def cancel(
-    cluster: Cluster, ids: tuple[Name, ...] = (), match: _Match | None = None, step: BulkStep | None = None
+    cluster: Cluster, ids: tuple[Name, ...] = (), match: _Match | None = None, step: BulkPage | None = None
 ) -> dict[str, Any]:
     """Cancel the workflows with these ids, or all that `match`."""
     return answer_bulk(cluster.operations.workflows.cancelling(_selection(ids, match)), step)

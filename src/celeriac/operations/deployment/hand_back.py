@@ -36,7 +36,7 @@ from celeriac._core.wire.serialization.encryption import ENCRYPTED
 from celeriac._features.durable.journals.messages import DurableMessages, is_durable
 from celeriac._features.equal_calls.gate import CallGate, has_dependents
 from celeriac._features.equal_calls.unique import SKIPPED_KEY
-from celeriac.operations.bulk import STEP_SIZE
+from celeriac.operations.bulk import PAGE_SIZE
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import LISTED_MAX, request_of
 from celeriac.operations.tasks.details import TaskOperations
@@ -177,7 +177,7 @@ class HandBack:
     def _waiting(self, queue: str) -> Iterator[ScannedMessage]:
         cursor = None
         while True:
-            step = self._connections.backlog().scan(queue, None, cursor, STEP_SIZE)
+            step = self._connections.backlog().scan(queue, None, cursor, PAGE_SIZE)
             yield from step.messages
             if (cursor := step.cursor) is None:
                 return
@@ -199,7 +199,7 @@ class HandBack:
                 yield sum(without_lane(message) is message for message in parked)
             cursor = None
             while True:
-                step = self._connections.backlog().change(queue, None, cursor, STEP_SIZE, change)
+                step = self._connections.backlog().change(queue, None, cursor, PAGE_SIZE, change)
                 yield len(step.messages)
                 if (cursor := step.cursor) is None:
                     break

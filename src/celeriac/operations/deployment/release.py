@@ -49,7 +49,7 @@ from celeriac._features.durable.journals.messages import without_spent_timers
 from celeriac._features.durable.journals.store import StoredJournal
 from celeriac._settings.adapters import result_formats
 from celeriac.beat import Schedules
-from celeriac.operations.bulk import STEP_SIZE
+from celeriac.operations.bulk import PAGE_SIZE
 from celeriac.operations.connections import Connections
 from celeriac.operations.waiting.actions import DELETING_QUEUE
 
@@ -175,7 +175,7 @@ class ReleaseOperations:
 
 def oldest_journals(app: AppLike, limit: int) -> Iterator[StoredJournal]:
     """Yield the journals of up to `limit` unfinished durable tasks, without a write to the store."""
-    for entries in batched(scan_index(app, limit=limit), STEP_SIZE):
+    for entries in batched(scan_index(app, limit=limit), PAGE_SIZE):
         yield from unfinished_journals(app, entries).values()
 
 

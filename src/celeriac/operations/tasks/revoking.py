@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from celeriac._core.model.ids import created_at
 from celeriac._core.model.states import REVOKED
-from celeriac.operations.bulk import STEP_SIZE, BulkAction, BulkReport, decode_cursor, distinct_ids, encode_cursor
+from celeriac.operations.bulk import PAGE_SIZE, BulkAction, BulkReport, decode_cursor, distinct_ids, encode_cursor
 from celeriac.operations.messages import LISTED_MAX
 from celeriac.operations.tasks.details import TaskOperations
 from celeriac.operations.tasks.listing import TaskFilter, TaskList
@@ -30,10 +30,10 @@ class RevokeIds(BulkAction):
         """Return the cursor of the first step."""
         return encode_cursor(0)
 
-    def step(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
+    def run_page(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
         """Carry out one step."""
         start = max(0, decode_cursor(cursor, int))
-        end = start + STEP_SIZE
+        end = start + PAGE_SIZE
         ids = self._ids[start:end]
         failed_count = self._tasks.count_failed_durable(ids)
         warnings = {_FAILED_TERMINATED if self._terminate else _FAILED_CANCELLED: failed_count} if failed_count else {}
@@ -59,7 +59,7 @@ class RevokeMatching(BulkAction):
         """Return the cursor of the first step."""
         return encode_cursor((time.time(), None))
 
-    def step(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
+    def run_page(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
         """Carry out one step."""
         until_at, page_cursor = decode_cursor(cursor, tuple[float, str | None])
         # The pages of running tasks are numbered, and would shift as their tasks end.

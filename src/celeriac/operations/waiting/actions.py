@@ -31,7 +31,7 @@ from celeriac._core.wire.protocol2 import without_eta
 from celeriac._features.durable.journals.messages import is_continuation, without_spent_timers
 from celeriac._features.equal_calls.unique import move_calls
 from celeriac.operations.bulk import (
-    STEP_SIZE,
+    PAGE_SIZE,
     BulkAction,
     BulkReport,
     decode_cursor,
@@ -182,7 +182,7 @@ class _WaitingAction(BulkAction):
         now = max(time.time(), self._connections.app._celeriac.times.wall())
         return encode_cursor(_Position(now))
 
-    def step(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
+    def run_page(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
         at = decode_cursor(cursor, _Position)
         is_first_step = at.ids is None
         wanted = set(self._ids or ()) if at.ids is None else set(at.ids)
@@ -231,10 +231,10 @@ class _WaitingAction(BulkAction):
         """Change or count the selected messages in one part of the queue, and return the broker's next cursor."""
         decide = partial(self._decide, scan)
         if scan.dry_run:
-            step = self._backlog.scan(self._queue, state, cursor, STEP_SIZE)
+            step = self._backlog.scan(self._queue, state, cursor, PAGE_SIZE)
             selected = self._counted([view for view in step.messages if decide(view) != "keep"])
         else:
-            step = self._backlog.change(self._queue, state, cursor, STEP_SIZE, Change(decide, self.makes_ready))
+            step = self._backlog.change(self._queue, state, cursor, PAGE_SIZE, Change(decide, self.makes_ready))
             selected = self._counted(step.messages)
             if step.messages:
                 self._finish([view.message for view in step.messages])
@@ -341,13 +341,13 @@ class InEachQueue(BulkAction):
         """Return the cursor of the first step, which holds that of each queue."""
         return encode_cursor([(queue, self._action_in(queue).start()) for queue in self._queues])
 
-    def step(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
+    def run_page(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
         """Carry out one step in the first queue that is not finished."""
         remaining = decode_cursor(cursor, list[tuple[str, str]])
         if not remaining:
             return BulkReport()
         queue, queue_cursor = remaining.pop(0)
-        report = self._action_in(queue).step(queue_cursor, dry_run=dry_run)
+        report = self._action_in(queue).run_page(queue_cursor, dry_run=dry_run)
         if report.cursor is not None:
             remaining.insert(0, (queue, report.cursor))
         return replace(report, cursor=encode_cursor(remaining) if remaining else None)
@@ -450,12 +450,12 @@ class Delete(_WaitingAction):
         self._moved: set[str] = set()
         """The ids that this action has last moved to `DELETING_QUEUE`, whose original queue is therefore known."""
 
-    def step(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
+    def run_page(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
         """Carry out one step. Nothing is deleted while the result store is known to be unavailable."""
         # The result is not used. The read only raises if the result store is unavailable.
         self._connections.records([self._queue])
         self._ender = CallEnder(self._connections, self._tasks)
-        return super().step(cursor, dry_run=dry_run)
+        return super().run_page(cursor, dry_run=dry_run)
 
     def _goes_last(self, view: ScannedMessage) -> bool:
         # A delayed task holds up the later tasks of its ordered lane. If it were deleted first, workers would start
@@ -489,7 +489,7 @@ class Delete(_WaitingAction):
         done = list[str]()
         cursor = None
         while True:
-            step = self._backlog.scan(DELETING_QUEUE, None, cursor, STEP_SIZE)
+            step = self._backlog.scan(DELETING_QUEUE, None, cursor, PAGE_SIZE)
             found = [view.message for view in step.messages if self._ender.can_read(view.message)]
             done += (each.id for each in found)
             if found and not dry_run and self._remove(found, cursor):
@@ -505,7 +505,7 @@ class Delete(_WaitingAction):
         self._ender.end(left_over, "deleted from its queue")
         keys = set(map(links_key, messages))
         change = Change(lambda view: "delete" if links_key(view.message) in keys else "keep")
-        return len(self._backlog.change(DELETING_QUEUE, None, cursor, STEP_SIZE, change).messages)
+        return len(self._backlog.change(DELETING_QUEUE, None, cursor, PAGE_SIZE, change).messages)
 
 
 class DeleteMatching(Delete):
@@ -531,7 +531,7 @@ class Purge(Delete):
         """Return whether the queue has a call that must be ended, so that the broker's own purge is not enough."""
         cursor = None
         while True:
-            step = self._backlog.scan(self._queue, None, cursor, STEP_SIZE)
+            step = self._backlog.scan(self._queue, None, cursor, PAGE_SIZE)
             ender = CallEnder(self._connections, self._tasks)
             if any(ender.has_dependents(view.message) for view in step.messages):
                 return True

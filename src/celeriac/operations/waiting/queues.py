@@ -37,7 +37,7 @@ from celeriac._core.model.errors import (
 from celeriac._core.model.ids import one_or_many
 from celeriac._core.model.message import CountLimits, Depth, MessageState, PeekedMessage, WaitingState
 from celeriac._core.model.ports import Lanes
-from celeriac._core.model.ports.backlog import ScanStep
+from celeriac._core.model.ports.backlog import ScanPage
 from celeriac._core.model.states import REVOKED
 from celeriac._core.monitoring.counts import QueueCounts, ReadyAge
 from celeriac._core.monitoring.queue_age import sent_at
@@ -46,7 +46,7 @@ from celeriac._core.runtime.batches import batched
 from celeriac._features.durable.journals.messages import is_timer, without_spent_timers
 from celeriac._features.equal_calls.unique import record_purge
 from celeriac._settings.adapters import make_entities
-from celeriac.operations.bulk import STEP_SIZE, BulkAction
+from celeriac.operations.bulk import PAGE_SIZE, BulkAction
 from celeriac.operations.connections import Connections
 from celeriac.operations.deployment.hand_back import HandBack
 from celeriac.operations.messages import TaskMessage, describe_message, head_of, listing_limit
@@ -440,7 +440,7 @@ class QueueOperations:
             return WaitingPage(describe_waiting(self._connections, found), next_cursor, examined, unreadable)
 
         whole = whole or limit is None
-        for step in self._steps(queue, matches.state, cursor, min(wanted + 1, STEP_SIZE)):
+        for step in self._steps(queue, matches.state, cursor, min(wanted + 1, PAGE_SIZE)):
             examined += step.passed
             for view in step.messages:
                 match = matches.compare(view.message)
@@ -488,7 +488,7 @@ class QueueOperations:
         if is_sample:
             parts = self._sample_parts(queue, matches.state)
         else:
-            parts = ((step.messages, len(step.messages)) for step in self._steps(queue, matches.state, None, STEP_SIZE))
+            parts = ((step.messages, len(step.messages)) for step in self._steps(queue, matches.state, None, PAGE_SIZE))
 
         counts = dict[str | None, float]()
         examined = 0
@@ -542,7 +542,7 @@ class QueueOperations:
         sizes: dict[WaitingState, int] = {"ready": depth.ready, "delayed": depth.delayed}
         return {state: sizes[state]} if state else sizes
 
-    def _steps(self, queue: str, state: WaitingState | None, cursor: str | None, first_size: int) -> Iterator[ScanStep]:
+    def _steps(self, queue: str, state: WaitingState | None, cursor: str | None, first_size: int) -> Iterator[ScanPage]:
         """Scan a queue from `cursor` on, and yield it in parts, without spent timers and repeated tasks.
 
         A part has `first_size` messages until one has found any, so that a short page usually costs one small read.
@@ -555,12 +555,12 @@ class QueueOperations:
             live = without_spent_timers(self._connections.app, step.messages)
             views = [view for view in live if not (view.attempt and view.message.id in returned)]
             returned.update(view.message.id for view in views if view.attempt)
-            yield ScanStep(views, step.cursor, step.passed + len(step.messages) - len(live))
+            yield ScanPage(views, step.cursor, step.passed + len(step.messages) - len(live))
 
             if (cursor := step.cursor) is None:
                 return
             if step.messages or step.passed:
-                size = STEP_SIZE
+                size = PAGE_SIZE
 
     def moving(self, queue: str, selection: str | Sequence[str] | WaitingFilter, *, to: str) -> BulkAction:
         """Return the action that moves waiting tasks, given by ids or by a filter, from `queue` to the queue `to`.

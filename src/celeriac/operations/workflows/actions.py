@@ -16,7 +16,7 @@ from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.message import DeadLetter
 from celeriac._core.model.states import PENDING, REVOKED, SUCCESS
 from celeriac._core.model.workflows.derived_ids import in_same_block, is_derived
-from celeriac.operations.bulk import STEP_SIZE, BulkAction, BulkReport, decode_cursor, distinct_ids, encode_cursor
+from celeriac.operations.bulk import PAGE_SIZE, BulkAction, BulkReport, decode_cursor, distinct_ids, encode_cursor
 from celeriac.operations.connections import Connections
 from celeriac.operations.task_state import FINAL_STATES, Evidence, begun_journals, state_of
 from celeriac.operations.tasks.details import TaskOperations
@@ -72,10 +72,10 @@ class CancelIds(BulkAction):
         """Return the cursor of the first step."""
         return encode_cursor(0)
 
-    def step(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
+    def run_page(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
         """Carry out one step."""
         start = max(0, decode_cursor(cursor, int))
-        end = start + STEP_SIZE
+        end = start + PAGE_SIZE
         findings = self._look_for(self._ids[start:end])
         failed_steps = self._failed_steps([each for each in findings if findings[each] in {"workflow", "unseen"}])
         findings |= dict.fromkeys(failed_steps, "workflow")
@@ -207,10 +207,10 @@ class OnMatchingWorkflows(BulkAction):
         """Return the cursor of the first step."""
         return encode_cursor((max(time.time(), self._app._celeriac.times.wall()), None))
 
-    def step(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
+    def run_page(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
         """Carry out one step."""
         until_at, page_cursor = decode_cursor(cursor, tuple[float, str | None])
-        page = self._read_page(limit=STEP_SIZE, cursor=page_cursor)
+        page = self._read_page(limit=PAGE_SIZE, cursor=page_cursor)
         earlier = [each for each in page.workflows if (each.ended_at or each.started_at or 0.0) <= until_at]
 
         selected = [each for each in earlier if not each.is_cancelled]

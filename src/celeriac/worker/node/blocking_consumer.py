@@ -210,9 +210,9 @@ class BlockingConsumer(BrokerConsumer):
         super().want(limit, blocked_queues)
         self._adapter.set_demand(limit)
 
-    def step(self) -> list[ConsumerEvent]:
+    def advance(self) -> list[ConsumerEvent]:
         """Commit pending settlements, take the wanted messages, and return the resulting events."""
-        events = super().step()
+        events = super().advance()
         self._adapter.set_demand(self._open_request)
         return events
 

@@ -14,7 +14,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac._core.control.client import ControlChannel
-from celeriac._core.engine.step import new_state
+from celeriac._core.engine.handling import new_state
 from celeriac._core.logs.errors import log_server_error
 from celeriac._core.model.calls.policy import EnginePolicy, TaskPolicy
 from celeriac._core.model.errors import AccessDenied, ImproperlyConfigured

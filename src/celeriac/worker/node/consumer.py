@@ -2,7 +2,7 @@
 
 The engine tells the node how many messages it wants, and which messages are finished. The node's loop
 (`celeriac.worker.node.loop`) passes both to the consumer, with `want` and `settle`, which only take note of them. The
-consumer claims and commits in `BrokerConsumer.step`, which the loop calls once `BrokerConsumer.due_at` has come. The
+consumer claims and commits in `BrokerConsumer.advance`, which the loop calls once `BrokerConsumer.due_at` has come. The
 aim is to make few requests to the broker without delaying any task.
 
 A *settlement* holds what is committed for one message: its verdict (acknowledge, release or bury), its result records,
@@ -12,7 +12,7 @@ and its follow-up messages. A *wakeup* is the broker's notification that a queue
 A broker that knows for how long nothing can change without a wakeup postpones the next poll (`Wakeups.idle_s`).
 
 A *receipt* is the broker's handle for a claimed message. A *take* is a claim in a request of its own. A *step* is one
-call of `BrokerConsumer.step`, and follows these rules:
+call of `BrokerConsumer.advance`, and follows these rules:
 
 1. It commits all pending settlements as one batch, through `celeriac.worker.node.committer`. It never waits for more of
    them.
@@ -173,7 +173,7 @@ class BrokerConsumer:
         self.chords = committer.chords
         """The results of chord members that the node must add to their chords before it commits them, or None."""
         self.due_at = inf
-        """The monotonic time before which `step` has nothing to do."""
+        """The monotonic time before which `advance` has nothing to do."""
         self._broker = broker
         self._committer = committer
         self._selector = selector
@@ -284,7 +284,7 @@ class BrokerConsumer:
         elif self._state is QueueState.DRAINED:  # there is nothing to claim before a wakeup or the next poll
             self.due_at = max(self._retry_at, min(self.due_at, self._poll_at))
             return
-        self._step_soon()
+        self._advance_soon()
 
     def take_from(self, queues: tuple[str, ...]) -> None:
         """Replace the queues to consume from, which may be empty. Messages already taken stay with the node."""
@@ -305,24 +305,24 @@ class BrokerConsumer:
     def take_again(self) -> None:
         """Do not wait for a wakeup before the next take, because it may take from more places than the last."""
         self._state = QueueState.BUSY
-        self._step_soon()
+        self._advance_soon()
 
     def settle(self, settlements: Sequence[Settlement], confirm: Sequence[Receipt]) -> None:
         """Queue settlements for the next step. The receipts in `confirm` are reported once they are committed."""
         self._pending += settlements
         self._confirm.update(confirm)
         self._poll_soon()
-        self._step_soon()
+        self._advance_soon()
 
     def withhold(self, delivery: Delivery) -> None:
         """Keep a delivery unstarted until the result store is back."""
         self._deferred.withhold(delivery)
-        self._step_soon()
+        self._advance_soon()
 
     def record_start(self, receipt: Receipt) -> None:
         """Queue a receipt whose start is recorded after the next step."""
         self.pending_start_records.append(receipt)
-        self._step_soon()
+        self._advance_soon()
 
     def record_pending_starts(self) -> Committed:
         """Record the start of all `pending_start_records`, and return which of them may run."""
@@ -351,10 +351,10 @@ class BrokerConsumer:
         self.drop_confirmable()
         deadline = self._clock.monotonic() + _LAST_COMMIT_S
 
-        self.step()
+        self.advance()
         while self.pending and self._clock.monotonic() < deadline:
             time.sleep(_LAST_COMMIT_PAUSE_S)
-            self.step()
+            self.advance()
 
         uncommitted = [*self._rejected, *self._deferred.settlements, *self._pending]
         log_dropped(uncommitted, "the worker stopped before the outcome could be stored")
@@ -367,7 +367,7 @@ class BrokerConsumer:
             return
 
         self._state = QueueState.WOKEN if self._may_claim_selectively() else QueueState.BUSY
-        self._step_soon()
+        self._advance_soon()
         if not self._open_request:
             # This node has no demand, so pass the wakeup on to another consumer.
             self._stop_listening()
@@ -413,7 +413,7 @@ class BrokerConsumer:
 
     # ---------------------------------------------------------------- one step
 
-    def step(self) -> list[ConsumerEvent]:
+    def advance(self) -> list[ConsumerEvent]:
         """Commit pending settlements, claim the wanted messages, and return the events. An outage schedules a retry."""
         now = self._clock.monotonic()
         events: list[ConsumerEvent] = []
@@ -487,7 +487,7 @@ class BrokerConsumer:
             due_at = min(due_at, self._clock.monotonic() + pause_s)
         self.due_at = max(self._retry_at, min(due_at, self._rejected_retry_at))
 
-    def _step_soon(self) -> None:
+    def _advance_soon(self) -> None:
         """Make a step due now or, during an outage, at the next attempt."""
         self.due_at = self._retry_at
 

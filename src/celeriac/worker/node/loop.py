@@ -3,7 +3,7 @@
 Every task passes through this loop twice: when its message has been claimed and is sent to a child as a *job*, and when
 the child's outcome comes back to be committed. The loop itself only connects three parts:
 
-- The *engine* (`celeriac._core.engine.step`) makes the decisions, without I/O. It takes *events*, which say what has
+- The *engine* (`celeriac._core.engine.handling`) makes the decisions, without I/O. It takes *events*, which say what has
   happened, and returns *effects*, which say what to do.
 - The *consumer* (`celeriac.worker.node.consumer`) claims messages from the broker and commits outcomes.
 - The *pool* (`celeriac._core.pools.pool`) exchanges messages, called *frames*, with the children.
@@ -14,7 +14,7 @@ One thread runs the loop, and one pass through it is a *turn*:
    *mailbox*, which is the queue through which the node's other threads reach the loop. It waits no longer than until
    the next timer of the engine or the consumer.
 2. It converts what has arrived into events.
-3. It passes the events to the engine's `step` and carries out the effects.
+3. It passes the events to the engine's `handle_events` and carries out the effects.
 4. It lets the consumer commit and claim. If that produces new events, such as claimed messages, it continues with step
    3, up to `_STEPS_MAX` times.
 
@@ -43,9 +43,9 @@ from msgspec.structs import astuple, replace
 from celeriac._core.engine import effects as fx
 from celeriac._core.engine import events as ev
 from celeriac._core.engine.events import StopRequested
+from celeriac._core.engine.handling import handle_events, start
 from celeriac._core.engine.interrupts import limits_of
 from celeriac._core.engine.state import EngineState, InFlightJob
-from celeriac._core.engine.step import start, step
 from celeriac._core.execution.failures import final_record
 from celeriac._core.logs import tasks as log_tasks
 from celeriac._core.logs.errors import log_server_error
@@ -314,21 +314,21 @@ class Node:
         for _ in range(_STEPS_MAX):
             if events:
                 now = ev.Now(self._clock.monotonic(), self._clock.wall(), self._busy_s)
-                self._apply(step(self._state, events, now))
+                self._apply(handle_events(self._state, events, now))
 
             # New settlements and requests are due at once. A poll or retry that falls due later waits for the next turn.
             is_consumer_due = self._consumer.due_at <= self._context.turn_started_at
             if self._context.exit_code is not None or not is_consumer_due:
                 return []
 
-            events = self._step_consumer()
+            events = self._advance_consumer()
             if not events:
                 break
         return events
 
-    def _step_consumer(self) -> list[ev.Event]:
+    def _advance_consumer(self) -> list[ev.Event]:
         """Commit and claim, and return the engine's events for what came of it."""
-        results = self._consumer.step()
+        results = self._consumer.advance()
         if self._consumer.pending_start_records:
             # Record starts after the commit, so that finished jobs are not charged a crash if one of these kills the node.
             starts = self._consumer.record_pending_starts()

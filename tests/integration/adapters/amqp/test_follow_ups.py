@@ -306,14 +306,14 @@ def test_a_node_with_too_many_waiting_follow_ups_takes_only_from_the_full_queue(
 
     def step_until(name):
         node.want(10)
-        for event in node.step():
+        for event in node.advance():
             arrived.extend(delivery.message.id for delivery in event.deliveries)
         return name in arrived
 
     with selectors.DefaultSelector() as selector:
         node = consumer.BrokerConsumer(broker, committer_of(broker), ("q", "full"), selector, SystemClock(), print)
         node.settle(settlements, ())
-        node.step()
+        node.advance()
         assert (node.pending, node._queues) == (1, ("full",))
         eventually(lambda: step_until("other"), WAIT_S)
         node.close()

@@ -10,7 +10,7 @@ from datetime import datetime, timedelta, timezone
 import pytest
 
 from celeriac._core.model.message import Depth, Message
-from celeriac._core.wire.envelope import encode_envelope, priority_step
+from celeriac._core.wire.envelope import encode_envelope, list_level
 from celeriac._core.wire.records import COMPRESSED_MARK
 from celeriac.adapters.redis import admin as redis_admin
 from celeriac.adapters.redis.admin import RedisAdmin
@@ -50,7 +50,7 @@ class Store:
         return encode_envelope(Message(name, "t", queue, b"{}", b"[]", **fields), tag=f"tag-of-{name}")
 
     def push(self, name, queue="q", **fields):
-        step = priority_step(fields.get("priority"), self.keys.steps)
+        step = list_level(fields.get("priority"), self.keys.steps)
         self.client.sadd(self.keys.queues, queue)
         self.client.lpush(self.keys.list_of(queue, step), self.envelope(name, queue, **fields))
 

@@ -28,7 +28,7 @@ from celeriac.adapters.redis import broker as redis_broker
 from celeriac.adapters.redis import consumer, leases, writer
 from celeriac.adapters.redis.backend import RedisBackend
 from celeriac.adapters.redis.broker import RedisBroker
-from celeriac.adapters.redis.lease_scripts import StepBatch
+from celeriac.adapters.redis.lease_scripts import SettleBatch
 from celeriac.worker.node.committer import Committer
 from celeriac.worker.node.consumer import BrokerConsumer
 from celeriac_conformance.clients import growing_durations, scale, wait_until
@@ -369,7 +369,7 @@ class TestClaims:
         def killed(*_: object) -> None:
             raise KeyboardInterrupt
 
-        monkeypatch.setattr(StepBatch, "inspect_compressed", killed)
+        monkeypatch.setattr(SettleBatch, "inspect_compressed", killed)
         with pytest.raises(KeyboardInterrupt):
             broker.settle([Settlement(got.receipt, Ack(), (encode_success(head, 1, 1.0),))])
         assert (outside.hlen("unacked"), outside.zcard("unacked_index")) == (1, 1)
@@ -494,7 +494,7 @@ class TestOrderWhileWaiting:
     @pytest.mark.parametrize("request_kind", ["take", "settle"])
     def test_a_claim_does_not_overtake_the_blocked_connection(self, make, taker, monkeypatch, request_kind, after):
         sender = make()
-        step = taker._claims.step
+        step = taker._claims.settle_and_claim
 
         def step_after_two_messages(*args):
             monkeypatch.undo()
@@ -502,7 +502,7 @@ class TestOrderWhileWaiting:
             eventually(lambda: taker.wakeups.listener.wait(0.0))
             return step(*args)
 
-        monkeypatch.setattr(taker._claims, "step", step_after_two_messages)
+        monkeypatch.setattr(taker._claims, "settle_and_claim", step_after_two_messages)
         if request_kind == "take":
             got = taker.take(["q"], 1, 0.0)
         else:
@@ -515,7 +515,7 @@ class TestOrderWhileWaiting:
     def test_the_blocked_connection_does_not_overtake_a_claim(self, make, taker, monkeypatch, after):
         make().publish([message("parent", "elsewhere")])
         (parent,) = taker.take(["elsewhere"], 1, 0.0)
-        step = taker._claims.step
+        step = taker._claims.settle_and_claim
 
         def step_until_both_have_replied(*args):
             monkeypatch.undo()
@@ -523,7 +523,7 @@ class TestOrderWhileWaiting:
             eventually(lambda: taker.wakeups.listener.wait(0.0))
             return settled
 
-        monkeypatch.setattr(taker._claims, "step", step_until_both_have_replied)
+        monkeypatch.setattr(taker._claims, "settle_and_claim", step_until_both_have_replied)
         settlement = Settlement(parent.receipt, Ack(), follow_ups=(message("first"), message("second")))
 
         assert ids(taker.settle([settlement], Claim(("q",), 1)).deliveries) == ["first"]
@@ -895,7 +895,7 @@ class TestUnanswered:
 
 class TestLeaseRenewal:
     def test_a_sweep_uses_the_step_timeout_instead_of_a_longer_socket_timeout(self, make, proxy, monkeypatch):
-        monkeypatch.setattr(redis_broker, "STEP_S", 0.5 * scale())
+        monkeypatch.setattr(redis_broker, "SETTLE_S", 0.5 * scale())
         broker = make(f"redis://{proxy.host}:{proxy.port}/0", socket_timeout=30)
         broker.sweep()
         proxy.stall()

@@ -9,7 +9,7 @@ import pytest
 from redis.exceptions import OutOfMemoryError
 
 from celeriac._core.model.message import Message
-from celeriac._core.wire.envelope import encode_envelope, priority_step
+from celeriac._core.wire.envelope import encode_envelope, list_level
 from celeriac.adapters.redis import sweep
 from celeriac.adapters.redis.admin import RedisAdmin
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
@@ -49,7 +49,7 @@ class Store:
         return encode_envelope(Message(name, "t", queue, b"{}", b"[]", **fields), tag=f"tag-of-{name}")
 
     def push(self, name, queue="q", **fields):
-        step = priority_step(fields.get("priority"), self.keys.steps)
+        step = list_level(fields.get("priority"), self.keys.steps)
         self.client.sadd(self.keys.queues, queue)
         self.client.lpush(self.keys.list_of(queue, step), self.envelope(name, queue, **fields))
 

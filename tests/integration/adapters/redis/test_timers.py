@@ -39,7 +39,7 @@ class Node:
         """Take one turn, and return the ids of all that it has received."""
         if self.selector.select(0):
             self.consumer.on_wakeup()
-        for event in self.consumer.step():
+        for event in self.consumer.advance():
             self.got += [delivery.message.id for delivery in event.deliveries]
         self.consumer.prepare_wait()
         return self.got

@@ -6,7 +6,7 @@ import pytest
 
 from celeriac._core.engine.effects import RequestMessages, RunJobs, Settle
 from celeriac._core.engine.events import Arrival, ChildReady, Delivered, JobFinished, JobStarted, Now, Tick
-from celeriac._core.engine.step import new_state, start, step, wake_at
+from celeriac._core.engine.handling import handle_events, new_state, start, wake_at
 from celeriac._core.model.calls.policy import Batching, EnginePolicy, PoolPolicy, TaskPolicy
 from celeriac._core.model.message import Ack, Delivery, Head, Message, Receipt, Record
 
@@ -41,13 +41,13 @@ class EngineDriver:
     def now(self):
         return Now(self.t, WALL + self.t)
 
-    def step(self, *events):
-        self.effects = step(self.state, events, self.now())
+    def handle_events(self, *events):
+        self.effects = handle_events(self.state, events, self.now())
         return self.effects
 
     def tick(self, after_s=0.0):
         self.t += after_s
-        return self.step(Tick())
+        return self.handle_events(Tick())
 
     def tick_when_due(self):
         at = wake_at(self.state, self.now())
@@ -55,7 +55,7 @@ class EngineDriver:
         return self.tick(max(0.0, at - self.t))
 
     def up(self, *children, slots=1):
-        return self.step(*(ChildReady(child, slots) for child in children or (1,)))
+        return self.handle_events(*(ChildReady(child, slots) for child in children or (1,)))
 
     def arrival(
         self, task="late", crashes=0, cancelled=False, decode_error=None, needs_start_record=False, queue="q", **head
@@ -70,15 +70,15 @@ class EngineDriver:
 
     def deliver(self, *tasks, **options):
         """Deliver one message per task name; the jobs that are run for it."""
-        self.step(Delivered(tuple(self.arrival(task, **options) for task in tasks)))
+        self.handle_events(Delivered(tuple(self.arrival(task, **options) for task in tasks)))
         return self.jobs()
 
     def started(self, job, child=1):
-        return self.step(JobStarted(child, job.seq, self.t))
+        return self.handle_events(JobStarted(child, job.seq, self.t))
 
     def finished(self, job, child=1, state="SUCCESS", verdict=None, **more):
         record = Record(job.arrival.delivery.message.id, state, b"r")
-        return self.step(JobFinished(child, job.seq, state, verdict or Ack(), 0.001, (record,), **more))
+        return self.handle_events(JobFinished(child, job.seq, state, verdict or Ack(), 0.001, (record,), **more))
 
     # what it said last
 

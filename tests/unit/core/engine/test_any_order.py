@@ -22,7 +22,7 @@ from celeriac._core.engine.events import (
     StopRequested,
     TasksCancelled,
 )
-from celeriac._core.engine.step import wake_at
+from celeriac._core.engine.handling import wake_at
 from celeriac._core.model.message import Ack, Receipt
 
 children = st.integers(1, 4)
@@ -74,13 +74,13 @@ def test_every_claim_is_in_one_place_and_settled_once(driver, history, multiplie
         elif isinstance(happening, tuple):
             arrivals = tuple(node.arrival(task, needs_start_record=happening[2]) for task in happening[1])
             delivered.update(arrival.delivery.receipt for arrival in arrivals)
-            node.step(Delivered(arrivals))
+            node.handle_events(Delivered(arrivals))
         else:
             if isinstance(happening, LeaseLost):
                 lost.update(happening.receipts)
             elif isinstance(happening, Confirmed):
                 lost.update(happening.stale)
-            node.step(happening)
+            node.handle_events(happening)
         settled.update(item.receipt for item in node.items() if item.receipt is not None)
         held = places(node.state)
         assert not held or max(held.values()) == 1, "one place"

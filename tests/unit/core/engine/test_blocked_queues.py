@@ -80,7 +80,7 @@ def test_requests_grow_for_another_queue_and_shrink_when_the_blocked_one_returns
 def test_the_surplus_of_a_pool_that_waits_for_results_is_delayed(engine, function):
     engine.deliver("late")
     engine.tick(0.1)
-    engine.step(JobWaiting(1, function.seq))
+    engine.handle_events(JobWaiting(1, function.seq))
     assert not engine.state.blocked_queues
     engine.deliver("late", "late")
     engine.tick(0.1)
@@ -91,7 +91,7 @@ def test_the_surplus_of_a_pool_that_waits_for_results_is_delayed(engine, functio
 
 @pytest.mark.usefixtures("function")
 def test_a_stopping_node_withdraws_its_request(engine):
-    engine.step(StopRequested(10.0, 0))
+    engine.handle_events(StopRequested(10.0, 0))
     assert engine.asked() == 0
 
 
@@ -112,7 +112,7 @@ def test_a_node_whose_pools_are_all_full_leaves_messages_to_other_nodes(engine, 
 
 def test_the_calls_of_a_paused_task_do_not_end_the_requests(engine):
     engine.state.limits.has_lanes = True
-    engine.step(PausesChanged(frozenset({"late"})))
+    engine.handle_events(PausesChanged(frozenset({"late"})))
     assert not engine.deliver("late")
     assert engine.asked() > 0
 

@@ -56,7 +56,7 @@ def test_a_run_interrupted_by_its_hard_limit_is_finalized_as_time_limit_exceeded
 def test_a_run_that_was_terminated_is_revoked(node):
     (job,) = node.deliver("late")
     node.started(job)
-    node.step(TasksCancelled(("id1",), terminate=True))
+    node.handle_events(TasksCancelled(("id1",), terminate=True))
     node.finished(job, state=FAILURE)
     (conclusion,) = node.jobs(1)
     assert conclusion.final_state.state == REVOKED
@@ -94,7 +94,9 @@ def test_a_timeout_that_is_not_acknowledged_counts_as_a_crash(driver, slots, cra
     ((child, (job,)),) = [(run.child, run.jobs) for run in node.of(RunJobs)]
     node.started(job, child)
     node.tick(1.0)
-    node.step(ChildDied(child, (job.seq,), KILLED) if slots == 1 else JobFinished(child, job.seq, FAILURE, Ack(), 1.0))
+    node.handle_events(
+        ChildDied(child, (job.seq,), KILLED) if slots == 1 else JobFinished(child, job.seq, FAILURE, Ack(), 1.0)
+    )
     for run in node.of(RunJobs):
         assert run.jobs[0].final_state.error == "TimeLimitExceeded"
         node.finished(run.jobs[0], run.child, FAILURE)
@@ -112,7 +114,7 @@ def test_a_run_that_reached_only_its_soft_limit_keeps_its_own_outcome(node):
 def test_a_run_whose_lease_was_lost_is_not_settled(node):
     (job,) = node.deliver("late")
     node.started(job)
-    node.step(LeaseLost((Receipt(1, 1),)))
+    node.handle_events(LeaseLost((Receipt(1, 1),)))
     node.finished(job, state=FAILURE)
     assert not node.items()
     assert not node.jobs()
@@ -131,11 +133,11 @@ def test_a_replacement_child_waits_for_room_in_the_slot_table(driver, cause):
         if cause == "recycled":
             node.finished(other, child, retiring=True)
         else:
-            node.step(TasksCancelled((other.arrival.head.id,), terminate=True))
+            node.handle_events(TasksCancelled((other.arrival.head.id,), terminate=True))
             node.tick(0.002)
     assert not node.of(SpawnChild)
     assert not node.of(KillChild)
-    node.step(ChildDied(1, (), KILLED))
+    node.handle_events(ChildDied(1, (), KILLED))
     assert node.of(SpawnChild) == [SpawnChild(most + 1, "threads")]
 
 
@@ -145,7 +147,7 @@ def terminated_beside_a_neighbour(node):
     jobs = node.deliver("late", "late")
     for job in jobs:
         node.started(job)
-    node.step(TasksCancelled(("id1",), terminate=True))
+    node.handle_events(TasksCancelled(("id1",), terminate=True))
     return jobs
 
 
@@ -202,7 +204,7 @@ def test_the_end_of_a_linked_message_that_never_ran_is_finalized_in_a_child(node
 
 def test_a_linked_failure_path_that_asks_for_a_release_is_released_without_a_final_state(node):
     (conclusion,) = node.deliver("late", linked=True, cancelled=True)
-    node.step(JobFinished(1, conclusion.seq, "REJECTED", Release(5.0), 0.0))
+    node.handle_events(JobFinished(1, conclusion.seq, "REJECTED", Release(5.0), 0.0))
     assert (node.item().verdict, node.item().final) == (Release(5.0), None)
 
 
@@ -217,8 +219,8 @@ def test_a_linked_job_that_is_cancelled_before_it_begins_is_finalized_in_a_child
     node = driver(prefetch_multiplier=2)
     node.up()
     first, second = node.deliver("late", "late", linked=True)
-    node.step(TasksCancelled(("id2",)))
-    node.step(JobsReturned(1, (second.seq,)))
+    node.handle_events(TasksCancelled(("id2",)))
+    node.handle_events(JobsReturned(1, (second.seq,)))
     assert not node.items()
     (conclusion,) = node.jobs()
     assert conclusion.final_state.state == REVOKED
@@ -234,7 +236,7 @@ def test_a_linked_failure_path_waits_for_a_child_without_a_time_limit(driver):
     node = driver()
     node.up()
     (job,) = node.deliver("late", crashes=2, linked=True)
-    node.step(ChildDied(1, (job.seq,), KILLED))
+    node.handle_events(ChildDied(1, (job.seq,), KILLED))
     node.tick(60.0)
     assert not node.items()
     node.up(2)
@@ -255,8 +257,8 @@ def test_a_linked_job_that_crashes_during_shutdown_is_released_with_its_crash(dr
     node = driver()
     node.up()
     (job,) = node.deliver("late", crashes=2, linked=True)
-    node.step(StopRequested(10.0))
-    node.step(ChildDied(1, (job.seq,), KILLED))
+    node.handle_events(StopRequested(10.0))
+    node.handle_events(ChildDied(1, (job.seq,), KILLED))
     assert node.item().verdict == Release(crashed=True)
     assert node.item().final is None
 
@@ -265,8 +267,8 @@ def test_a_crashed_linked_job_is_released_when_the_pool_has_no_children(driver):
     node = driver()
     node.up()
     (job,) = node.deliver("late", crashes=2, linked=True)
-    node.step(ResizeRequested(0))
-    node.step(ChildDied(1, (job.seq,), KILLED))
+    node.handle_events(ResizeRequested(0))
+    node.handle_events(ChildDied(1, (job.seq,), KILLED))
     assert node.item().verdict == Release(crashed=True)
 
 
@@ -274,12 +276,12 @@ def test_a_linked_failure_path_that_keeps_killing_children_is_skipped_after_some
     node = driver()
     node.up()
     (job,) = node.deliver("late", crashes=2, linked=True)
-    node.step(ChildDied(1, (job.seq,), KILLED))
+    node.handle_events(ChildDied(1, (job.seq,), KILLED))
     settled = []
     for child in range(2, 2 + FAILURE_PATH_TRIES_MAX):
         node.up(child)
         (conclusion,) = node.jobs(child)
-        node.step(ChildDied(child, (conclusion.seq,), KILLED))
+        node.handle_events(ChildDied(child, (conclusion.seq,), KILLED))
         settled += node.items()
         if child + 1 not in node.state.children:
             node.tick_when_due()
@@ -289,14 +291,14 @@ def test_a_linked_failure_path_that_keeps_killing_children_is_skipped_after_some
 
 
 def test_a_linked_message_delivered_during_shutdown_is_released(node):
-    node.step(StopRequested(None))
-    node.step(Delivered((node.arrival("late", linked=True, cancelled=True),)))
+    node.handle_events(StopRequested(None))
+    node.handle_events(Delivered((node.arrival("late", linked=True, cancelled=True),)))
     assert node.item().verdict == Release()
 
 
 def test_a_finished_failure_path_is_settled_by_the_verdict_that_was_reached_before(node):
     (job,) = node.deliver("late", crashes=3, linked=True)
-    node.step(JobFinished(1, job.seq, FAILURE, Ack(), 0.0))
+    node.handle_events(JobFinished(1, job.seq, FAILURE, Ack(), 0.0))
     assert isinstance(node.item().verdict, Bury)
 
 
@@ -304,11 +306,11 @@ def interrupted_member(node, task="late"):
     """Start the member of an interruptible call, revoke its caller, and return the job."""
     arrival = node.arrival(task)
     message = replace(arrival.delivery.message, headers=b'{"cancel_scope":"- caller !"}')
-    node.step(Delivered((replace(arrival, delivery=replace(arrival.delivery, message=message)),)))
+    node.handle_events(Delivered((replace(arrival, delivery=replace(arrival.delivery, message=message)),)))
     (job,) = node.jobs()
     node.started(job)
 
-    node.step(TasksCancelled(("caller",)))
+    node.handle_events(TasksCancelled(("caller",)))
     assert node.of(InterruptJob)
     return job
 
@@ -330,9 +332,9 @@ def test_a_member_that_ignores_its_interruption_is_still_killed_for_another_caus
     node.tick(60.0)
 
     if cause == "terminate":
-        node.step(TasksCancelled(("caller",), terminate=True))
+        node.handle_events(TasksCancelled(("caller",), terminate=True))
     elif cause == "lost lease":
-        node.step(LeaseLost((job.arrival.delivery.receipt,)))
+        node.handle_events(LeaseLost((job.arrival.delivery.receipt,)))
     node.tick(5.0)
 
     assert node.of(KillChild)

@@ -15,7 +15,7 @@ from celeriac._core.engine.events import (
     PrefetchChanged,
     TasksCancelled,
 )
-from celeriac._core.engine.step import step, wake_at
+from celeriac._core.engine.handling import handle_events, wake_at
 from celeriac._core.model.message import Ack, Receipt, Record, Release
 from celeriac._core.model.states import REVOKED
 
@@ -23,7 +23,7 @@ from celeriac._core.model.states import REVOKED
 def work_off(node, jobs, each_s):
     """Let child 1 finish these jobs at this pace, in one batch."""
     node.t += each_s * len(jobs)
-    node.step(*(JobFinished(1, job.seq, "SUCCESS", Ack(), each_s) for job in jobs))
+    node.handle_events(*(JobFinished(1, job.seq, "SUCCESS", Ack(), each_s) for job in jobs))
 
 
 def reserve(node, each_s, rounds=12):
@@ -86,7 +86,7 @@ def test_a_slow_commit_does_not_count_as_the_time_of_small_and_short_jobs(driver
         jobs = node.deliver(*["late"] * node.asked())
         node.t += max(0.3, each_s)
         finished = [JobFinished(1, job.seq, "SUCCESS", Ack(), each_s, records) for job in jobs]
-        node.effects = step(node.state, finished, Now(node.t, node.t, busy_s=0.3))
+        node.effects = handle_events(node.state, finished, Now(node.t, node.t, busy_s=0.3))
     assert node.state.children[1].depth == depth
 
 
@@ -114,7 +114,7 @@ def test_a_pinned_prefetch_is_exact(driver):
 def test_a_changed_prefetch_is_exact_also_behind_long_jobs(driver, multiplier, extra, count):
     node = driver(slots=2, prefetch_multiplier=multiplier)
     node.up(slots=2)
-    node.step(PrefetchChanged(extra))
+    node.handle_events(PrefetchChanged(extra))
     assert node.asked() == count
     jobs = node.deliver(*["late"] * count)
     node.tick(10.0)
@@ -156,7 +156,7 @@ def test_recalled_jobs_go_to_idle_slots_of_other_children_at_once(driver):
     jobs = reserve(node, 0.01)
     node.tick(0.051)
     node.up(2)
-    node.step(JobsReturned(1, tuple(job.seq for job in jobs[1:])))
+    node.handle_events(JobsReturned(1, tuple(job.seq for job in jobs[1:])))
     assert [job.seq for job in node.jobs(2)] == [jobs[1].seq]
 
 
@@ -167,7 +167,7 @@ def test_recalled_jobs_without_a_slot_are_released_in_time_without_a_crash(drive
     began_at = node.t
     node.tick(0.05)
     node.t += 0.002
-    node.step(JobsReturned(1, tuple(job.seq for job in jobs[1:])))
+    node.handle_events(JobsReturned(1, tuple(job.seq for job in jobs[1:])))
     assert not node.of(Settle)
     node.tick_when_due()
     assert node.t == pytest.approx(began_at + 0.08)
@@ -180,7 +180,7 @@ def test_recalled_jobs_stay_on_the_node_with_a_pinned_prefetch(driver):
     node.up()
     jobs = node.deliver(*["late"] * 4)
     node.tick(0.05)
-    node.step(JobsReturned(1, tuple(job.seq for job in jobs[1:])))
+    node.handle_events(JobsReturned(1, tuple(job.seq for job in jobs[1:])))
     node.tick(10.0)
     assert not node.items()
     node.finished(jobs[0])
@@ -242,7 +242,7 @@ def test_an_at_most_once_task_runs_only_when_its_acknowledgement_is_confirmed(dr
     item = node.item()
     assert item.confirm
     assert item.verdict == Ack()
-    node.step(Confirmed((item.receipt,), ()))
+    node.handle_events(Confirmed((item.receipt,), ()))
     (job,) = node.jobs()
     node.finished(job)
     assert node.item().receipt is None
@@ -253,7 +253,7 @@ def test_a_stale_acknowledgement_means_that_it_does_not_run(driver):
     node = driver()
     node.up()
     node.deliver("once")
-    node.step(Confirmed((), (node.item().receipt,)))
+    node.handle_events(Confirmed((), (node.item().receipt,)))
     assert not node.jobs()
     assert node.state.idle()
     assert node.asked() == 1
@@ -262,7 +262,7 @@ def test_a_stale_acknowledgement_means_that_it_does_not_run(driver):
 def test_a_confirmation_that_is_not_awaited_changes_nothing(driver):
     node = driver()
     node.up()
-    assert node.step(Confirmed((Receipt(7, 1),), (Receipt(8, 1),))) == []
+    assert node.handle_events(Confirmed((Receipt(7, 1),), (Receipt(8, 1),))) == []
 
 
 def test_an_at_most_once_task_waits_for_an_empty_slot_and_nothing_overtakes_it(driver):
@@ -274,7 +274,7 @@ def test_an_at_most_once_task_waits_for_an_empty_slot_and_nothing_overtakes_it(d
     work_off(node, jobs, 0.01)
     assert [item.confirm for item in node.items()] == [*[False] * len(jobs), True]
     assert not node.jobs()
-    node.step(Confirmed((node.items()[-1].receipt,), ()))
+    node.handle_events(Confirmed((node.items()[-1].receipt,), ()))
     assert [job.arrival.delivery.message.task for job in node.jobs()] == ["once", "late"]
 
 
@@ -295,7 +295,7 @@ def test_nothing_is_reserved_when_all_tasks_are_at_most_once(driver):
     for _ in range(40):
         node.deliver("once")
         receipt = node.item().receipt
-        node.step(Confirmed((receipt,), ()))
+        node.handle_events(Confirmed((receipt,), ()))
         (job,) = node.jobs()
         child = next(child.id for child in node.state.children.values() if job.seq in child.in_flight)
         node.t += 0.0001
@@ -308,7 +308,7 @@ def test_the_at_most_once_share_decays_to_zero_without_such_tasks(driver):
     node = driver()
     node.up()
     node.deliver("once")
-    node.step(Confirmed((node.item().receipt,), ()))
+    node.handle_events(Confirmed((node.item().receipt,), ()))
     node.finished(node.jobs()[0])
     for _ in range(200):
         reserve(node, 0.0001, rounds=1)
@@ -321,10 +321,10 @@ def test_a_lease_lost_event_is_ignored_while_an_early_acknowledgement_is_pending
     node.up()
     node.deliver("once")
     receipt = node.item().receipt
-    node.step(LeaseLost((receipt,)))
-    node.step(Confirmed((receipt,), ()))
+    node.handle_events(LeaseLost((receipt,)))
+    node.handle_events(Confirmed((receipt,), ()))
     (job,) = node.jobs()
-    node.step(LeaseLost((receipt,)))
+    node.handle_events(LeaseLost((receipt,)))
     assert not node.effects
     node.finished(job)
     assert node.item().records
@@ -333,7 +333,7 @@ def test_a_lease_lost_event_is_ignored_while_an_early_acknowledgement_is_pending
 def test_a_batch_may_mix_at_most_once_and_at_least_once_tasks(driver):
     node = driver(children=2)
     node.up(1, 2)
-    node.step(Delivered((node.arrival("once"), node.arrival("late"))))
+    node.handle_events(Delivered((node.arrival("once"), node.arrival("late"))))
     assert len(node.jobs()) == 1
     assert node.item().confirm
 
@@ -343,8 +343,8 @@ def test_a_job_cancelled_while_its_early_acknowledgement_is_pending_is_revoked(d
     node.up()
     node.deliver("once")
     receipt = node.item().receipt
-    node.step(TasksCancelled(("id1",)))
-    node.step(Confirmed((receipt,), ()))
+    node.handle_events(TasksCancelled(("id1",)))
+    node.handle_events(Confirmed((receipt,), ()))
     assert not node.jobs()
     assert node.item().receipt is None
     assert node.item().final.state == REVOKED
@@ -356,7 +356,7 @@ def work_at_distance(node, each_s, refill_s):
     jobs = []
     for _ in range(40):
         if node.asked():
-            node.step(Delivered(tuple(node.arrival() for _ in range(node.asked())), refill_s))
+            node.handle_events(Delivered(tuple(node.arrival() for _ in range(node.asked())), refill_s))
             jobs += node.jobs()
         work_off(node, [jobs.pop(0)], each_s)
     return jobs
@@ -391,7 +391,7 @@ def test_a_job_that_is_held_for_the_distance_is_recalled_only_behind_an_unusuall
     node = driver()
     work_at_distance(node, 0.25, 0.08)
     began_at = node.t
-    node.step(Delivered((node.arrival(),), 0.08))
+    node.handle_events(Delivered((node.arrival(),), 0.08))
     (queued,) = node.jobs()
     while not node.of(RecallJobs):
         node.tick_when_due()

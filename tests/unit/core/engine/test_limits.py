@@ -85,7 +85,7 @@ class Queue:
                 due.append(heapq.heappop(self.waiting)[2])
             if due:
                 self.deliveries += len(due)
-                node.step(Delivered(tuple(due)))
+                node.handle_events(Delivered(tuple(due)))
             else:
                 wake_at = until if node.state.wake_at is None else node.state.wake_at + self.late_s
                 node.t = max(node.t, min(until, wake_at, self.waiting[0][0] if self.waiting else until))
@@ -153,7 +153,7 @@ def test_a_due_job_is_not_starved_by_prefetched_jobs(make):
 def test_a_changed_rate_applies_to_the_waiting_tasks(make):
     queue = Queue(make(), ["1/m"] * 20)
     queue.run(1)
-    queue.node.step(RateLimitChanged("1/m", "10/s"))
+    queue.node.handle_events(RateLimitChanged("1/m", "10/s"))
     queue.run(13)
     assert len(queue.starts) == 20
     assert min(b[0] - a[0] for a, b in pairwise(queue.starts)) >= 0.0999
@@ -161,9 +161,9 @@ def test_a_changed_rate_applies_to_the_waiting_tasks(make):
 
 def test_a_rate_limit_can_be_added_and_removed(make):
     node = make(children=3)
-    node.step(RateLimitChanged("late", 1.0))
+    node.handle_events(RateLimitChanged("late", 1.0))
     assert len(node.deliver("late", "late")) == 1
-    node.step(RateLimitChanged("late", 0.0))
+    node.handle_events(RateLimitChanged("late", 0.0))
     assert len(node.jobs()) == 1
     assert node.state.tasks["late"].limits is None
 
@@ -179,7 +179,7 @@ def test_expired_revoked_and_lost_jobs_use_no_turn(make):
     node.deliver("2/s")
     node.deliver("2/s", expires_at=node.now().wall + 0.1)
     node.deliver("2/s", "2/s", "2/s")
-    node.step(TasksCancelled(("id3",)), LeaseLost((node.state.limited[2].receipt,)))
+    node.handle_events(TasksCancelled(("id3",)), LeaseLost((node.state.limited[2].receipt,)))
     assert node.item().final.state == "REVOKED"
     node.tick(0.5)
     assert [job.arrival.head.id for job in node.jobs()] == ["id5"]
@@ -189,7 +189,7 @@ def test_expired_revoked_and_lost_jobs_use_no_turn(make):
 def test_an_at_most_once_job_is_acknowledged_only_when_its_turn_has_come(make):
     node = make(children=2)
     node.deliver("once", "once")
-    node.step(Confirmed((node.item().receipt,), ()))
+    node.handle_events(Confirmed((node.item().receipt,), ()))
     assert len(node.jobs()) == 1
     node.tick(0.5)
     assert node.item().confirm
@@ -211,10 +211,10 @@ def test_held_jobs_are_handed_back_at_shutdown(make):
     node = make()
     (job,) = node.deliver("2/s", "2/s")
     node.finished(job)
-    node.step(StopRequested(5.0))
+    node.handle_events(StopRequested(5.0))
     assert node.item().verdict == Release()
     assert node.of(RetireChild)
-    node.step(ChildDied(1, (), "exit code 0"))
+    node.handle_events(ChildDied(1, (), "exit code 0"))
     assert node.of(ExitNode)
 
 
@@ -222,7 +222,7 @@ def test_a_global_limit_starts_a_job_at_its_reserved_time(make):
     node = make()
     assert not node.deliver("global")
     assert node.of(RequestPermits) == [RequestPermits("global:", 1, (BucketRequest(GLOBAL, NO_KEY),), queue="q")]
-    node.step(granted(GLOBAL, node.now().wall + 0.4))
+    node.handle_events(granted(GLOBAL, node.now().wall + 0.4))
     assert node.deliver("late")  # the slot is not kept meanwhile
     node.finished(node.jobs()[0])
     node.tick(0.39)
@@ -234,7 +234,7 @@ def test_a_global_limit_starts_a_job_at_its_reserved_time(make):
 def test_a_reserved_time_that_passes_without_a_slot_is_not_used_later(make):
     node = make()
     node.deliver("global")
-    node.step(granted(GLOBAL, node.now().wall + 0.4))
+    node.handle_events(granted(GLOBAL, node.now().wall + 0.4))
     (slow,) = node.deliver("late")
     node.tick(2)
     node.finished(slow)
@@ -265,12 +265,12 @@ def test_a_permit_is_released_however_its_job_ends(make, end):
     node = make(children=2)
     node.deliver("two")
     if end == "revoked":
-        node.step(TasksCancelled(("id1",)))
-    node.step(granted(TWO, node.now().wall))
+        node.handle_events(TasksCancelled(("id1",)))
+    node.handle_events(granted(TWO, node.now().wall))
     if end == "finished":
         node.finished(*node.jobs())
     elif end == "crashed":
-        node.step(ChildDied(1, (node.jobs()[0].seq,), "signal 9 (SIGKILL)"))
+        node.handle_events(ChildDied(1, (node.jobs()[0].seq,), "signal 9 (SIGKILL)"))
     assert node.of(ReleasePermits) == [ReleasePermits("two:", 1)]
 
 
@@ -279,7 +279,7 @@ def test_a_distant_state_store_does_not_pass_for_a_slow_rate(make):
     for _ in range(10):
         node.deliver("fast")
         node.t += 0.3
-        node.step(granted(FAST, node.now().wall))
+        node.handle_events(granted(FAST, node.now().wall))
         node.finished(*node.jobs())
     node.deliver(*["fast"] * 100)
     assert not node.items()
@@ -290,7 +290,7 @@ def test_a_node_requests_the_turns_until_the_next_answer_of_a_distant_state_stor
     node = make()
     node.deliver("global")
     node.t += 1.0
-    node.step(granted(GLOBAL, node.now().wall))
+    node.handle_events(granted(GLOBAL, node.now().wall))
     node.finished(*node.jobs())
     node.deliver(*["global"] * 3)
     assert [request.count for request in node.of(RequestPermits)] == [2]
@@ -299,7 +299,7 @@ def test_a_node_requests_the_turns_until_the_next_answer_of_a_distant_state_stor
 def test_a_refused_permit_is_requested_again(make):
     node = make()
     node.deliver("two")
-    node.step(PermitsAnswered("two:", (BucketAnswer("two:", TWO, True, retry_at=node.now().wall + 0.02),)))
+    node.handle_events(PermitsAnswered("two:", (BucketAnswer("two:", TWO, True, retry_at=node.now().wall + 0.02),)))
     assert not node.of(RequestPermits)
     node.tick(0.02)
     assert node.of(RequestPermits)
@@ -335,7 +335,7 @@ def test_the_first_calls_of_many_keys_are_claimed_and_committed_in_batches(tenan
         jobs = node.deliver(*["keyed"] * min(left, node.state.asked))
         while jobs:
             node.t += 0.001 * len(jobs)
-            node.step(*(JobFinished(1, job.seq, "SUCCESS", Ack(), 0.001, ()) for job in jobs))
+            node.handle_events(*(JobFinished(1, job.seq, "SUCCESS", Ack(), 0.001, ()) for job in jobs))
             left -= len(node.items())
             commits += 1
             jobs = node.jobs()
@@ -361,7 +361,7 @@ def test_a_prefetched_call_that_does_not_start_uses_no_turn(tenants):
     node = tenants
     node.state.limits.keys_of = lambda _message, _limits: {"user": key_of("ann", b"")}
     other, first = (*node.deliver("late"), *node.deliver("keyed"))
-    node.step(TasksCancelled((first.arrival.head.id,)), JobsReturned(1, (first.seq,)))
+    node.handle_events(TasksCancelled((first.arrival.head.id,)), JobsReturned(1, (first.seq,)))
     node.finished(other)
     assert len(node.deliver("keyed")) == 1
 
@@ -380,10 +380,10 @@ def test_a_pause_hands_back_the_prefetched_and_the_held_jobs(tenants):
     running, prefetched, _other = node.deliver("late", "late", "quiet")
     node.started(running)
     node.deliver("2/s")
-    node.step(PausesChanged(frozenset({"late", "2/s"})))
+    node.handle_events(PausesChanged(frozenset({"late", "2/s"})))
     assert node.item().verdict == Release()
     assert node.of(RecallJobs) == [RecallJobs(1, (prefetched.seq,))]
-    node.step(JobsReturned(1, (prefetched.seq,)))
+    node.handle_events(JobsReturned(1, (prefetched.seq,)))
     assert (node.item().receipt, node.item().verdict) == (prefetched.arrival.delivery.receipt, Release())
     assert not node.jobs()
 
@@ -392,7 +392,7 @@ def test_a_pause_hands_back_the_prefetched_and_the_held_jobs(tenants):
 def test_the_backlog_of_a_paused_task_moves_to_its_lane_in_growing_claims(make, prefetch_multiplier):
     node = make(prefetch_multiplier=prefetch_multiplier)
     node.state.limits.has_lanes = True
-    node.step(PausesChanged(frozenset({"late"})))
+    node.handle_events(PausesChanged(frozenset({"late"})))
     lanes = []
     for _ in range(50):
         assert not node.deliver(*["late"] * node.state.asked)
@@ -405,7 +405,7 @@ def test_the_backlog_of_a_paused_task_moves_to_its_lane_in_growing_claims(make, 
 @pytest.mark.parametrize("task", ["late", "keyed", "two"])
 def test_without_lanes_the_calls_of_a_paused_task_return_rarely(make, task):
     node = make()
-    node.step(PausesChanged(frozenset({task})))
+    node.handle_events(PausesChanged(frozenset({task})))
     queue = Queue(node, [*[task] * 100, "quiet"])
     queue.run(25)
     assert queue.starts == [(0, "quiet", 101)]
@@ -414,8 +414,8 @@ def test_without_lanes_the_calls_of_a_paused_task_return_rarely(make, task):
 
 def test_without_lanes_a_resumed_task_runs_within_ten_seconds(make):
     queue = Queue(make(), ["late"] * 100)
-    queue.node.step(PausesChanged(frozenset({"late"})))
+    queue.node.handle_events(PausesChanged(frozenset({"late"})))
     queue.run(1)
-    queue.node.step(PausesChanged(frozenset()))
+    queue.node.handle_events(PausesChanged(frozenset()))
     queue.run(10)
     assert len({key for _, _, key in queue.starts}) == 100

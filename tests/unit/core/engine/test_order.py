@@ -31,7 +31,7 @@ class Surroundings:
         self.started = []
 
     def step_node(self, *events):
-        self.node.step(*events)
+        self.node.handle_events(*events)
         self.waiting += self.node.jobs()
         self.recalls += self.node.of(RecallJobs)
         self.queue += [item.receipt.key for item in self.node.items() if isinstance(item.verdict, Release)]

@@ -24,7 +24,7 @@ def deliver(engine, task, **parts):
     """Deliver a message of this task with these headers or properties."""
     arrival = engine.arrival(task.name, has_special_headers="headers" in parts)
     message = replace(arrival.delivery.message, **{name: msgspec.json.encode(part) for name, part in parts.items()})
-    engine.step(Delivered((replace(arrival, delivery=replace(arrival.delivery, message=message)),)))
+    engine.handle_events(Delivered((replace(arrival, delivery=replace(arrival.delivery, message=message)),)))
 
 
 @pytest.mark.parametrize(
@@ -56,7 +56,7 @@ def test_only_a_call_that_waits_for_an_equal_one_needs_no_permit(driver, is_uniq
     register(engine, task)
     engine.up()
     if is_paused:
-        engine.step(PausesChanged(frozenset({task.name})))
+        engine.handle_events(PausesChanged(frozenset({task.name})))
     deliver(engine, task, properties={WAITING_PROPERTY: "1"} if is_waiting else {})
     assert bool(engine.jobs()) == (is_unique and is_waiting and not is_paused)
 
@@ -69,9 +69,9 @@ def test_the_places_of_jobs_that_were_revoked_during_the_request_are_released(dr
     engine.deliver(*[LIMITED.name] * 3)
     (request,) = engine.of(RequestPermits)
     ids = ("id1", "id2", "id3")
-    engine.step(TasksCancelled(ids[:revoked_count]))
+    engine.handle_events(TasksCancelled(ids[:revoked_count]))
     starts = (engine.now().wall,) * request.count
-    engine.step(PermitsAnswered(request.limiter, (BucketAnswer("provider:", LIMIT),), starts))
+    engine.handle_events(PermitsAnswered(request.limiter, (BucketAnswer("provider:", LIMIT),), starts))
     assert tuple(job.head.id for job in engine.jobs()) == ids[revoked_count:]
     assert [release.count for release in engine.of(ReleasePermits)] == releases
 
@@ -84,5 +84,5 @@ def test_a_permit_goes_to_no_job_under_another_limit(driver):
     engine.deliver("other")
     engine.deliver(LIMITED.name)
     (request,) = engine.of(RequestPermits)
-    engine.step(PermitsAnswered(request.limiter, (BucketAnswer("provider:", LIMIT),), (engine.now().wall,)))
+    engine.handle_events(PermitsAnswered(request.limiter, (BucketAnswer("provider:", LIMIT),), (engine.now().wall,)))
     assert [job.head.task for job in engine.jobs()] == [LIMITED.name]

@@ -37,6 +37,6 @@ def test_an_unusual_message_leaves_its_neighbours_plain_and_in_order(driver, kin
     first, middle, last = node.arrival(), node.arrival(), node.arrival("quiet")
     parts = {Delivery: middle.delivery, Head: middle.head}
     parts[kind] = replace(parts[kind], **{name: UNUSUAL[kind][name]})
-    node.step(Delivered((first, Arrival(*parts.values()), last)))
+    node.handle_events(Delivered((first, Arrival(*parts.values()), last)))
     unusual = [] if name == "cancelled" else [("id2", False)]
     assert [(job.head.id, job.is_plain) for job in node.state.backlog] == [("id1", True), *unusual, ("id3", True)]

@@ -15,7 +15,7 @@ from celeriac._core.engine.events import (
     ResizeRequested,
     StopRequested,
 )
-from celeriac._core.engine.step import wake_at
+from celeriac._core.engine.handling import wake_at
 from celeriac._core.model.calls.policy import PoolPolicy
 from celeriac._core.model.marks.attempts import Cause, after
 from celeriac._core.model.message import Receipt, Release
@@ -77,14 +77,14 @@ def test_each_child_records_its_pool(node):
 
 
 def test_a_dead_child_is_replaced_in_its_own_pool(node):
-    node.step(ChildDied(3, (), "signal 9 (SIGKILL)"))
+    node.handle_events(ChildDied(3, (), "signal 9 (SIGKILL)"))
     assert [spawn.pool for spawn in node.of(SpawnChild)] == ["asyncio"]
 
 
 def test_resizing_concerns_the_pool_that_is_named_and_else_the_default_one(node):
-    node.step(ResizeRequested(2, "asyncio"), ResizeRequested(3))
+    node.handle_events(ResizeRequested(2, "asyncio"), ResizeRequested(3))
     assert [spawn.pool for spawn in node.of(SpawnChild)] == ["asyncio", "prefork"]
-    node.step(ResizeRequested(5, "gevent"))
+    node.handle_events(ResizeRequested(5, "gevent"))
     assert not node.effects
 
 
@@ -101,7 +101,7 @@ def test_a_pool_on_demand_is_started_by_the_first_task_that_wants_it_and_stays(s
     sleeping.t += 0.5
     sleeping.up(2, slots=20)
     assert len(sleeping.jobs(2)) == 1
-    sleeping.step(ChildDied(2, (), "signal 9 (SIGKILL)"))
+    sleeping.handle_events(ChildDied(2, (), "signal 9 (SIGKILL)"))
     assert sleeping.of(SpawnChild)
 
 
@@ -122,14 +122,14 @@ def test_messages_are_requested_for_an_unstarted_pool_although_the_others_are_fu
 
 
 def test_a_stopping_node_does_not_start_a_pool(sleeping):
-    sleeping.step(StopRequested(10.0))
-    sleeping.step(Delivered((sleeping.arrival("await"),)))
+    sleeping.handle_events(StopRequested(10.0))
+    sleeping.handle_events(Delivered((sleeping.arrival("await"),)))
     assert not sleeping.of(SpawnChild)
     assert released(sleeping) == [Release()]
 
 
 def test_resizing_an_unstarted_pool_does_not_start_it(sleeping):
-    sleeping.step(ResizeRequested(3, "asyncio"))
+    sleeping.handle_events(ResizeRequested(3, "asyncio"))
     assert not sleeping.of(SpawnChild)
     sleeping.deliver("await")
     assert len(sleeping.of(SpawnChild)) == 3
@@ -239,7 +239,7 @@ def test_the_pause_after_deferring_is_at_most_a_second(driver):
     node.up(1, 2)
     node.up(3, slots=20)
     fill_prefork(node)
-    node.step(Delivered(tuple(node.arrival("late") for _ in range(500))))
+    node.handle_events(Delivered(tuple(node.arrival("late") for _ in range(500))))
     while len(node.items()) < 500:
         node.tick_when_due()
     at = node.t
@@ -281,7 +281,7 @@ def test_a_node_that_waits_for_its_budget_does_not_wake_for_it_once_it_stops(dri
     while not node.items():
         node.tick_when_due()
     assert wake_at(node.state, node.now()) is not None
-    node.step(StopRequested(None))
+    node.handle_events(StopRequested(None))
     wake = wake_at(node.state, node.now())
     assert wake is None or wake > node.t
 
@@ -328,19 +328,19 @@ def test_an_at_most_once_job_reserves_a_slot_only_in_its_own_pool(node):
 
 def test_returned_and_lost_jobs_are_handled_in_their_own_pool(node):
     (job,) = node.deliver("await")
-    node.step(JobsReturned(3, (job.seq,)))
+    node.handle_events(JobsReturned(3, (job.seq,)))
     assert [again.seq for again in node.jobs(3)] == [job.seq]
     fill_prefork(node)
     node.deliver("late")
     assert [flight.head.task for flight in node.state.backlog] == ["late"]
-    node.step(LeaseLost((Receipt(4, 1),)))
+    node.handle_events(LeaseLost((Receipt(4, 1),)))
     assert not node.state.backlog
 
 
 def test_a_job_for_a_pool_without_children_is_released(node):
-    node.step(ResizeRequested(0, "asyncio"))
+    node.handle_events(ResizeRequested(0, "asyncio"))
     assert [retire.child for retire in node.of(RetireChild)] == [3]
-    node.step(ChildDied(3, (), "exit code 0"))
+    node.handle_events(ChildDied(3, (), "exit code 0"))
     node.deliver("await")
     assert released(node) == [Release()]
 
@@ -358,7 +358,7 @@ def shared(driver):
 
 def test_each_job_that_ran_counts_a_crash_when_a_shared_child_dies_by_itself(shared):
     jobs = shared.deliver("late", "late", "late")
-    shared.step(ChildDied(1, (jobs[0].seq, jobs[1].seq), "signal 11 (SIGSEGV)"))
+    shared.handle_events(ChildDied(1, (jobs[0].seq, jobs[1].seq), "signal 11 (SIGSEGV)"))
     assert {(item.receipt.key, item.verdict) for item in shared.items()} == {
         (1, Release(0.0, crashed=True)),
         (2, Release(0.0, crashed=True)),
@@ -372,7 +372,7 @@ def test_the_last_attempt_before_the_crash_limit_runs_in_its_own_child(shared):
     (suspect,) = shared.jobs(spawn.child)
     shared.deliver("late", "late")
     assert [len(shared.jobs(child)) for child in (1, spawn.child)] == [2, 0]
-    shared.step(ChildDied(spawn.child, (suspect.seq,), "signal 11 (SIGSEGV)"))
+    shared.handle_events(ChildDied(spawn.child, (suspect.seq,), "signal 11 (SIGSEGV)"))
     (conclusion,) = shared.jobs(1)
     assert conclusion.final_state.error == "WorkerLostError"
     assert not shared.of(SpawnChild), "nobody needs another one"
@@ -380,7 +380,7 @@ def test_the_last_attempt_before_the_crash_limit_runs_in_its_own_child(shared):
 
 def deliver_last_attempt(node, cause):
     arrival = node.arrival("late", crashes=2)
-    node.step(Delivered((replace(arrival, delivery=replace(arrival.delivery, history=after(0, cause))),)))
+    node.handle_events(Delivered((replace(arrival, delivery=replace(arrival.delivery, history=after(0, cause))),)))
 
 
 @pytest.mark.parametrize("cause", [Cause.WORKER_LOST, Cause.SHUTDOWN])
@@ -388,7 +388,7 @@ def test_a_last_attempt_after_a_deploy_is_isolated_only_when_its_child_has_crash
     deliver_last_attempt(shared, cause)
     (job,) = shared.jobs(1)
 
-    shared.step(ChildDied(1, (job.seq,), "signal 11 (SIGSEGV)"))
+    shared.handle_events(ChildDied(1, (job.seq,), "signal 11 (SIGSEGV)"))
     assert shared.item().verdict == Release(cause=Cause.PROCESS_DIED)
 
     deliver_last_attempt(shared, Cause.PROCESS_DIED)
@@ -423,7 +423,7 @@ def test_a_waiting_suspect_lets_another_child_start_for_other_suspects(shared):
     shared.deliver(*["late"] * 5, crashes=2)
     spawned = [spawn.child for spawn in shared.of(SpawnChild)]
     shared.up(*spawned, slots=4)
-    shared.step(JobWaiting(spawned[0], shared.jobs(spawned[0])[0].seq))
+    shared.handle_events(JobWaiting(spawned[0], shared.jobs(spawned[0])[0].seq))
     assert len(shared.of(SpawnChild)) == 1
 
 
@@ -443,7 +443,7 @@ def test_an_idle_child_for_suspects_is_retired(shared):
     assert not shared.of(RetireChild)
     shared.tick(0.2)
     assert [retire.child for retire in shared.of(RetireChild)] == [spawn.child]
-    shared.step(ChildDied(spawn.child, (), "exit code 0"))
+    shared.handle_events(ChildDied(spawn.child, (), "exit code 0"))
     assert not shared.of(SpawnChild)
 
 
@@ -453,7 +453,7 @@ def test_a_child_for_suspects_that_dies_at_its_start_is_started_with_growing_pau
     for _ in range(3):
         for spawn in shared.of(SpawnChild):
             spawned += 1
-            shared.step(ChildDied(spawn.child, (), "could not import proj.tasks"))
+            shared.handle_events(ChildDied(spawn.child, (), "could not import proj.tasks"))
             if shared.of(SpawnChild):
                 break
     assert spawned == 2, "at once the first time, then after a pause"
@@ -469,7 +469,7 @@ def test_neighbours_of_an_interrupted_job_count_no_crash_when_the_child_dies(dri
     node.started(bad)
     node.started(good)
     node.tick(2.0)
-    node.step(ChildDied(1, (bad.seq, good.seq), "signal 11 (SIGSEGV)"))
+    node.handle_events(ChildDied(1, (bad.seq, good.seq), "signal 11 (SIGSEGV)"))
     assert node.item().verdict == Release(cause=Cause.NEIGHBOUR)
 
 
@@ -481,13 +481,13 @@ def test_a_child_death_after_the_interrupted_job_has_ended_counts_as_a_crash(dri
     node.started(good)
     node.tick(2.0)
     node.finished(bad, state="FAILURE")
-    node.step(ChildDied(1, (good.seq,), "signal 11 (SIGSEGV)"))
+    node.handle_events(ChildDied(1, (good.seq,), "signal 11 (SIGSEGV)"))
     assert [item.verdict for item in node.items() if item.receipt.key == 2] == [Release(0.0, crashed=True)]
 
 
 def test_the_log_of_a_child_death_names_its_tasks(shared):
     (job,) = shared.deliver("late")
-    shared.step(ChildDied(1, (job.seq,), "signal 11 (SIGSEGV)"))
+    shared.handle_events(ChildDied(1, (job.seq,), "signal 11 (SIGSEGV)"))
     (note,) = shared.of(LogMessage)
     assert note.fields["tasks"] == ["late"]
 
@@ -507,7 +507,7 @@ class Line:
         due = sorted(self._here)[: node.state.asked]
         if due:
             self._here -= set(due)
-            node.step(Delivered(tuple(self._all[receipt] for receipt in due)))
+            node.handle_events(Delivered(tuple(self._all[receipt] for receipt in due)))
         else:
             wake = wake_at(node.state, node.now())
             node.tick(0.02 if wake is None else min(0.02, max(0.001, wake - node.t)))

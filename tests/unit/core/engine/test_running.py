@@ -24,7 +24,7 @@ from celeriac._core.engine.events import (
     TasksCancelled,
     TimeLimitsChanged,
 )
-from celeriac._core.engine.step import wake_at
+from celeriac._core.engine.handling import wake_at
 from celeriac._core.model.marks.attempts import Cause
 from celeriac._core.model.message import Ack, Receipt, Release
 from celeriac._core.model.states import FAILURE, REVOKED
@@ -57,7 +57,7 @@ def test_the_soft_limit_interrupts_once(node):
 
 def test_limits_count_from_the_moment_the_job_was_seen_in_its_body(node):
     (job,) = node.deliver("limited")
-    node.step(JobStarted(1, job.seq, node.t - 0.4))
+    node.handle_events(JobStarted(1, job.seq, node.t - 0.4))
     node.tick(0.6)
     assert interrupts(node) == [(job.seq, "soft")]
 
@@ -76,7 +76,7 @@ def test_the_hard_limit_ends_the_job_and_its_failure_path_runs_elsewhere(node):
     node.tick(2.0)
     assert (job.seq, "hard") in interrupts(node)
     assert [note.action for note in node.of(LogMessage)] == ["time_limit_exceeded"]
-    node.step(ChildDied(1, (job.seq,), "signal 9 (SIGKILL)"))
+    node.handle_events(ChildDied(1, (job.seq,), "signal 9 (SIGKILL)"))
     (conclusion,) = node.jobs(2)
     assert conclusion.final_state == FinalState(FAILURE, "TimeLimitExceeded", (2.0,))
     node.finished(conclusion, child=2, state=FAILURE)
@@ -130,7 +130,7 @@ def test_a_task_whose_timeouts_are_not_acknowledged_goes_back(node):
     (job,) = node.deliver("back")
     node.started(job)
     node.tick(1.0)
-    node.step(ChildDied(1, (job.seq,), "signal 9 (SIGKILL)"))
+    node.handle_events(ChildDied(1, (job.seq,), "signal 9 (SIGKILL)"))
     assert node.item().verdict == Release(crashed=True, cause=Cause.TIME_LIMIT)
     assert node.item().final is None
 
@@ -152,7 +152,7 @@ def test_neighbours_of_a_stuck_job_may_finish_while_a_replacement_child_starts(d
     node.tick(1.0)
     assert [kill.child for kill in node.of(KillChild)] == [1]
     node.up(2, slots=3)
-    node.step(ChildDied(1, (bad.seq, slow.seq), "signal 9 (SIGKILL)"))
+    node.handle_events(ChildDied(1, (bad.seq, slow.seq), "signal 9 (SIGKILL)"))
     assert node.item().verdict == Release(cause=Cause.NEIGHBOUR), "an innocent neighbour is not penalised"
     assert [job.final_state.error for job in node.jobs(2)] == ["TimeLimitExceeded"]
     assert not node.of(SpawnChild)
@@ -177,7 +177,7 @@ def test_unstarted_jobs_of_a_child_with_a_stuck_job_are_recalled(driver):
     node.started(bad)
     node.started(good)
     node.tick(2.0)
-    node.step(JobsReturned(1, ()))
+    node.handle_events(JobsReturned(1, ()))
     node.tick(1.0)
     asked = [seq for recall in node.of(RecallJobs) for seq in recall.seqs]
     assert asked in ([waiting.seq], [])
@@ -190,16 +190,16 @@ def test_a_cancelled_backlog_job_is_revoked_at_once(driver):
     node = driver()
     node.up()
     node.deliver("late", "late")
-    node.step(TasksCancelled(("id2",)))
+    node.handle_events(TasksCancelled(("id2",)))
     assert node.item().receipt == Receipt(2, 1)
     assert node.item().final == FinalState(REVOKED, "TaskRevokedError", ("revoked",), discard_reason="revoked")
 
 
 def test_a_cancelled_unstarted_job_is_recalled_and_revoked(node):
     (job,) = node.deliver("late")
-    node.step(TasksCancelled(("id1",)))
+    node.handle_events(TasksCancelled(("id1",)))
     assert node.of(RecallJobs)[0].seqs == (job.seq,)
-    node.step(JobsReturned(1, (job.seq,)))
+    node.handle_events(JobsReturned(1, (job.seq,)))
     assert node.item().final.state == REVOKED
     assert not node.jobs()
 
@@ -207,7 +207,7 @@ def test_a_cancelled_unstarted_job_is_recalled_and_revoked(node):
 def test_a_running_task_goes_on_unless_it_is_to_be_terminated(node):
     (job,) = node.deliver("late")
     node.started(job)
-    assert not node.step(TasksCancelled(("id1",)))
+    assert not node.handle_events(TasksCancelled(("id1",)))
     node.finished(job)
     assert node.item().records[0].state == "SUCCESS"
 
@@ -215,12 +215,12 @@ def test_a_running_task_goes_on_unless_it_is_to_be_terminated(node):
 def test_a_running_task_is_terminated_by_the_given_signal_and_revoked_when_its_child_is_gone(node):
     (job,) = node.deliver("late")
     node.started(job)
-    node.step(TasksCancelled(("id1",), terminate=True, signal="SIGKILL"))
+    node.handle_events(TasksCancelled(("id1",), terminate=True, signal="SIGKILL"))
     (interrupt,) = node.of(InterruptJob)
     assert (interrupt.how, interrupt.signal) == ("terminate", "SIGKILL")
-    node.step(TasksCancelled(("id1",), terminate=True))
+    node.handle_events(TasksCancelled(("id1",), terminate=True))
     assert not node.of(InterruptJob), "once is enough"
-    node.step(ChildDied(1, (job.seq,), "signal 9 (SIGKILL)"))
+    node.handle_events(ChildDied(1, (job.seq,), "signal 9 (SIGKILL)"))
     (conclusion,) = node.jobs(2)
     assert conclusion.final_state == FinalState(REVOKED, "TaskRevokedError", ("terminated",))
     node.finished(conclusion, child=2, state=REVOKED)
@@ -229,9 +229,9 @@ def test_a_running_task_is_terminated_by_the_given_signal_and_revoked_when_its_c
 
 def test_a_terminated_job_that_cannot_be_recalled_is_interrupted(node):
     (job,) = node.deliver("late")
-    node.step(TasksCancelled(("id1",), terminate=True))
+    node.handle_events(TasksCancelled(("id1",), terminate=True))
     assert node.of(RecallJobs)
-    node.step(JobsReturned(1, ()))
+    node.handle_events(JobsReturned(1, ()))
     assert interrupts(node) == [(job.seq, "terminate")]
 
 
@@ -240,7 +240,7 @@ def test_a_shared_child_is_killed_if_a_terminated_job_does_not_stop(driver):
     node.up(slots=4)
     (job,) = node.deliver("late")
     node.started(job)
-    node.step(TasksCancelled(("id1",), terminate=True))
+    node.handle_events(TasksCancelled(("id1",), terminate=True))
     node.tick(5.0)
     assert node.of(KillChild)
 
@@ -252,16 +252,16 @@ def test_a_backlog_job_whose_lease_is_lost_is_dropped(driver):
     node = driver()
     node.up()
     node.deliver("late", "late")
-    node.step(LeaseLost((Receipt(2, 1),)))
+    node.handle_events(LeaseLost((Receipt(2, 1),)))
     node.tick(1.0)
     assert not node.items()
 
 
 def test_an_unstarted_job_whose_lease_is_lost_is_recalled_and_dropped(node):
     (job,) = node.deliver("late")
-    node.step(LeaseLost((Receipt(1, 1),)))
+    node.handle_events(LeaseLost((Receipt(1, 1),)))
     assert node.of(RecallJobs)
-    node.step(JobsReturned(1, (job.seq,)))
+    node.handle_events(JobsReturned(1, (job.seq,)))
     assert not node.items()
     assert node.state.idle()
 
@@ -269,7 +269,7 @@ def test_an_unstarted_job_whose_lease_is_lost_is_recalled_and_dropped(node):
 def test_a_running_job_whose_lease_is_lost_is_interrupted_and_its_outcome_dropped(node):
     (job,) = node.deliver("late")
     node.started(job)
-    node.step(LeaseLost((Receipt(1, 1),)))
+    node.handle_events(LeaseLost((Receipt(1, 1),)))
     assert node.of(InterruptJob) == [InterruptJob(1, job.seq, "terminate", "SIGKILL")], "it may already run elsewhere"
     node.finished(job)
     assert not node.items()
@@ -278,14 +278,14 @@ def test_a_running_job_whose_lease_is_lost_is_interrupted_and_its_outcome_droppe
 def test_a_job_whose_lease_is_lost_is_not_settled_when_its_child_dies(node):
     (job,) = node.deliver("late")
     node.started(job)
-    node.step(LeaseLost((Receipt(1, 1),)))
-    node.step(ChildDied(1, (job.seq,), "signal 9 (SIGKILL)"))
+    node.handle_events(LeaseLost((Receipt(1, 1),)))
+    node.handle_events(ChildDied(1, (job.seq,), "signal 9 (SIGKILL)"))
     assert not node.of(Settle)
 
 
 def test_a_job_that_is_seen_to_begin_after_its_lease_was_lost_is_ended(node):
     (job,) = node.deliver("late")
-    node.step(LeaseLost((Receipt(1, 1),)))
+    node.handle_events(LeaseLost((Receipt(1, 1),)))
     node.started(job)
     assert interrupts(node) == [(job.seq, "terminate")]
 
@@ -305,7 +305,7 @@ def test_events_of_children_and_jobs_that_are_gone_change_nothing(node):
         LeaseLost((Receipt(9, 9),)),
         TasksCancelled(("nobody",), terminate=True),
     ):
-        assert not node.step(event)
+        assert not node.handle_events(event)
 
 
 def test_a_retiring_child_gets_nothing_new_and_what_it_returns_runs_elsewhere(driver):
@@ -317,9 +317,9 @@ def test_a_retiring_child_gets_nothing_new_and_what_it_returns_runs_elsewhere(dr
     one, two = node.deliver("late", "late")
     node.finished(one, retiring=True)
     node.up(2)
-    node.step(JobsReturned(1, (two.seq,)))
+    node.handle_events(JobsReturned(1, (two.seq,)))
     assert [(run.child, run.jobs[0].seq) for run in node.of(RunJobs)] == [(2, two.seq)]
-    node.step(ChildDied(1, (), "exit code 0"))
+    node.handle_events(ChildDied(1, (), "exit code 0"))
     assert node.of(SpawnChild)
     assert not node.items()
 
@@ -356,7 +356,7 @@ def test_the_limits_of_running_jobs_survive_the_clearing_of_stale_alarms(node):
     node.started(first)
     for _ in range(3000):
         (job,) = node.deliver("limited", time_limit_s=3600.0)
-        node.step(JobStarted(2, job.seq, node.t))
+        node.handle_events(JobStarted(2, job.seq, node.t))
         node.finished(job, child=2)
     node.tick(50.0)
     assert interrupts(node) == [(first.seq, "soft")]
@@ -366,7 +366,7 @@ def test_a_returned_job_that_was_seen_as_started_is_dispatched_again_without_its
     """The mark was read between two jobs: what comes back has not begun, whatever was seen."""
     (job,) = node.deliver("limited")
     node.started(job)
-    node.step(JobsReturned(1, (job.seq,)))
+    node.handle_events(JobsReturned(1, (job.seq,)))
     assert [again.seq for again in node.jobs()] == [job.seq]
     node.tick(5.0)
     assert not node.of(InterruptJob)
@@ -375,7 +375,7 @@ def test_a_returned_job_that_was_seen_as_started_is_dispatched_again_without_its
 def test_a_hard_limit_after_a_lost_lease_adds_nothing(node):
     (job,) = node.deliver("limited")
     node.started(job)
-    node.step(LeaseLost((Receipt(1, 1),)))
+    node.handle_events(LeaseLost((Receipt(1, 1),)))
     node.tick(0.99)
     assert not node.effects
     node.tick(1.01)
@@ -394,7 +394,7 @@ def test_a_leaving_child_with_long_jobs_is_not_killed_for_being_late(driver):
         node.tick(5.0)
         assert not node.of(KillChild)
     node.finished(long)
-    node.step(ChildDied(1, (), "exit code 0"))
+    node.handle_events(ChildDied(1, (), "exit code 0"))
     assert not node.of(SpawnChild)
 
 
@@ -404,16 +404,16 @@ def test_a_child_cannot_report_what_it_was_never_given(driver):
     node.deliver("once")
     seq = next(iter(node.state.children[1].in_flight))
     for event in (JobStarted(1, seq, node.t), JobFinished(1, seq, "SUCCESS", Ack(), 0.0), JobsReturned(1, (seq,))):
-        node.step(event)
+        node.handle_events(event)
         assert not node.items()
-    node.step(Confirmed((Receipt(1, 1),), ()))
+    node.handle_events(Confirmed((Receipt(1, 1),), ()))
     assert [job.seq for job in node.jobs()] == [seq]
 
 
 def test_a_terminated_job_that_ignores_the_signal_costs_its_process(node):
     (job,) = node.deliver("late")
     node.started(job)
-    node.step(TasksCancelled(("id1",), terminate=True))
+    node.handle_events(TasksCancelled(("id1",), terminate=True))
     node.tick(4.0)
     assert not node.of(KillChild)
     node.tick(1.0)
@@ -435,7 +435,7 @@ def test_changed_time_limits_apply_to_new_and_unstarted_jobs(driver):
     node.up(slots=2)
     first, second = node.deliver("late", "late")
     node.started(first)
-    node.step(TimeLimitsChanged("late", 1.0, 2.0))
+    node.handle_events(TimeLimitsChanged("late", 1.0, 2.0))
     node.started(second)
     (third,) = node.deliver("late")
     node.tick(1.0)
@@ -447,7 +447,7 @@ def test_changed_time_limits_apply_to_new_and_unstarted_jobs(driver):
 
 
 def test_message_time_limits_override_those_set_by_remote_control(node):
-    node.step(TimeLimitsChanged("late", 1.0, None))
+    node.handle_events(TimeLimitsChanged("late", 1.0, None))
     (job,) = node.deliver("late", soft_time_limit_s=5.0)
     node.started(job)
     node.tick(4.0)
@@ -459,7 +459,7 @@ def test_message_time_limits_override_those_set_by_remote_control(node):
 def test_clearing_time_limits_by_remote_control_falls_back_to_the_workers_limits(driver):
     node = driver(soft_time_limit_s=3.0)
     node.up()
-    node.step(TimeLimitsChanged("limited"), TimeLimitsChanged("nobody", 1.0, 1.0))
+    node.handle_events(TimeLimitsChanged("limited"), TimeLimitsChanged("nobody", 1.0, 1.0))
     (job,) = node.deliver("limited")
     node.started(job)
     node.tick(2.5)

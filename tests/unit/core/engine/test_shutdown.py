@@ -21,7 +21,7 @@ def running(driver, task, slots=1):
     node.up(slots=slots)
     node.deliver(task, linked=True)
     if task == "once":
-        node.step(Confirmed((Receipt(1, 1),), ()))
+        node.handle_events(Confirmed((Receipt(1, 1),), ()))
     (job,) = node.jobs()
     node.started(job)
     return node, job
@@ -39,7 +39,7 @@ def until(node, kind):
 
 def interrupted(driver, task, slots, end):
     node, job = running(driver, task, slots)
-    node.step(StopRequested(10.0))
+    node.handle_events(StopRequested(10.0))
     assert until(node, InterruptJob) == 10.0
     assert node.of(InterruptJob) == [InterruptJob(1, job.seq, "shutdown")]
     assert [(note.level, note.action) for note in node.of(LogMessage)] == [
@@ -48,7 +48,7 @@ def interrupted(driver, task, slots, end):
     if end == "goes on":
         assert until(node, KillChild) == UNWIND_WAIT_S
     if end in ("dies", "goes on"):
-        node.step(ChildDied(1, (job.seq,), KILLED))
+        node.handle_events(ChildDied(1, (job.seq,), KILLED))
         assert [note.level for note in node.of(LogMessage)] == ["info"]
     else:
         node.finished(job, state=end)
@@ -79,7 +79,7 @@ def test_an_interrupted_job_that_is_acknowledged_has_its_failure_path_run(driver
     assert conclusion.final_state.error == "WorkerLostError"
     node.finished(conclusion, child, FAILURE)
     assert (node.item().receipt, node.item().records[0].state) == (None, FAILURE)
-    node.step(ChildDied(child, (), "exit code 0"))
+    node.handle_events(ChildDied(child, (), "exit code 0"))
     assert node.of(ExitNode)
 
 
@@ -92,7 +92,7 @@ def test_a_failure_path_that_takes_too_long_is_given_up_before_the_node_is_kille
     running_seqs = tuple(node.state.children[2].in_flight)
     assert until(node, KillChild) == pytest.approx(EXIT_WAIT_S)
     settled, notes = node.items(), node.of(LogMessage)
-    node.step(ChildDied(2, running_seqs, KILLED))
+    node.handle_events(ChildDied(2, running_seqs, KILLED))
     assert [item.final.error for item in settled + node.items()] == ["WorkerLostError"]
     assert "failure_path_given_up" in [note.action for note in notes + node.of(LogMessage)]
     assert node.of(ExitNode)
@@ -100,21 +100,21 @@ def test_a_failure_path_that_takes_too_long_is_given_up_before_the_node_is_kille
 
 def test_children_that_cannot_start_do_not_hold_up_a_shutdown_without_a_limit(driver):
     node, job = running(driver, "once")
-    node.step(StopRequested(None))
-    node.step(ChildDied(1, (job.seq,), KILLED))
+    node.handle_events(StopRequested(None))
+    node.handle_events(ChildDied(1, (job.seq,), KILLED))
     for child in range(2, 2 + FAILURE_PATH_TRIES_MAX):
         assert node.of(SpawnChild) == [SpawnChild(child, "prefork")]
-        node.step(ChildDied(child, (), "exit code 1"))
+        node.handle_events(ChildDied(child, (), "exit code 1"))
     assert node.item().final.error == "WorkerLostError"
     assert node.of(ExitNode)
 
 
 def test_the_failure_path_of_an_acknowledged_step_waits_for_a_child_and_survives_a_crash(driver):
     node, job = running(driver, "once")
-    node.step(ChildDied(1, (job.seq,), KILLED))
+    node.handle_events(ChildDied(1, (job.seq,), KILLED))
     node.tick(60.0)
     node.up(2)
-    node.step(ChildDied(2, (node.jobs(2)[0].seq,), KILLED))
+    node.handle_events(ChildDied(2, (node.jobs(2)[0].seq,), KILLED))
     node.up(3)
     assert node.jobs(3)[0].final_state.error == "WorkerLostError"
 
@@ -123,8 +123,8 @@ def test_a_job_that_was_not_seen_to_start_is_interrupted_once_its_child_keeps_it
     node = driver(prefetch_multiplier=2)
     node.up()
     first, second = node.deliver("late", "late")
-    node.step(StopRequested(0.0))
+    node.handle_events(StopRequested(0.0))
     assert (node.of(RecallJobs), node.of(InterruptJob)) == ([RecallJobs(1, (first.seq, second.seq))], [])
-    node.step(JobsReturned(1, (second.seq,)))
+    node.handle_events(JobsReturned(1, (second.seq,)))
     assert node.of(InterruptJob) == [InterruptJob(1, first.seq, "shutdown")]
     assert node.item().verdict == Release()

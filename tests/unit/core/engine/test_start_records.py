@@ -14,7 +14,7 @@ def test_a_job_runs_after_its_start_is_recorded_and_is_acknowledged_afterwards(d
     assert not node.deliver("late", needs_start_record=True, crashes=crashes)
     (asked,) = node.of(RecordStart)
     assert not node.items()
-    node.step(Confirmed((asked.receipt,), ()))
+    node.handle_events(Confirmed((asked.receipt,), ()))
     (job,) = node.jobs()
     node.finished(job)
     assert (node.item().receipt, node.item().verdict) == (asked.receipt, Ack())
@@ -26,7 +26,7 @@ def test_no_start_is_recorded_for_what_is_only_reserved(driver):
     node.deliver("late", "late", "late", needs_start_record=True)
     for _ in range(3):
         (asked,) = node.of(RecordStart)
-        node.step(Confirmed((asked.receipt,), ()))
+        node.handle_events(Confirmed((asked.receipt,), ()))
         assert not node.of(RecordStart)
         (job,) = node.jobs()
         node.finished(job)
@@ -37,7 +37,7 @@ def test_a_job_whose_start_record_is_stale_does_not_run(driver):
     node = driver()
     node.up()
     node.deliver("late", needs_start_record=True)
-    node.step(Confirmed((), (node.of(RecordStart)[0].receipt,)))
+    node.handle_events(Confirmed((), (node.of(RecordStart)[0].receipt,)))
     assert not node.jobs()
     assert node.state.idle()
 
@@ -50,7 +50,7 @@ def test_a_job_that_loses_its_slot_during_the_start_record_is_released_without_a
     node.up()
     node.deliver("late", needs_start_record=True)
     (asked,) = node.of(RecordStart)
-    node.step(meanwhile, Confirmed((asked.receipt,), ()))
+    node.handle_events(meanwhile, Confirmed((asked.receipt,), ()))
     assert not node.jobs()
     assert (node.item().receipt, node.item().verdict) == (asked.receipt, Release())
 
@@ -61,8 +61,8 @@ def test_an_at_most_once_job_is_acknowledged_after_its_start_record_and_only_the
     node.deliver("once", needs_start_record=True)
     (asked,) = node.of(RecordStart)
     assert not node.items()
-    node.step(Confirmed((asked.receipt,), ()))
+    node.handle_events(Confirmed((asked.receipt,), ()))
     assert node.item().confirm
     assert not node.of(RunJobs)
-    node.step(Confirmed((asked.receipt,), ()))
+    node.handle_events(Confirmed((asked.receipt,), ()))
     assert node.of(RunJobs)

@@ -16,9 +16,9 @@ def refuse(engine, message=None):
     arrival = engine.arrival()
     if message is not None:
         arrival = replace(arrival, delivery=replace(arrival.delivery, message=message))
-    engine.step(Delivered((arrival,)))
+    engine.handle_events(Delivered((arrival,)))
     (job,) = engine.jobs()
-    engine.step(JobFinished(1, job.seq, SKIPPED, Bury("unexpected argument"), 0.0))
+    engine.handle_events(JobFinished(1, job.seq, SKIPPED, Bury("unexpected argument"), 0.0))
 
 
 @pytest.mark.parametrize(("after_s", "is_parked"), [(WAIT_S - 1, True), (WAIT_S, False)])

@@ -14,7 +14,7 @@ from celeriac._core.model.errors import BrokerRejected, DecodeError
 from celeriac._core.model.message import Message
 from celeriac._core.wire import protocol1, protocol2
 from celeriac._core.wire.broadcast import decode_broadcast_envelope, encode_broadcast_envelope
-from celeriac._core.wire.envelope import MARK, decode_envelope, encode_envelope, priority_step
+from celeriac._core.wire.envelope import MARK, decode_envelope, encode_envelope, list_level
 from celeriac._core.wire.envelope_parts import COUNT_MAX, RESERVED
 from celeriac._core.wire.serialization.compression import compress
 from celeriac._core.wire.serialization.serializers import NODE_DECOMPRESSED_MAX, SERIALIZERS
@@ -53,19 +53,19 @@ def foreign(headers=None, body="[[2,3],{},{}]", properties=None, **more):
     ],
 )
 def test_a_priority_is_rounded_down_to_its_step(priority, step):
-    assert priority_step(priority, STEPS) == priority_step(priority, list(STEPS)) == step
+    assert list_level(priority, STEPS) == list_level(priority, list(STEPS)) == step
 
 
 def test_custom_priority_steps_are_supported():
-    assert [priority_step(number, range(10)) for number in range(10)] == list(range(10))
-    assert [priority_step(number, (0,)) for number in (0, 9)] == [0, 0]
-    assert [priority_step(number, (2, 5)) for number in (0, 1, 2, 4, 5)] == [2, 2, 2, 2, 5]
+    assert [list_level(number, range(10)) for number in range(10)] == list(range(10))
+    assert [list_level(number, (0,)) for number in (0, 9)] == [0, 0]
+    assert [list_level(number, (2, 5)) for number in (0, 1, 2, 4, 5)] == [2, 2, 2, 2, 5]
 
 
 @pytest.mark.parametrize("priority", [-1, 10, True, 2.5, "urgent", b"high"])
 def test_an_invalid_priority_is_refused_by_name(priority):
     with pytest.raises(BrokerRejected, match="priority is"):
-        priority_step(priority, STEPS)
+        list_level(priority, STEPS)
     with pytest.raises(BrokerRejected, match="priority is"):
         encode_envelope(a_message(priority=priority), tag="t")
 

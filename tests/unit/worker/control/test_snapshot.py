@@ -9,8 +9,8 @@ import pytest
 
 from celeriac._core.control.messages import SHOWN_MAX
 from celeriac._core.engine.events import Arrival, ChildReady, Delivered, Event, JobStarted, Now
+from celeriac._core.engine.handling import handle_events, new_state, start
 from celeriac._core.engine.state import EngineState
-from celeriac._core.engine.step import new_state, start, step
 from celeriac._core.model.calls.policy import EnginePolicy, PoolPolicy, TaskPolicy
 from celeriac._core.model.message import Delivery, Head, Message, Receipt
 from celeriac._core.model.stores.entities import Exchange, Queue
@@ -47,9 +47,9 @@ def node(slots: int, *events: Event, multiplier: int | None = None) -> EngineSta
     policy = EnginePolicy(pools=(PoolPolicy("threads", 1, slots, kills=False),), prefetch_multiplier=multiplier)
     state = new_state(policy, {"t": TaskPolicy("t")})
     start(state, now(0.0))
-    step(state, [ChildReady(1, slots)], now(0.0))
+    handle_events(state, [ChildReady(1, slots)], now(0.0))
     for event in events:
-        step(state, [event], now(1.0))
+        handle_events(state, [event], now(1.0))
     return state
 
 
@@ -64,7 +64,7 @@ def ids(infos: Iterable[dict[str, object]]) -> set[object]:
 def test_a_snapshot_separates_running_and_waiting_tasks():
     state = node(2, Delivered(arrivals(4)), multiplier=2)
     first = next(iter(state.children[1].in_flight))
-    step(state, [JobStarted(1, first, 2.0)], now(2.0))
+    handle_events(state, [JobStarted(1, first, 2.0)], now(2.0))
     snapshot = seen(state)
     assert (snapshot.running_count, snapshot.waiting_count) == (1, 3)
     (running,) = [task_info(held, "w1@h", snapshot.now) for held in snapshot.running]
@@ -96,7 +96,7 @@ def test_a_snapshot_lists_a_bounded_number_of_tasks_and_counts_all():
     count = SHOWN_MAX + 500
     state = node(count, Delivered(arrivals(count)))
     for seq in tuple(state.children[1].in_flight)[: SHOWN_MAX + 100]:
-        step(state, [JobStarted(1, seq, 2.0)], now(2.0))
+        handle_events(state, [JobStarted(1, seq, 2.0)], now(2.0))
     snapshot = seen(state)
     assert len(snapshot.running) == SHOWN_MAX
     assert snapshot.running_count == SHOWN_MAX + 100

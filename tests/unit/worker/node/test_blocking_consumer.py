@@ -81,7 +81,7 @@ def turn(link, until, within_s=5.0):
     got = []
     while not until(got):
         assert time.monotonic() < ends_at, f"in vain; got {got}"
-        for event in link.step():
+        for event in link.advance():
             if isinstance(event, Arrived):
                 got += event.deliveries
         for _ in link.selector.select(max(0.0, min(link.due_at - time.monotonic(), 0.05))):
@@ -120,7 +120,7 @@ def test_an_idle_node_with_demand_polls_rarely(broker, link):
     while (took_s := time.monotonic() - began) < 0.5:
         turn(link, lambda _: True)
         link.selector.select(0.05)
-        assert not link.step()
+        assert not link.advance()
     assert broker.takes - before <= 3 * took_s / 0.5
 
 
@@ -221,11 +221,11 @@ def test_messages_claimed_by_the_thread_are_delivered_with_the_next_settlement(b
     broker.publish([Message("ended", "t", "q", b"{}", b"[]")])
     (ended,) = broker.take(["q"], 1, 0.0)
     link.want(2)
-    assert link.step() == []
+    assert link.advance() == []
     assert not link._adapter.has_changed()
     broker.publish([Message("rung for", "t", "q", b"{}", b"[]")])
     assert link.selector.select(30)
     link.on_wakeup()
     assert link._adapter.has_changed()
     link.settle([Settlement(ended.receipt, Ack())], [])
-    assert [each.message.id for event in link.step() for each in event.deliveries] == ["rung for"]
+    assert [each.message.id for event in link.advance() for each in event.deliveries] == ["rung for"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from celeriac._core.engine.events import Now
-from celeriac._core.engine.step import new_state, start
+from celeriac._core.engine.handling import new_state, start
 from celeriac._core.model.calls.policy import EnginePolicy, PoolPolicy
 from celeriac.worker.node.gathering import PAUSE_MAX_S, PAUSE_MIN_S, Gathering
 

@@ -81,7 +81,7 @@ def held(broker):
 def test_a_refused_settlement_is_retried_while_the_others_are_committed_and_reported(broker, link, told, held, verdict):
     broker.refuses = {held[1]}
     link.settle([Settlement(held[0], Ack()), Settlement(held[1], verdict), Settlement(held[2], Ack())], held)
-    (event,) = link.step()
+    (event,) = link.advance()
     assert isinstance(event, Committed)
     assert set(event.done) == {held[0], held[2]}
     assert event.stale == ()
@@ -89,13 +89,13 @@ def test_a_refused_settlement_is_retried_while_the_others_are_committed_and_repo
     assert broker.admin.depth(["q"])[0].claimed == 1
     assert told.count("settlement_kept") == 1
     link.clock.now += 0.5
-    assert not link.step(), "it is not tried all the time"
+    assert not link.advance(), "it is not tried all the time"
     link.clock.now += 1.0
-    assert not [one for one in link.step() if one.done or one.stale]
+    assert not [one for one in link.advance() if one.done or one.stale]
     assert told.count("settlement_kept") == 1, "nor told all the time"
     broker.refuses = set()
     link.clock.now += 1.1
-    (event,) = link.step()
+    (event,) = link.advance()
     assert event.done == (held[1],)
     assert link.pending == 0
     depth = broker.admin.depth(["q"])[0]
@@ -108,7 +108,7 @@ def test_large_messages_are_taken_a_few_at_a_time_until_small_ones_follow(broker
     counts = []
     for _ in range(5):
         link.want(3)
-        counts += [len(event.deliveries) for event in link.step()]
+        counts += [len(event.deliveries) for event in link.advance()]
     assert counts == [3, 2, 2, 2, 3]
 
 
@@ -116,12 +116,12 @@ def test_settlements_committed_before_an_outage_are_reported_as_done_and_not_sta
     broker.refuses = {held[0]}
     broker.away_after = 1
     link.settle([Settlement(receipt, Ack()) for receipt in held], held)
-    (event,) = link.step()
+    (event,) = link.advance()
     assert (event.done, event.stale) == ((held[1],), ())
     assert link.pending == 2
     broker.refuses, broker.away_after = set(), None
     link.clock.now += 5.0
-    (event,) = link.step()
+    (event,) = link.advance()
     assert set(event.done) == {held[0], held[2]}
     assert event.stale == ()
     assert broker.admin.depth(["q"])[0].claimed == 0
@@ -134,13 +134,13 @@ def test_an_outage_during_listen_keeps_the_deliveries_and_listening_is_retried(b
     broker.publish([Message("a", "t", "q", b"{}", b"[]")])
     monkeypatch.setattr(broker.wakeups, "listen", unavailable)
     link.want(2)
-    (event,) = link.step()
+    (event,) = link.advance()
     assert [delivery.message.id for delivery in event.deliveries] == ["a"]
     assert "broker_unavailable" in told
     monkeypatch.undo()
     link.want(2)
     link.clock.now += 5.0
-    assert link.step() == []
+    assert link.advance() == []
     assert link._is_listening
 
 
@@ -148,12 +148,12 @@ def test_a_later_refused_settlement_does_not_replace_an_earlier_one(broker, link
     broker.refuses = set(held[:2])
     for receipt in held:
         link.settle([Settlement(receipt, Ack())], held)
-        link.step()
+        link.advance()
         link.clock.now += 0.3
     assert link.pending == 2
     broker.refuses = set()
     link.clock.now += 1.1
-    link.step()
+    link.advance()
     assert link.pending == 0
     assert broker.admin.depth(["q"])[0].claimed == 0
 
@@ -161,15 +161,15 @@ def test_a_later_refused_settlement_does_not_replace_an_earlier_one(broker, link
 def test_a_refused_settlement_is_not_reported_as_done_with_another(broker, link, held):
     broker.refuses = {held[0]}
     link.settle([Settlement(held[0], Ack())], held[:1])
-    assert not [one for one in link.step() if one.done]
+    assert not [one for one in link.advance() if one.done]
     link.settle([Settlement(held[1], Ack())], held[1:2])
-    (event,) = link.step()
+    (event,) = link.advance()
     assert event.done == (held[1],)
     link.want(1)
-    assert not [one for one in link.step() if getattr(one, "done", ())]
+    assert not [one for one in link.advance() if getattr(one, "done", ())]
     broker.refuses = set()
     link.clock.now += 1.1
-    assert [one.done for one in link.step()] == [(held[0],)]
+    assert [one.done for one in link.advance()] == [(held[0],)]
 
 
 def test_a_fully_satisfied_claim_is_followed_by_another_without_a_change_signal(broker, link):
@@ -178,12 +178,12 @@ def test_a_fully_satisfied_claim_is_followed_by_another_without_a_change_signal(
     broker.wakeups.has_changed = lambda: bool(changes and changes.pop())
     link.want(1)
     # Once more after it began to listen.
-    assert not link.step()
-    assert not link.step()
+    assert not link.advance()
+    assert not link.advance()
     broker.publish([Message(name, "t", "q", b"{}", b"[]") for name in ("a", "b")])
     link.clock.now += 1.0
     for name in ("a", "b"):
-        (arrived,) = link.step()
+        (arrived,) = link.advance()
         assert [each.message.id for each in arrived.deliveries] == [name]
         link.want(1)
 
@@ -209,7 +209,7 @@ def test_a_task_whose_follow_up_is_refused_goes_back_if_no_child_can_fail_the_wo
     broker.publish, link._committer._refusals = publish, NoChild()
     follow_ups = tuple(Message(queue, "t", queue, b"{}", b"[]") for queue in ("missing", "next"))
     link.settle([Settlement(held[0], Ack(), follow_ups=follow_ups), Settlement(held[1], Ack())], ())
-    link.step()
+    link.advance()
     assert told == ["settlement_refused"]
     assert [(each.ready, each.claimed, each.dead) for each in broker.admin.depth(["next", "q"])] == [
         (1, 0, 0),

@@ -32,7 +32,7 @@ class ScannedMessage(PeekedMessage, frozen=True, gc=False):
     """On Redis, whether it waits in a list of its queue, where Celery's workers see it."""
 
 
-class ScanStep(NamedTuple):
+class ScanPage(NamedTuple):
     """The result of one step through a queue. It may have no messages although the scan is not over."""
 
     messages: Sequence[ScannedMessage]
@@ -70,7 +70,7 @@ class Backlog(ABC):
     """The part `Broker.backlog`: all waiting messages of a queue, in steps that are too short to delay workers."""
 
     @abstractmethod
-    def scan(self, queue: str, state: WaitingState | None, cursor: str | None, limit: int) -> ScanStep:
+    def scan(self, queue: str, state: WaitingState | None, cursor: str | None, limit: int) -> ScanPage:
         """Read up to about `limit` messages. A whole scan returns each message that no worker touches meanwhile.
 
         Ready messages come in delivery order, except that those that have just become due come first.
@@ -88,7 +88,7 @@ class Backlog(ABC):
     @abstractmethod
     def change(
         self, queue: str, state: WaitingState | None, cursor: str | None, limit: int, change: Change
-    ) -> ScanStep:
+    ) -> ScanPage:
         """Make one step of `scan` and change its messages. Return those that were changed, as they were before.
 
         Each message is changed atomically, and not at all if a worker has claimed it. It keeps its counters.

@@ -27,7 +27,7 @@ if far >= 0 then
   end
 end
 
--- Messages are added first and removed last. See the note on truncated append-only files in step_claim.lua.
+-- Messages are added first and removed last. See the note on truncated append-only files in claim.lua.
 local changed = {}
 local removals = {}
 local lists = {}

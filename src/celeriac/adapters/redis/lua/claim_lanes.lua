@@ -1,4 +1,4 @@
--- Part of step_claim.lua: claims from the list and the lanes of a queue in one priority step.
+-- Part of claim.lua: claims from the list and the lanes of a queue in one priority step.
 -- Two sides alternate. The keyed side has the fair lanes, which take turns. The plain side has the list (in the step +,
 -- the lane \/) and, in ORDERED_STEP, the ordered lanes; its oldest message goes first.
 -- The lease owner's hash says which side is next, 'plain' or 'keyed', in two fields:

@@ -196,7 +196,7 @@ local function collect_high(own, queue)
       return true
     end
     send_to_lane(own, queue, raw, server_time())
-    redis.call('LREM', list, -1, raw) -- by value; see the note on truncated append-only files in step_claim.lua
+    redis.call('LREM', list, -1, raw) -- by value; see the note on truncated append-only files in claim.lua
   end
   return false
 end
@@ -267,7 +267,7 @@ local function promote(prefix, own, sep, steps, queue, now, limit)
       redis.call('ZADD', due, string.format('%.6f', now + RETRY_DELAY), members[at])
     end
   end
-  -- Remove last, and never by rank. See the note on truncated append-only files in step_claim.lua.
+  -- Remove last, and never by rank. See the note on truncated append-only files in claim.lua.
   if #members < limit then
     redis.call('ZREMRANGEBYSCORE', due, '-inf', at_most)
   else

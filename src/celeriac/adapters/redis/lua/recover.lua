@@ -15,7 +15,7 @@ local inbox_step = ARGV[4]
 local inbox_queue = ARGV[5]
 local OWNER_KEY = OWN .. 'owner:' .. owner
 
--- Requeue the messages of one claim, the first at the front. The arguments are those of step.lua.
+-- Requeue the messages of one claim, the first at the front. The arguments are those of settle_and_claim.lua.
 local function requeue_claimed(key_before, queues, runs)
   local claims = {}
   for at = 1, #runs, 3 do

@@ -1,4 +1,4 @@
--- Part of step.lua: which owner wakes up for the first delayed message of a queue. If all did, each delayed message would
+-- Part of settle_and_claim.lua: which owner wakes up for the first delayed message of a queue. If all did, each delayed message would
 -- cost every worker a claim. So the first owner whose step sees a due time keeps the timer for it, and no other is told.
 --
 -- `timer:<queue>` has that time and that owner. The key soon expires, because the owner may be gone by a distant due

@@ -1,4 +1,4 @@
--- Part of step.lua: claims up to `limit` messages from the inbox, the lanes and the lists. The functions come first,
+-- Part of settle_and_claim.lua: claims up to `limit` messages from the inbox, the lanes and the lists. The functions come first,
 -- and the statements that call them are at the end.
 
 local FRESH_PLAIN = '{"celeriac": [1, null, 0, 0, 0], "b' -- the beginning of a new message without a lane

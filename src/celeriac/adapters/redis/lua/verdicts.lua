@@ -1,5 +1,5 @@
--- Part of step.lua: the settlements that need more than the removal of their claim. Each verdict is a table with a
--- `kind`, a `position` and a `queue`. The subclasses of `StepVerdict` in step.py describe the other fields.
+-- Part of settle_and_claim.lua: the settlements that need more than the removal of their claim. Each verdict is a table with a
+-- `kind`, a `position` and a `queue`. The subclasses of `ScriptVerdict` in step.py describe the other fields.
 
 -- A released message goes behind at most this many others, and this many bytes, because each of them is written again.
 local AHEAD_MAX = 4096
@@ -24,7 +24,7 @@ end
 
 -- Merge released messages into the front of their list, by place. Return false if the list cannot be written.
 -- The list grows first and is then overwritten from the front, so that no prefix of these commands loses a message (see
--- the note on append-only files in step_claim.lua).
+-- the note on append-only files in claim.lua).
 local function merge_by_place(list, released)
   table.sort(released, function(one, other) return one.place < other.place end)
   local merged = {}

@@ -26,7 +26,7 @@ local lease_s = request[4]
 local slot = request[5] -- the connection: 0 for the one that settles, higher for those that wait
 local number = request[6] -- unique to this request
 local tags = request[7] -- the tags of all claims to settle
-local verdicts = request[8] -- for those that need more than an acknowledgement; see step_verdicts.lua
+local verdicts = request[8] -- for those that need more than an acknowledgement; see verdicts.lua
 local record_terms = request[9] -- {position, lifetime in milliseconds, ...} flat
 local last_record = 1 + #record_terms -- the index in ARGV at which the records end
 local replaceable = request[10] -- SHA-1 -> 1, for stored records that are known not to be a SUCCESS; or nil
@@ -209,7 +209,7 @@ end
 -- A lane that is freed and claimed again in one step wakes nobody.
 defers_wakeups = limit > 0 and not inbox
 if #verdicts > 0 then
---@include step_verdicts
+--@include verdicts
   apply_verdicts()
 end
 
@@ -234,7 +234,7 @@ end
 if limit > 0 or queues[1] then -- a step that only settles need not define these functions
 --@include timers
   if limit > 0 then
---@include step_claim
+--@include claim
   elseif inbox then
     -- The lease must be renewed first, so make the caller poll again shortly.
     empty_inbox()

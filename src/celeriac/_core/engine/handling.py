@@ -1,4 +1,4 @@
-"""The entry point of the engine, which makes a worker's decisions: `step(state, events, now) -> effects`.
+"""The entry point of the engine, which makes a worker's decisions: `handle_events(state, events, now) -> effects`.
 
 In a worker, the *node* claims messages from the broker, and its *children* run the tasks. The *engine* is the part of
 the node that decides what to do: which child runs which task, how many messages to claim, and what becomes of a task
@@ -6,7 +6,7 @@ whose child has died. It does no I/O and reads no clock, so it can be tested wit
 worker.
 
 The node's loop (`celeriac.worker.node.loop`) describes what has happened as *events* (`celeriac._core.engine.events`)
-and passes a batch of them to `step`. `step` updates the engine's state and returns *effects*
+and passes a batch of them to `handle_events`. `handle_events` updates the engine's state and returns *effects*
 (`celeriac._core.engine.effects`), which are instructions that the node carries out in order.
 `celeriac._core.engine.state` defines the terms that all modules of the engine use, such as job, slot and backlog.
 
@@ -84,16 +84,16 @@ from celeriac._core.engine.running import (
     on_terminated_to_keep,
 )
 from celeriac._core.engine.settle import BACK
-from celeriac._core.engine.state import EPSILON_S, EngineState, PoolState, StepOutput
+from celeriac._core.engine.state import EPSILON_S, EngineOutput, EngineState, PoolState
 from celeriac._core.engine.waits import on_resumes, on_waits
 from celeriac._core.model.calls.policy import EnginePolicy, TaskPolicy
 
 
-def _nothing(state: EngineState, event: Tick, now: Now, out: StepOutput) -> None:
-    """Do nothing. `step` handles due timers after all events."""
+def _nothing(state: EngineState, event: Tick, now: Now, out: EngineOutput) -> None:
+    """Do nothing. `handle_events` handles due timers after all events."""
 
 
-_HANDLERS: dict[type[Event], Callable[[EngineState, Any, Now, StepOutput], None]] = {
+_HANDLERS: dict[type[Event], Callable[[EngineState, Any, Now, EngineOutput], None]] = {
     Delivered: on_delivered,
     ChildReady: on_child_up,
     JobStarted: on_started,
@@ -129,7 +129,7 @@ def new_state(policy: EnginePolicy, tasks: Mapping[str, TaskPolicy]) -> EngineSt
 
 def start(state: EngineState, now: Now) -> list[Effect]:
     """Return a node's first effects, which start its children."""
-    out = StepOutput()
+    out = EngineOutput()
     for pool in state.pools.values():
         if not pool.dormant:
             for _ in range(pool.target):
@@ -139,12 +139,12 @@ def start(state: EngineState, now: Now) -> list[Effect]:
     return out.effects
 
 
-def step(state: EngineState, events: Sequence[Event], now: Now) -> list[Effect]:
+def handle_events(state: EngineState, events: Sequence[Event], now: Now) -> list[Effect]:
     """Apply events to the state in order, and return the resulting effects.
 
     After `ExitNode`, only late deliveries are handled: they are returned to the broker.
     """
-    out = StepOutput()
+    out = EngineOutput()
     if state.phase == "exited":
         _refuse(events, out)
     else:
@@ -173,7 +173,7 @@ def step(state: EngineState, events: Sequence[Event], now: Now) -> list[Effect]:
 
 
 def wake_at(state: EngineState, now: Now) -> float | None:
-    """Return the monotonic time by which `step` needs a `Tick`, or None if no timer is pending.
+    """Return the monotonic time by which `handle_events` needs a `Tick`, or None if no timer is pending.
 
     Before that `Tick`, the node must read its children's slot table and report new starts as `JobStarted`.
     """
@@ -181,7 +181,7 @@ def wake_at(state: EngineState, now: Now) -> float | None:
     return None if due_at is None else max(due_at, now.monotonic)
 
 
-def _handle_due(state: EngineState, now: Now, out: StepOutput) -> None:
+def _handle_due(state: EngineState, now: Now, out: EngineOutput) -> None:
     """Handle the timers and limits that are due after the events of a step."""
     # Avoid calls that have nothing to do, because this runs several times per task on an idle worker.
     now_s = now.monotonic
@@ -198,7 +198,7 @@ def _handle_due(state: EngineState, now: Now, out: StepOutput) -> None:
         apply_limits(state, now, out)
 
 
-def _dispatch_pool(state: EngineState, pool: PoolState, now: Now, out: StepOutput) -> None:
+def _dispatch_pool(state: EngineState, pool: PoolState, now: Now, out: EngineOutput) -> None:
     """Give a pool's waiting jobs to its children, and hand back those that have waited too long."""
     backlog_length = len(pool.backlog)
     if pool.dormant and not state.stopping:
@@ -215,7 +215,7 @@ def _dispatch_pool(state: EngineState, pool: PoolState, now: Now, out: StepOutpu
         state.limits.wake_at = now.monotonic
 
 
-def _refuse(events: Sequence[Event], out: StepOutput) -> None:
+def _refuse(events: Sequence[Event], out: EngineOutput) -> None:
     for event in events:
         if isinstance(event, Delivered):
             out.items.extend(SettleItem(arrival.delivery.receipt, BACK) for arrival in event.arrivals)
