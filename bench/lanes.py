@@ -22,7 +22,7 @@ from pathlib import Path
 from bench import ROOT
 from bench.stores import empty_store
 from celeriac import Celeriac
-from celeriac._core.model.message import Ack, Claim, Settlement
+from celeriac._core.model.message import Ack, ClaimRequest, Settlement
 from celeriac_conformance.chaos.runner import make_audit_log
 
 ROUNDS = 3
@@ -104,7 +104,7 @@ def claim_rate(kind, name):
     with empty_app(kind) as made, contextlib.closing(made._celeriac.make_broker()) as broker:
         fill(made, name, CLAIMED, LANES)
         broker.open()
-        claim, count, began = Claim(("celery",), STEP), 0, time.perf_counter()
+        claim, count, began = ClaimRequest(("celery",), STEP), 0, time.perf_counter()
         held = broker.take(claim.queues, STEP, 0)
         while held:
             count += len(held)

@@ -12,13 +12,13 @@ from celeriac._core.model.message import Message
 from celeriac.adapters.amqp import dedupe
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.amqp.dedupe import (
-    ClaimRequest,
-    ClaimResult,
-    CopyClaim,
     CopyId,
     Deduplicator,
+    DedupRecord,
+    DedupRequest,
+    DedupResult,
     alias_of,
-    claim_name,
+    dedup_key,
     follow_copies,
     identify,
     next_copy,
@@ -82,7 +82,7 @@ class TokenRules(Rules):
 
     has_identities = True
 
-    def needs_claim(self, text: str, *, was_delivered: bool, was_forwarded: bool) -> bool:
+    def needs_dedup(self, text: str, *, was_delivered: bool, was_forwarded: bool) -> bool:
         return was_delivered or not dedupe.is_original_copy(text)
 
     def claim(self, store: dict[Any, Any], worker: Worker, held: Held) -> tuple[bool, bool]:
@@ -115,8 +115,8 @@ class TokenRules(Rules):
 
 
 class NoDoubtRecorded(Rules):
-    def judge_claim(self, recorded: CopyClaim | None, request: ClaimRequest) -> ClaimResult:
-        return dedupe.judge_claim(recorded, request._replace(is_suspect=False))
+    def judge_copy(self, recorded: DedupRecord | None, request: DedupRequest) -> DedupResult:
+        return dedupe.judge_copy(recorded, request._replace(is_suspect=False))
 
 
 class NoAliases(Rules):
@@ -152,12 +152,12 @@ def store() -> StateStore:
     return StateStore(backend, AmqpBroker("amqp://", {}), "amqp", namespace="here")
 
 
-def request(name: str, message: Message = MESSAGE, **facts: bool) -> ClaimRequest:
-    return ClaimRequest(message, identify(name), **facts)
+def request(name: str, message: Message = MESSAGE, **facts: bool) -> DedupRequest:
+    return DedupRequest(message, identify(name), **facts)
 
 
-def fates(store: StateStore, requests: Sequence[ClaimRequest]) -> list[str]:
-    def fate(asked: ClaimRequest, result: ClaimResult) -> str:
+def fates(store: StateStore, requests: Sequence[DedupRequest]) -> list[str]:
+    def fate(asked: DedupRequest, result: DedupResult) -> str:
         if dedupe.is_superseded(asked.copy, result.claim.copy):
             return "discarded"
         return "marked" if result.is_repeat else "runs"
@@ -182,7 +182,7 @@ def fates(store: StateStore, requests: Sequence[ClaimRequest]) -> list[str]:
     ],
 )
 def test_the_fate_of_a_second_claim(
-    store: StateStore, first: ClaimRequest, second: ClaimRequest, expected: str
+    store: StateStore, first: DedupRequest, second: DedupRequest, expected: str
 ) -> None:
     assert fates(store, [first, second]) == ["runs", expected]
 
@@ -193,7 +193,7 @@ def test_a_doubt_marks_only_the_next_call_that_reuses_a_task_id(store: StateStor
 
 
 def test_a_malformed_claim_is_overwritten(store: StateStore) -> None:
-    store.set_many([(store.key("copies", claim_name(request("r:1:a"))), b"\xff:9")], 60.0)
+    store.set_many([(store.key("copies", dedup_key(request("r:1:a"))), b"\xff:9")], 60.0)
     assert fates(store, [request("r:1:a"), request("r:1:b")]) == ["runs", "discarded"]
 
 

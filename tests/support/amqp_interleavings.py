@@ -20,7 +20,7 @@ from celeriac._core.model.message import Message
 from celeriac.adapters.amqp import dedupe
 from celeriac.adapters.amqp.consumer.dispatch import history_after, is_orphan_needless
 from celeriac.adapters.amqp.consumer.republish import _may_have_published
-from celeriac.adapters.amqp.dedupe import ClaimRequest, CopyId
+from celeriac.adapters.amqp.dedupe import CopyId, DedupRequest
 from celeriac.adapters.amqp.messages.marks import DeliveryMarks
 
 TASK = "task"
@@ -107,9 +107,9 @@ class World(NamedTuple):
 class Rules:
     """The adapter's rules. A subclass replaces some, to show that the search finds their faults."""
 
-    needs_claim = staticmethod(dedupe.needs_claim)
+    needs_dedup = staticmethod(dedupe.needs_dedup)
     is_orphan_needless = staticmethod(is_orphan_needless)
-    judge_claim = staticmethod(dedupe.judge_claim)
+    judge_copy = staticmethod(dedupe.judge_copy)
     has_identities = False
 
     def identify(self, name: str) -> CopyId:
@@ -117,9 +117,9 @@ class Rules:
 
     def claim(self, store: dict[Any, Any], worker: Worker, held: Held) -> tuple[bool, bool]:
         """Update the store, and return whether the delivery is discarded and whether it is a repeat."""
-        request = ClaimRequest(_MESSAGES[held.message.task], held.copy, held.is_suspect, held.was_requeued_here)
-        key = dedupe.claim_name(request)
-        result = self.judge_claim(store.get(key), request)
+        request = DedupRequest(_MESSAGES[held.message.task], held.copy, held.is_suspect, held.was_requeued_here)
+        key = dedupe.dedup_key(request)
+        result = self.judge_copy(store.get(key), request)
         store[key] = result.claim
         return dedupe.is_superseded(held.copy, result.claim.copy), result.is_repeat
 
@@ -291,15 +291,15 @@ class Search:
             world = _with_worker(world, requeued=_minus(worker.requeued, message.name))
         was_held = message.was_held or is_from_hold_queue
         returns = int(message.was_requeued and not was_requeued_here)
-        needs_claim = self._rules.needs_claim(
+        needs_dedup = self._rules.needs_dedup(
             message.name, was_delivered=message.was_requeued or was_held, was_forwarded=message.was_forwarded
         )
         held = arrived._replace(
-            phase="claim" if needs_claim else "ready",
+            phase="claim" if needs_dedup else "ready",
             history=min(history_after(DeliveryMarks(history=message.history), was_held, returns), _MARKED),
             is_suspect=message.is_suspect or was_held or returns > 0,
             was_requeued_here=was_requeued_here,
-            follows_a_start=not needs_claim and message.task in world.started,
+            follows_a_start=not needs_dedup and message.task in world.started,
         )
         return _holding(world, held)
 

@@ -12,7 +12,7 @@ from typing import Any
 
 from msgspec import structs
 
-from celeriac._core.model.message import Ack, Claim, Receipt, Record, Settlement, SettleResult
+from celeriac._core.model.message import Ack, ClaimRequest, Receipt, Record, Settlement, SettleResult
 from celeriac.adapters.sqlite import settle as sqlite_settle
 from celeriac.adapters.sqlite.broker import SqliteBroker
 from celeriac.adapters.sqlite.sweep import SqliteSweeper
@@ -53,7 +53,9 @@ def stores_before_it_acknowledges() -> None:
     """Stores results and acknowledges in separate transactions. A crash between them repeats a finished task."""
     original = SqliteBroker.settle
 
-    def settle(self: SqliteBroker, settlements: Sequence[Settlement], then_take: Claim | None = None) -> SettleResult:
+    def settle(
+        self: SqliteBroker, settlements: Sequence[Settlement], then_take: ClaimRequest | None = None
+    ) -> SettleResult:
         records = [record for settlement in settlements for record in settlement.records]
         if records:
             original(self, [Settlement(None, Ack(), tuple(records))], None)
@@ -74,7 +76,9 @@ def forgets_results_on_redis() -> None:
 
     original = RedisBroker.settle
 
-    def settle(self: RedisBroker, settlements: Sequence[Settlement], then_take: Claim | None = None) -> SettleResult:
+    def settle(
+        self: RedisBroker, settlements: Sequence[Settlement], then_take: ClaimRequest | None = None
+    ) -> SettleResult:
         return original(
             self,
             [structs.replace(settlement, records=_kept(settlement.records)) for settlement in settlements],
@@ -90,7 +94,9 @@ def stores_before_it_acknowledges_on_redis() -> None:
 
     original = RedisBroker.settle
 
-    def settle(self: RedisBroker, settlements: Sequence[Settlement], then_take: Claim | None = None) -> SettleResult:
+    def settle(
+        self: RedisBroker, settlements: Sequence[Settlement], then_take: ClaimRequest | None = None
+    ) -> SettleResult:
         kept = [Settlement(None, Ack(), settlement.records) for settlement in settlements if settlement.records]
         if kept:
             original(self, kept, None)

@@ -13,7 +13,7 @@ from celeriac._core.model.marks.cancel_scope import revocable_ids, with_revocati
 from celeriac._core.model.message import (
     Ack,
     Bury,
-    Claim,
+    ClaimRequest,
     CountLimits,
     DeadLetter,
     Delivery,
@@ -98,7 +98,7 @@ __all__ = [
     "ChordFailures",
     "ChordHeader",
     "ChordStore",
-    "Claim",
+    "ClaimRequest",
     "CompletedHeader",
     "CountLimits",
     "DeadLetter",

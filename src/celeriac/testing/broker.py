@@ -8,7 +8,7 @@ from math import inf
 from typing import NamedTuple
 
 from celeriac._client.producer import MessageProducer
-from celeriac._core.model.message import Claim, Message, Priority, Settlement, SettleResult
+from celeriac._core.model.message import ClaimRequest, Message, Priority, Settlement, SettleResult
 from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.adapters.sqlite.admin import SqliteAdmin
 from celeriac.adapters.sqlite.bus import SqliteBus
@@ -70,7 +70,7 @@ class SandboxBroker(MemoryBroker):
             super().publish(messages)
             self._hooks.on_messages(messages)
 
-    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> SettleResult:
+    def settle(self, settlements: Sequence[Settlement], then_take: ClaimRequest | None = None) -> SettleResult:
         """Commit settlements, and report the follow-ups of those that were not stale."""
         with self._hooks.lock:
             settled = super().settle(settlements, then_take)

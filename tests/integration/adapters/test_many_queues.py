@@ -8,7 +8,7 @@ import sqlalchemy as sa
 
 from celeriac._core.model.errors import BrokerUnavailable
 from celeriac._core.model.ids import random_id
-from celeriac._core.model.message import Ack, Claim, Message, Settlement
+from celeriac._core.model.message import Ack, ClaimRequest, Message, Settlement
 from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.adapters.sql.broker import SqlBroker
 
@@ -112,7 +112,7 @@ def test_a_claim_that_is_not_full_has_left_nothing(open_broker, lasting_surveys)
     (first,) = broker.take(QUEUES, 1, 0)
     broker.publish(messages(["q002"], priority=9) + messages(["q003"], lane="fair:a"))
     settlement = Settlement(first.receipt, Ack(), follow_ups=tuple(messages(["q004"])))
-    deliveries = broker.settle([settlement], Claim(QUEUES, 10)).deliveries
+    deliveries = broker.settle([settlement], ClaimRequest(QUEUES, 10)).deliveries
     assert sorted(delivery.message.queue for delivery in deliveries) == ["q001", "q002", "q003", "q004"]
 
 
@@ -124,7 +124,7 @@ def test_a_survey_that_times_out_does_not_hide_the_commit_before_it(open_broker,
     with monkeypatch.context() as patch:
         patch.setattr("celeriac.adapters.redis.claims.STEP_S", 0.5)
         patch.setattr(broker._surveyed_queues, "_packed_commands", b"BLPOP nothing 0\r\n")
-        settled = broker.settle([Settlement(first.receipt, Ack())], Claim(QUEUES, 10))
+        settled = broker.settle([Settlement(first.receipt, Ack())], ClaimRequest(QUEUES, 10))
         assert (len(settled.deliveries), settled.stale) == (1, ())
         with pytest.raises(BrokerUnavailable):
             broker.take(QUEUES, 1, 0)

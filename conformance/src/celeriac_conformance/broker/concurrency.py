@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from celeriac._core.model.errors import OperationalError
-from celeriac._core.model.message import Ack, Claim, Delivery, Release, Settlement
+from celeriac._core.model.message import Ack, ClaimRequest, Delivery, Release, Settlement
 from celeriac_conformance.base import prompt_s
 from celeriac_conformance.broker.base import LONG_WAIT_S, BrokerTestBase, ids_of
 from celeriac_conformance.broker.taking import take_as_worker
@@ -95,7 +95,7 @@ class BrokerConcurrencyTests(BrokerTestBase):
 
     def _consume(self, delivery_log: _DeliveryLog) -> None:
         """Wait in the blocking `take`, which unlike the wakeups may be shared by threads."""
-        claim = Claim(("q",), 8)
+        claim = ClaimRequest(("q",), 8)
         deliveries: Sequence[Delivery] = ()
         rounds = 0
         while not delivery_log.complete.is_set():

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import ClassVar
 
-from celeriac._core.model.message import Ack, Bury, Claim, Delivery, Release, Settlement, Verdict
+from celeriac._core.model.message import Ack, Bury, ClaimRequest, Delivery, Release, Settlement, Verdict
 from celeriac_conformance.base import depends_on_timing
 from celeriac_conformance.broker.base import LONG_WAIT_S, NEVER_S, BrokerTestBase, ids_of, record
 from celeriac_conformance.broker.taking import is_pushed, ways_to_wait
@@ -114,7 +114,7 @@ class BrokerCostTests(BrokerTestBase, CostTestBase):
         batch = [Settlement(each.receipt, Ack()) for each in self._held(_MANY)]
         self.publish(*(f"next{number}" for number in range(_MANY)))
         before = probe.count()
-        settled = self.broker.settle(batch, Claim(("q",), _MANY))
+        settled = self.broker.settle(batch, ClaimRequest(("q",), _MANY))
         assert probe.count() - before == 1
         assert len(settled.deliveries) == _MANY
 

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from celeriac._core.model.message import (
     Ack,
     Bury,
-    Claim,
+    ClaimRequest,
     Delivery,
     Message,
     Priority,
@@ -253,7 +253,7 @@ class BrokerLaneTests(BrokerTestBase):
         self.lanes.skip_lanes(frozenset("b"))
         self.only("c0", "p0")
         self.only(queue="other")
-        assert not self.broker.settle([], Claim(("q",), 10)).deliveries
+        assert not self.broker.settle([], ClaimRequest(("q",), 10)).deliveries
         self.lanes.reopen_lanes(frozenset("bz"))
         assert ids_of(self.take()) == ["b0"]
         assert ids_of(take_as_worker(self.open_broker(), ["q"], 1, prompt_s())) == ["a0"]
@@ -320,7 +320,7 @@ class BrokerLaneTests(BrokerTestBase):
         self.needs(self.facts.claims_in_settle, "does not claim in settle")
         self.ordered(*(f"{lane}{number}" for lane in "abc" for number in range(3)))
         acks = [Settlement(each.receipt, Ack()) for each in self.only("a0", "b0", "c0")]
-        assert sorted(ids_of(self.broker.settle(acks, Claim(("q",), 10)).deliveries)) == ["a1", "b1", "c1"]
+        assert sorted(ids_of(self.broker.settle(acks, ClaimRequest(("q",), 10)).deliveries)) == ["a1", "b1", "c1"]
 
     def test_a_released_message_stays_first(self) -> None:
         self.ordered("a0", "a1")
@@ -591,7 +591,7 @@ class BrokerLaneTests(BrokerTestBase):
         (first,) = self.only("a0")
         self.admin.pause("q", True)
         self.fair("b0")
-        assert not self.broker.settle([Settlement(first.receipt, Ack())], Claim(("q",), 10)).deliveries
+        assert not self.broker.settle([Settlement(first.receipt, Ack())], ClaimRequest(("q",), 10)).deliveries
         self.only()
         self.admin.pause("q", False)
         self.only("a1", "b0")

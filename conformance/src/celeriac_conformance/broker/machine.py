@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 from msgspec.structs import replace
 
-from celeriac._core.model.message import Ack, Bury, Claim, Depth, Message, Priority, Release, Settlement, Verdict
+from celeriac._core.model.message import Ack, Bury, ClaimRequest, Depth, Message, Priority, Release, Settlement, Verdict
 from celeriac._core.model.ports import Broker, BrokerAdmin
 from celeriac_conformance.base import prompt_s
 from celeriac_conformance.broker.base import NEVER_S, BrokerTestBase, wait_for_ready_count
@@ -202,7 +202,7 @@ class BrokerMachine(RuleBasedStateMachine):
                 continue
             follow_ups = (self._message(queue, None, far=False),) if follows and self.broker.facts.atomic_commit else ()
             settlements.append(Settlement(receipts[index % len(receipts)], verdict, (), follow_ups))
-        then_take = Claim(_QUEUES, 3) if claim else None
+        then_take = ClaimRequest(_QUEUES, 3) if claim else None
         expected = self.model.settle(settlements)
         settled = self.broker.settle(settlements, then_take)
         assert sorted(settled.stale, key=repr) == sorted(expected, key=repr), (

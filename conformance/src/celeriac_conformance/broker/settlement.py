@@ -10,7 +10,17 @@ import pytest
 
 from celeriac._core.model.errors import BrokerRejected
 from celeriac._core.model.marks.attempts import Cause, attempt_of, cause_of
-from celeriac._core.model.message import Ack, Bury, Claim, Delivery, Receipt, Release, Settlement, Verdict, history_of
+from celeriac._core.model.message import (
+    Ack,
+    Bury,
+    ClaimRequest,
+    Delivery,
+    Receipt,
+    Release,
+    Settlement,
+    Verdict,
+    history_of,
+)
 from celeriac_conformance.base import prompt_s
 from celeriac_conformance.broker.base import NEVER_S, SHORT_LEASE_S, BrokerTestBase, ids_of, record
 from celeriac_conformance.broker.taking import take_as_worker
@@ -317,7 +327,7 @@ class BrokerSettlementTests(BrokerTestBase):
     def test_then_take_claims_in_the_same_step_or_is_ignored(self) -> None:
         self.publish("a", "b", "c", "d")
         first = self.take_all(1, limit=1)[0]
-        settled = self.broker.settle([Settlement(first.receipt, Ack())], Claim(("q",), 2))
+        settled = self.broker.settle([Settlement(first.receipt, Ack())], ClaimRequest(("q",), 2))
         if not self.facts.claims_in_settle:
             assert not settled.deliveries, "settle returned deliveries although facts.claims_in_settle is false"
             assert len(self.take_all(3)) == 3
@@ -331,16 +341,16 @@ class BrokerSettlementTests(BrokerTestBase):
         self.needs(self.facts.claims_in_settle, "does not claim in settle")
         self.publish("a")
         receipt = self.take_one().receipt
-        settled = self.broker.settle([Settlement(receipt, Release())], Claim(("q",), 5))
+        settled = self.broker.settle([Settlement(receipt, Release())], ClaimRequest(("q",), 5))
         assert ids_of(settled.deliveries) == ["a"]
         assert settled.deliveries[0].receipt.attempt > receipt.attempt
         if self.facts.atomic_commit:
             last = Settlement(settled.deliveries[0].receipt, Ack(), (), (self.message("next"),))
-            assert ids_of(self.broker.settle([last], Claim(("q",), 5)).deliveries) == ["next"]
+            assert ids_of(self.broker.settle([last], ClaimRequest(("q",), 5)).deliveries) == ["next"]
 
     def test_then_take_returns_at_once_when_there_is_nothing(self) -> None:
         began = time.monotonic()
-        assert not self.broker.settle([], Claim(("q",), 5)).deliveries
+        assert not self.broker.settle([], ClaimRequest(("q",), 5)).deliveries
         assert time.monotonic() - began < prompt_s()
 
     def test_then_take_honours_priority_delays_and_pauses(self) -> None:
@@ -352,5 +362,5 @@ class BrokerSettlementTests(BrokerTestBase):
         self.publish("low", priority="low")
         self.publish("far", eta_at=time.time() + NEVER_S)
         self.publish("high", priority="high")
-        got = self.broker.settle([], Claim(("shut", "q"), 10)).deliveries
+        got = self.broker.settle([], ClaimRequest(("shut", "q"), 10)).deliveries
         assert ids_of(got) == ["high", "low"] if self.facts.delays else ids_of(got)[0] == "high"

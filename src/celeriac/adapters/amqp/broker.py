@@ -34,7 +34,7 @@ from typing import Any
 from celeriac._core.model.errors import BrokerUnavailable
 from celeriac._core.model.marks.cancel_scope import with_revocations
 from celeriac._core.model.message import (
-    Claim,
+    ClaimRequest,
     DeadLetter,
     Delivery,
     Message,
@@ -209,7 +209,7 @@ class AmqpBroker(Broker):
         """Build the consuming components with empty state."""
         table = UnackedTable()
         dispatcher = DeliveryDispatcher(table, secrets.token_hex(6))
-        dispatcher.must_claim = self._store is not None
+        dispatcher.must_dedup = self._store is not None
         deduplicator = Deduplicator(self._store)
         copies = Republisher(
             self.publisher, self.publish_topology, deduplicator, self._dead, self.dead_keep_s, self.delayed_ids
@@ -360,7 +360,7 @@ class AmqpBroker(Broker):
         with self._table.lock:
             found = [self._table.find(receipt) for receipt, _ in follow_ups]
         first_attempts = (held is None or not held.has_tried_follow_ups for held in found)
-        is_shared = self._deduplicator.can_claim and all(first_attempts)
+        is_shared = self._deduplicator.can_dedup and all(first_attempts)
         # Each element is one publish: of the follow-ups of all deliveries, or of those of a single one.
         publishes = [follow_ups] if is_shared else [[one] for one in follow_ups]
 
@@ -454,7 +454,7 @@ class AmqpBroker(Broker):
             self._relay.await_copies(held, _COPY_S)
             self._push.flush_acks()
 
-    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> SettleResult:
+    def settle(self, settlements: Sequence[Settlement], then_take: ClaimRequest | None = None) -> SettleResult:
         """Apply the verdicts of `settlements`. `then_take` is ignored."""
         self._check_open()
         if not settlements:

@@ -3,7 +3,7 @@
 A message is moved by publishing a copy and then acknowledging the original. A crash between the two leaves both, and
 both are delivered. Each message therefore has a *copy id* (`CopyId`). Its *root* is shared by all copies of one call,
 and its *generation* is one more than that of the message it replaces. A consumer that receives a possible duplicate
-*claims* it, and the store records the copy that was taken last (`CopyClaim`). Making a copy does not use the store.
+*claims* it, and the store records the copy that was taken last (`DedupRecord`). Making a copy does not use the store.
 In this module, "claim" always has that meaning, and the *name* of a copy is its copy id as text.
 
 **A message is discarded only if another copy of it, of the same or a later generation, was taken** (`is_superseded`).
@@ -18,7 +18,7 @@ That assumes that the server keeps what it has delivered. A classic queue may de
 lose it in a crash. A consumer that loses its channel therefore withdraws such claims (`Deduplicator.withdraw`).
 
 Whatever is not superseded runs. If the claim shows that the task may have started elsewhere, it is marked as a repeat
-(`judge_claim`). That happens in two cases:
+(`judge_copy`). That happens in two cases:
 
 - The server has delivered the very same copy twice, as a delay queue may. That cannot be told from a message that was
   requeued and then moved by an operator's tool, which would be the only one left.
@@ -100,7 +100,7 @@ class CopyId(NamedTuple):
         return f"{self.root}:{self.generation}:{self.nonce}"
 
 
-class CopyClaim(NamedTuple):
+class DedupRecord(NamedTuple):
     """The stored record of which copy of a message was taken last."""
 
     copy: CopyId
@@ -115,7 +115,7 @@ class CopyClaim(NamedTuple):
         return self.copy.text().encode("ascii") + _IN_DOUBT * self.is_in_doubt
 
 
-class ClaimRequest(NamedTuple):
+class DedupRequest(NamedTuple):
     """A delivery that may be a duplicate."""
 
     message: Message
@@ -126,10 +126,10 @@ class ClaimRequest(NamedTuple):
     """Whether this process has requeued it unstarted, which explains an earlier claim on the same copy."""
 
 
-class ClaimResult(NamedTuple):
-    """The answer to a `ClaimRequest`."""
+class DedupResult(NamedTuple):
+    """The answer to a `DedupRequest`."""
 
-    claim: CopyClaim
+    claim: DedupRecord
     """The record afterwards. If it names another copy, the delivery is discarded."""
     is_repeat: bool = False
     """Whether the task may have been started from another message."""
@@ -143,7 +143,7 @@ def is_superseded(copy: CopyId, taken: CopyId) -> bool:
     return taken.root == copy.root and taken != copy and taken.generation >= copy.generation
 
 
-def judge_claim(recorded: CopyClaim | None, request: ClaimRequest) -> ClaimResult:
+def judge_copy(recorded: DedupRecord | None, request: DedupRequest) -> DedupResult:
     """Decide a claim, given the record in the store.
 
     The first claim on a message succeeds, and a superseded copy leaves the record as it is. Any other copy takes the
@@ -152,17 +152,17 @@ def judge_claim(recorded: CopyClaim | None, request: ClaimRequest) -> ClaimResul
     """
     copy = request.copy
     if recorded is None:
-        return ClaimResult(CopyClaim(copy, request.is_suspect))
+        return DedupResult(DedupRecord(copy, request.is_suspect))
     if is_superseded(copy, recorded.copy):
-        return ClaimResult(recorded)
+        return DedupResult(recorded)
     is_delivered_twice = recorded.copy == copy and not request.was_requeued_here
     is_repeat = recorded.is_in_doubt or is_delivered_twice
     # A doubt is not passed on under another root, or it would mark every later call that reuses the task id.
     is_in_doubt = request.is_suspect or (is_repeat and recorded.copy.root == copy.root)
-    return ClaimResult(CopyClaim(copy, is_in_doubt), is_repeat)
+    return DedupResult(DedupRecord(copy, is_in_doubt), is_repeat)
 
 
-def needs_claim(text: str, *, was_delivered: bool, was_forwarded: bool) -> bool:
+def needs_dedup(text: str, *, was_delivered: bool, was_forwarded: bool) -> bool:
     """Return whether a delivery may be a duplicate. The first delivery of an ordinary task is not.
 
     Args:
@@ -296,18 +296,18 @@ class Deduplicator:
         return self._store is not None and self._store.breaker.is_down
 
     @property
-    def can_claim(self) -> bool:
+    def can_dedup(self) -> bool:
         """Whether there is a store, and it is not known to be down."""
         return self.has_store and not self.is_store_down
 
-    def claim(self, requests: Sequence[ClaimRequest]) -> list[ClaimResult]:
+    def claim(self, requests: Sequence[DedupRequest]) -> list[DedupResult]:
         """Claim deliveries. Needs `has_store`. Raises a store error, after which they can be claimed again."""
         store = self._store
         assert store is not None
-        keys = [store.key("copies", claim_name(request)) for request in requests]
+        keys = [store.key("copies", dedup_key(request)) for request in requests]
         # Usually no claim is recorded, so all are judged as first claims and added in one batch. Only those whose key
         # exists are read and judged again.
-        results = [judge_claim(None, request) for request in requests]
+        results = [judge_copy(None, request) for request in requests]
         entries = [(key, result.claim.value()) for key, result in zip(keys, results, strict=True)]
         added = store.add_many(entries, _KEEP_S)
         with store.session() as kv:
@@ -316,33 +316,33 @@ class Deduplicator:
                     results[at] = _claim_again(kv, keys[at], requests[at])
         return results
 
-    def withdraw(self, requests: Sequence[ClaimRequest]) -> None:
+    def withdraw(self, requests: Sequence[DedupRequest]) -> None:
         """Replace claims by a record that supersedes nothing and marks the next copy. Needs `has_store`. Raises as `claim`."""
         store = self._store
         assert store is not None
         # No copy has this bare prefix as its root, so the record supersedes none. The doubt marks the next as a repeat.
-        withdrawn = CopyClaim(CopyId(_LATE_PREFIX), is_in_doubt=True).value()
-        store.set_many([(store.key("copies", claim_name(request)), withdrawn) for request in requests], _KEEP_S)
+        withdrawn = DedupRecord(CopyId(_LATE_PREFIX), is_in_doubt=True).value()
+        store.set_many([(store.key("copies", dedup_key(request)), withdrawn) for request in requests], _KEEP_S)
 
 
-def _claim_again(kv: AtomicKvStore, key: str, request: ClaimRequest) -> ClaimResult:
+def _claim_again(kv: AtomicKvStore, key: str, request: DedupRequest) -> DedupResult:
     """Claim a message that already has a claim. A malformed one is overwritten."""
     for _ in range(_TRIES_MAX):
         (value,) = kv.get_many([key])
         recorded = None if value is None else _parse_claim(value)
-        result = judge_claim(recorded, request)
+        result = judge_copy(recorded, request)
         # A result that names another copy says that this one is superseded, and then there is nothing to write.
         if result.claim.copy != request.copy or kv.compare_and_set(key, value, result.claim.value(), _KEEP_S):
             return result
     raise StoreUnavailable(f"other processes keep claiming the same message ({key[-80:]}); the claim will be retried")
 
 
-def _parse_claim(value: bytes) -> CopyClaim | None:
+def _parse_claim(value: bytes) -> DedupRecord | None:
     copy = parse_copy_id(value.removesuffix(_IN_DOUBT).decode("latin-1"))
-    return None if copy is None else CopyClaim(copy, value.endswith(_IN_DOUBT))
+    return None if copy is None else DedupRecord(copy, value.endswith(_IN_DOUBT))
 
 
-def claim_name(request: ClaimRequest) -> str:
+def dedup_key(request: DedupRequest) -> str:
     """Return the name under which a delivery is claimed.
 
     ``mail:7f3a:0:0:60e4bec8e349`` has the queue, the task id, the retries, the nesting of replaced tasks and the root.

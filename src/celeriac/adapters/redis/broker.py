@@ -34,7 +34,7 @@ from msgspec.structs import replace
 
 from celeriac._core.model.errors import BrokerUnavailable
 from celeriac._core.model.message import (
-    Claim,
+    ClaimRequest,
     Delivery,
     Message,
     Receipt,
@@ -331,7 +331,7 @@ class RedisBroker(Broker):
         wakeups.note_demand(limit - len(got))
         return got
 
-    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> SettleResult:
+    def settle(self, settlements: Sequence[Settlement], then_take: ClaimRequest | None = None) -> SettleResult:
         """Commit verdicts, result records and follow-ups, and claim the next messages, in one atomic step."""
         if then_take is None:
             return self._claims.settle_and_claim(settlements, NO_DEMAND) if settlements else SettleResult()

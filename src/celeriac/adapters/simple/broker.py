@@ -40,7 +40,7 @@ from celeriac._core.model.marks.cancel_scope import with_revocations
 from celeriac._core.model.message import (
     Ack,
     Bury,
-    Claim,
+    ClaimRequest,
     DeadLetter,
     Delivery,
     Message,
@@ -585,7 +585,7 @@ class SimpleBroker(QueueHooks):
             self._still_held([claim for claim in map(self._claim_of, receipts) if claim is not None])
         return self._not_held(receipts)
 
-    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> SettleResult:
+    def settle(self, settlements: Sequence[Settlement], then_take: ClaimRequest | None = None) -> SettleResult:
         """Apply verdicts. Records and follow-ups are rejected: the caller writes them first."""
         if any(each.records or each.follow_ups for each in settlements):
             raise StoreRejected(f"{self.facts.name} cannot commit records or follow-ups together with a verdict")

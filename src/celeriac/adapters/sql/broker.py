@@ -38,7 +38,16 @@ from typing import Any, NamedTuple
 import sqlalchemy as sa
 
 from celeriac._core.model.ids import random_id
-from celeriac._core.model.message import Ack, Claim, Delivery, Message, Receipt, Release, Settlement, SettleResult
+from celeriac._core.model.message import (
+    Ack,
+    ClaimRequest,
+    Delivery,
+    Message,
+    Receipt,
+    Release,
+    Settlement,
+    SettleResult,
+)
 from celeriac._core.model.ports import Broker
 from celeriac._core.model.ports.transfer import BrokerTransfer
 from celeriac._core.model.stores.facts import BrokerFacts
@@ -259,14 +268,14 @@ class SqlBroker(Broker):
 
     def take(self, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
         """Claim up to `limit` messages. Return as soon as there is one, or nothing after about `wait_s`."""
-        claim = Claim(tuple(queues), limit)
+        claim = ClaimRequest(tuple(queues), limit)
         if wait_s > 0:
             return self._take_waiting(claim, deadline=time.monotonic() + wait_s)
         deliveries = self._take_once(claim)
         self.wakeups.end_claim(claim, len(deliveries))
         return deliveries
 
-    def _take_waiting(self, claim: Claim, deadline: float) -> Sequence[Delivery]:
+    def _take_waiting(self, claim: ClaimRequest, deadline: float) -> Sequence[Delivery]:
         delays = self.wakeups.delays
         notified = threading.Event()
         payloads = {None, *map(queue_payload, claim.queues)}
@@ -291,16 +300,16 @@ class SqlBroker(Broker):
         finally:
             self._listener.remove(on_notification)
 
-    def _take_once(self, claim: Claim) -> Sequence[Delivery]:
+    def _take_once(self, claim: ClaimRequest) -> Sequence[Delivery]:
         self.wakeups.prepare_claim()
         return self._claim(self._arranged(claim))
 
-    def _claim(self, claim: Claim) -> Sequence[Delivery]:
+    def _claim(self, claim: ClaimRequest) -> Sequence[Delivery]:
         """Claim from the queues in their given order."""
         if claim.limit <= 0:
             return ()
         if len(claim.queues) != 1 or not self._messages.claims_in_one_statement:
-            claim = Claim(self.database.read(self._messages.ready_queues, claim.queues), claim.limit)
+            claim = ClaimRequest(self.database.read(self._messages.ready_queues, claim.queues), claim.limit)
         if not claim.queues:
             return ()
         deliveries = self.database.execute(self._claim_plain, claim) if self._is_one_statement(claim) else None
@@ -309,24 +318,24 @@ class SqlBroker(Broker):
         self._hold(deliveries)
         return deliveries
 
-    def _is_one_statement(self, claim: Claim) -> bool:
+    def _is_one_statement(self, claim: ClaimRequest) -> bool:
         return len(claim.queues) == 1 and self._messages.claims_in_one_statement and not self._has_lanes(claim)
 
-    def _claim_plain(self, conn: sa.Connection, claim: Claim) -> list[Delivery] | None:
+    def _claim_plain(self, conn: sa.Connection, claim: ClaimRequest) -> list[Delivery] | None:
         """Claim from one queue with the last statement of a body. Return None if the queue has lanes."""
         values = claim_parameters(self._owner, self._lease_s, claim.queues[0], claim.limit)
         return self._messages.claim_plain(conn, values, is_last=True)
 
-    def _arranged(self, claim: Claim) -> Claim:
+    def _arranged(self, claim: ClaimRequest) -> ClaimRequest:
         """Return a claim with its queues in the order in which they are tried.
 
         The claim answers the wakeups of these queues and finds out anew what it leaves in lanes, so both are cleared.
         """
         self.wakeups.woken.difference_update(claim.queues)
         self._lane_claims.left_in.difference_update(claim.queues)
-        return Claim(self._queue_order.arrange(claim.queues, claim.limit), claim.limit)
+        return ClaimRequest(self._queue_order.arrange(claim.queues, claim.limit), claim.limit)
 
-    def _has_lanes(self, claim: Claim) -> bool:
+    def _has_lanes(self, claim: ClaimRequest) -> bool:
         """Return whether one of the queues had messages in lanes when it was last read."""
         return not self._lane_claims.queues.isdisjoint(claim.queues)
 
@@ -347,7 +356,7 @@ class SqlBroker(Broker):
 
     # ---------------------------------------------------------------- settling
 
-    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> SettleResult:
+    def settle(self, settlements: Sequence[Settlement], then_take: ClaimRequest | None = None) -> SettleResult:
         """Apply verdicts, write records and publish follow-ups in one transaction, and make the next claim."""
         if self._results is None and any(each.records for each in settlements):
             raise StoreRejected("the result backend is not in the broker's database, so results cannot be committed")
@@ -380,7 +389,7 @@ class SqlBroker(Broker):
         return settled
 
     def _commit(
-        self, settlements: Sequence[Settlement], follow_ups: Sequence[list[Row]], claim: Claim | None
+        self, settlements: Sequence[Settlement], follow_ups: Sequence[list[Row]], claim: ClaimRequest | None
     ) -> _Committed:
         """Commit the settlements, together with the claim if that is possible."""
         if self.database.family == MYSQL and self._lanes_of(settlements):
@@ -389,7 +398,7 @@ class SqlBroker(Broker):
         return self._commit_transaction(settlements, follow_ups, claim)
 
     def _commit_transaction(
-        self, settlements: Sequence[Settlement], follow_ups: Sequence[list[Row]], claim: Claim | None
+        self, settlements: Sequence[Settlement], follow_ups: Sequence[list[Row]], claim: ClaimRequest | None
     ) -> _Committed:
         """Commit with the fast `_settle_acks` if all verdicts are acknowledgements, and else with `_settle_each`."""
         if all(type(each.verdict) is Ack for each in settlements):
@@ -401,7 +410,7 @@ class SqlBroker(Broker):
         return self.database.write(self._settle_each, settlements, follow_ups, claim)
 
     @staticmethod
-    def _commit_acks(run: Callable[[Claim | None], _Committed], claim: Claim | None) -> _Committed:
+    def _commit_acks(run: Callable[[ClaimRequest | None], _Committed], claim: ClaimRequest | None) -> _Committed:
         """Run the transaction of acknowledgements, and repeat it once if its outcome is unknown.
 
         The repetition is safe, because it fails unless all receipts are still held, and they are only if the first
@@ -418,7 +427,7 @@ class SqlBroker(Broker):
                         return _Committed(settled, is_claim_left=True)
             raise
 
-    def _claim_after_commit(self, claim: Claim) -> tuple[Delivery, ...]:
+    def _claim_after_commit(self, claim: ClaimRequest) -> tuple[Delivery, ...]:
         try:
             return tuple(self._claim(claim))
         except STORE_ERRORS:  # the settlements are committed, and the next claim reports the error
@@ -429,7 +438,7 @@ class SqlBroker(Broker):
         conn: sa.Connection,
         settlements: Sequence[Settlement],
         follow_ups: Sequence[list[Row]],
-        claim: Claim | None,
+        claim: ClaimRequest | None,
     ) -> _Committed:
         """Delete the messages without reading them first. Fails with StoreRejected unless all were still held."""
         receipts = [each.receipt for each in settlements if each.receipt is not None]
@@ -442,7 +451,7 @@ class SqlBroker(Broker):
         conn: sa.Connection,
         settlements: Sequence[Settlement],
         follow_ups: Sequence[list[Row]],
-        claim: Claim | None,
+        claim: ClaimRequest | None,
     ) -> _Committed:
         """Apply verdicts of any kind. A settlement whose receipt is stale has no effect."""
         verdicts = [(each.receipt, each.verdict) for each in settlements if each.receipt is not None]
@@ -468,7 +477,7 @@ class SqlBroker(Broker):
         conn: sa.Connection,
         applied: Sequence[Settlement],
         follow_ups: Sequence[list[Row]],
-        claim: Claim | None,
+        claim: ClaimRequest | None,
     ) -> Sequence[Delivery] | None:
         """Write the records and follow-ups of settlements whose verdicts have been applied, and make the claim.
 
@@ -491,7 +500,7 @@ class SqlBroker(Broker):
         deliveries: Sequence[Delivery] = ()
         if claim is not None:
             if len(claim.queues) > 1:
-                claim = Claim(self._messages.ready_queues(conn, claim.queues), claim.limit)
+                claim = ClaimRequest(self._messages.ready_queues(conn, claim.queues), claim.limit)
             if self._is_one_statement(claim) and not freed:
                 return self._claim_plain(conn, claim)
             deliveries = self._messages.claim(conn, self._owner, self._lease_s, claim)

@@ -8,7 +8,7 @@ from typing import Any
 
 import sqlalchemy as sa
 
-from celeriac._core.model.message import Ack, Claim, Delivery, Message, Receipt, Settlement, SettleResult
+from celeriac._core.model.message import Ack, ClaimRequest, Delivery, Message, Receipt, Settlement, SettleResult
 from celeriac._core.model.ports import Broker
 from celeriac._core.model.stores.facts import BrokerFacts
 from celeriac._core.runtime.batches import batched
@@ -97,7 +97,7 @@ class KombuTables(Broker):
         self._last_id = rows[-1].id
         return [Delivery(decode_envelope(row.payload.encode(), row.name).message, Receipt(row.id, 1)) for row in rows]
 
-    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> SettleResult:
+    def settle(self, settlements: Sequence[Settlement], then_take: ClaimRequest | None = None) -> SettleResult:
         """Delete the acknowledged messages. The others stay as they are."""
         keys = [each.receipt.key for each in settlements if each.receipt and isinstance(each.verdict, Ack)]
         for ids in batched(keys, BATCH_ROWS):

@@ -30,7 +30,7 @@ from celeriac._core.model.message import (
     LANE_CHARS_MAX,
     Ack,
     Bury,
-    Claim,
+    ClaimRequest,
     Delivery,
     Message,
     Priority,
@@ -376,7 +376,7 @@ class Messages:
         (keys,) = fetch(conn, _first_ready(len(queues), *states), values)
         return [queue for queue, key in zip(queues, keys, strict=True) if key is not None]
 
-    def claim(self, conn: sa.Connection, owner: str, lease_s: float, claim: Claim) -> list[Delivery]:
+    def claim(self, conn: sa.Connection, owner: str, lease_s: float, claim: ClaimRequest) -> list[Delivery]:
         """Claim messages from the queues in their given order, with the last statements of a transaction."""
         deliveries: list[Delivery] = []
         for number, queue in enumerate(claim.queues, 1):

@@ -32,7 +32,7 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy.dialects import postgresql
 
-from celeriac._core.model.message import Claim
+from celeriac._core.model.message import ClaimRequest
 from celeriac._core.model.ports import Wakeups
 from celeriac._core.system.fork import after_fork_each
 from celeriac._core.system.sockets import Wakeup
@@ -300,7 +300,7 @@ class SqlWakeups(Wakeups):
 
     # ---------------------------------------------------------------- the rotation
 
-    def end_claim(self, claim: Claim, count: int) -> None:
+    def end_claim(self, claim: ClaimRequest, count: int) -> None:
         """Decide whether to poll, and join or leave the rotation, after a claim of `count` messages. Never raises."""
         now = time.monotonic()
         was_notified = self._was_notified

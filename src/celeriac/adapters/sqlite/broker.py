@@ -26,7 +26,7 @@ from contextlib import suppress
 from typing import Any
 
 from celeriac._core.model.errors import BrokerUnavailable
-from celeriac._core.model.message import Claim, Delivery, Message, Receipt, Settlement, SettleResult
+from celeriac._core.model.message import ClaimRequest, Delivery, Message, Receipt, Settlement, SettleResult
 from celeriac._core.model.ports import Broker, SlotTableFile
 from celeriac._core.model.ports.adapter import Shortage
 from celeriac._core.model.ports.transfer import BrokerTransfer
@@ -160,7 +160,7 @@ class SqliteBroker(Broker):
     def take(self, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
         """Claim up to `limit` messages. Return as soon as there is one, or nothing after about `wait_s`."""
         self._handle.checked_store()
-        request = Claim(tuple(queues), limit)
+        request = ClaimRequest(tuple(queues), limit)
 
         if self._wakeups.was_notified:
             # A wakeup announced a message, so skip the read-only check before claiming.
@@ -182,19 +182,19 @@ class SqliteBroker(Broker):
                 raise
             return ()  # closed by another thread meanwhile
 
-    def _claim_if_available(self, request: Claim) -> Sequence[Delivery]:
+    def _claim_if_available(self, request: ClaimRequest) -> Sequence[Delivery]:
         """Read before claiming. That costs one statement, and avoids the writer lock when the queues are empty."""
         if not request.queues:
             return ()
         is_available = self._store.main.read(has_claimable, request.queues, self._owner.turns)
         return self._claim(request) if is_available else ()
 
-    def _claim(self, request: Claim) -> Sequence[Delivery]:
+    def _claim(self, request: ClaimRequest) -> Sequence[Delivery]:
         if not request.queues or request.limit <= 0:
             return ()
         return self._deliver(self._store.main.write(claim, self._owner, request, self._queue_order))
 
-    def _wait_and_claim(self, request: Claim, deadline: float) -> Sequence[Delivery]:
+    def _wait_and_claim(self, request: ClaimRequest, deadline: float) -> Sequence[Delivery]:
         """Claim after each wakeup and poll interval, until there is a message or the monotonic time `deadline`."""
         listener = self._store.channels.listen([queue_channel(name) for name in request.queues])
         searched = None
@@ -246,7 +246,7 @@ class SqliteBroker(Broker):
 
     # ---------------------------------------------------------------- settling
 
-    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> SettleResult:
+    def settle(self, settlements: Sequence[Settlement], then_take: ClaimRequest | None = None) -> SettleResult:
         """Apply verdicts, write records, publish follow-ups and make the next claim, in one transaction."""
         store = self._handle.checked_store()
         transaction = SettleTransaction(self._owner, store.queues, settlements, then_take, self._queue_order)

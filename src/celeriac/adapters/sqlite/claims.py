@@ -30,7 +30,7 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from celeriac._core.model.marks.cancel_scope import revocable_ids, with_revocations
-from celeriac._core.model.message import Claim, Delivery, Receipt
+from celeriac._core.model.message import ClaimRequest, Delivery, Receipt
 from celeriac.adapters.base.priorities import QueueOrder
 from celeriac.adapters.sqlite import lanes
 from celeriac.adapters.sqlite.driver import ClockedConnection
@@ -143,7 +143,7 @@ def next_due_at(conn: ClockedConnection, queues: Iterable[str]) -> float | None:
 def claim(
     conn: ClockedConnection,
     owner: SqliteLeaseOwner,
-    request: Claim,
+    request: ClaimRequest,
     order: QueueOrder,
     statuses: dict[str, QueueStatus] | None = None,
 ) -> ClaimedRows:

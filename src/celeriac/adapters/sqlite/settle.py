@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from celeriac._core.model.message import Ack, Bury, Claim, Receipt, Record, Release, Settlement
+from celeriac._core.model.message import Ack, Bury, ClaimRequest, Receipt, Record, Release, Settlement
 from celeriac.adapters.base.priorities import QueueOrder
 from celeriac.adapters.sqlite import lanes
 from celeriac.adapters.sqlite.claims import NOTHING_CLAIMED, QueueStatus, claim, queue_status
@@ -52,7 +52,7 @@ class SettleTransaction:
         owner: SqliteLeaseOwner,
         queues: QueueIds,
         settlements: Sequence[Settlement],
-        then_take: Claim | None,
+        then_take: ClaimRequest | None,
         order: QueueOrder,
     ) -> None:
         self._owner = owner

@@ -22,7 +22,7 @@ import threading
 import time
 from collections.abc import Sequence
 
-from celeriac._core.model.message import Claim, Delivery, Release, Settlement
+from celeriac._core.model.message import ClaimRequest, Delivery, Release, Settlement
 from celeriac._core.model.ports import Broker, Clock, Wakeups
 from celeriac._core.system.sockets import Wakeup
 from celeriac.worker.node.committer import UNAVAILABLE_ERRORS, Committer, ErrorReporter
@@ -220,7 +220,7 @@ class BlockingConsumer(BrokerConsumer):
         # A claim inside a commit bypasses the buffer, and would overtake any messages that the thread has put there.
         return super()._can_claim_in_commit() and not self._adapter.has_changed()
 
-    def _take(self, claim: Claim) -> Sequence[Delivery]:
+    def _take(self, claim: ClaimRequest) -> Sequence[Delivery]:
         return self._adapter.take(claim.queues, claim.limit, 0.0)
 
     def close(self) -> None:

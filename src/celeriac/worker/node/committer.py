@@ -48,7 +48,7 @@ from celeriac._core.model.marks.attempts import Cause
 from celeriac._core.model.message import (
     Ack,
     Bury,
-    Claim,
+    ClaimRequest,
     ErrorSummary,
     Message,
     Receipt,
@@ -206,7 +206,7 @@ class Committer:
         entry has published nothing.
         """
 
-    def commit(self, settlements: Sequence[Settlement], claim: Claim | None) -> Commit:
+    def commit(self, settlements: Sequence[Settlement], claim: ClaimRequest | None) -> Commit:
         """Commit the settlements. If that keeps failed messages for a retry, delete old ones that exceed the limits.
 
         A settlement that the store rejects even without its payload is returned in `Commit.left`, as is one that
@@ -245,7 +245,7 @@ class Committer:
         return {message.queue for settlement in settlements for message in self._unpublished(settlement)}
 
     def _commit_around_refusal(
-        self, settlements: Sequence[Settlement], claim: Claim | None, error: OperationalError
+        self, settlements: Sequence[Settlement], claim: ClaimRequest | None, error: OperationalError
     ) -> Commit:
         """Commit all that the store accepts of a batch that it has refused."""
         if len(settlements) == 1 and claim is None:
@@ -253,7 +253,7 @@ class Committer:
         return self._one_by_one(settlements, claim)
 
     def _commit_around_full_queues(
-        self, settlements: Sequence[Settlement], claim: Claim | None, error: BrokerUnavailable
+        self, settlements: Sequence[Settlement], claim: ClaimRequest | None, error: BrokerUnavailable
     ) -> Commit:
         """Commit the settlements that need no full queue, and leave the others for a retry.
 
@@ -289,7 +289,7 @@ class Committer:
             return commit
         return replace(commit, left=(*waiting, *commit.left), error=commit.error or error)
 
-    def _one_by_one(self, settlements: Sequence[Settlement], claim: Claim | None) -> Commit:
+    def _one_by_one(self, settlements: Sequence[Settlement], claim: ClaimRequest | None) -> Commit:
         """Commit a rejected batch one settlement at a time, so that the acceptable ones succeed."""
         stale: list[Receipt] = []
         refused: list[Settlement] = []
@@ -321,7 +321,7 @@ class Committer:
         error = errors.pop() if errors else None
         return Commit(SettleResult(tuple(stale), deliveries), tuple(refused), error, other_errors=tuple(errors))
 
-    def _in_order(self, settlements: Sequence[Settlement], claim: Claim | None) -> SettleResult:
+    def _in_order(self, settlements: Sequence[Settlement], claim: ClaimRequest | None) -> SettleResult:
         """Commit in several steps, of which the acknowledgement is the last.
 
         The steps are: leave out the settlements whose lease is lost, publish the follow-ups unless they go with the

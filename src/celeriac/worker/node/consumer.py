@@ -62,7 +62,7 @@ from celeriac._core.model.errors import (
 )
 from celeriac._core.model.message import (
     Ack,
-    Claim,
+    ClaimRequest,
     Delivery,
     Receipt,
     Settlement,
@@ -104,7 +104,7 @@ class Committed(Struct, frozen=True, gc=False):
 ConsumerEvent = Union[Arrived, Committed]
 
 
-class _SelectiveClaim(Claim, frozen=True, gc=False):
+class _SelectiveRequest(ClaimRequest, frozen=True, gc=False):
     """A claim from only those queues that are likely to have messages. It says nothing about the others."""
 
 
@@ -450,7 +450,7 @@ class BrokerConsumer:
         self._schedule()
         return events
 
-    def _commit_and_claim(self, claim: Claim | None, now: float, events: list[ConsumerEvent]) -> None:
+    def _commit_and_claim(self, claim: ClaimRequest | None, now: float, events: list[ConsumerEvent]) -> None:
         """Make the requests of a step. What has succeeded is in `events` even if a later request raises."""
         commits = bool(self._pending)
         if commits and self._can_claim_in_commit():
@@ -493,7 +493,7 @@ class BrokerConsumer:
 
     # ---------------------------------------------------------------- committing
 
-    def _commit(self, claim: Claim | None, events: list[ConsumerEvent]) -> Sequence[Delivery]:
+    def _commit(self, claim: ClaimRequest | None, events: list[ConsumerEvent]) -> Sequence[Delivery]:
         """Commit the pending settlements and return what `claim` has delivered. Raises one of `UNAVAILABLE_ERRORS`."""
         if self.chords is not None and self.chords.is_due and not self._is_deferring:
             self.chords.before_commit(self._pending)
@@ -558,14 +558,14 @@ class BrokerConsumer:
             queues = tuple(queue for queue in queues if queue not in self._blocked_queues)
         return queues
 
-    def _next_claim(self) -> Claim | None:
+    def _next_claim(self) -> ClaimRequest | None:
         """Return what this step claims, or None if it has no reason to."""
         if not self._open_request or not self._queues:
             return None
 
         limit = min(self._open_request, self._take_max)
         if self._state is QueueState.BUSY:
-            return Claim(self._queues, limit)
+            return ClaimRequest(self._queues, limit)
         if self._state is not QueueState.WOKEN:  # drained queues are not worth a request of their own
             joins_commit = self._pending and self._should_claim_in_commit()
             if not joins_commit:
@@ -573,8 +573,8 @@ class BrokerConsumer:
 
         woken = self._woken_queues()
         if woken is None:
-            return Claim(self._queues, limit)
-        return _SelectiveClaim(self._likely_queues(woken), limit)
+            return ClaimRequest(self._queues, limit)
+        return _SelectiveRequest(self._likely_queues(woken), limit)
 
     def _can_claim_in_commit(self) -> bool:
         return self._broker.facts.claims_in_settle
@@ -604,14 +604,14 @@ class BrokerConsumer:
         queues = tuple(filter(likely.__contains__, self._queues))
         return queues or self._queues[:1]  # a claim names at least one queue
 
-    def _take(self, claim: Claim) -> Sequence[Delivery]:
+    def _take(self, claim: ClaimRequest) -> Sequence[Delivery]:
         """Claim in a request of its own."""
         if self._must_listen_first and not self._is_listening:
             self._must_listen_first = False
             self._listen()
         return self._broker.take(claim.queues, claim.limit, 0.0)
 
-    def _note_claimed(self, claim: Claim, deliveries: Sequence[Delivery]) -> None:
+    def _note_claimed(self, claim: ClaimRequest, deliveries: Sequence[Delivery]) -> None:
         """Conclude from the number of deliveries whether the queues are drained."""
         if deliveries:
             self._size_next_take(deliveries)
@@ -619,7 +619,7 @@ class BrokerConsumer:
         if len(deliveries) >= min(claim.limit, self._take_max):  # a broker may end a take early for its size
             self._state = QueueState.BUSY
             return
-        if not isinstance(claim, _SelectiveClaim):  # a claim from all queues is as good as a poll
+        if not isinstance(claim, _SelectiveRequest):  # a claim from all queues is as good as a poll
             # The interval counts from the end of the claim, which on a distant store can take longer than the interval.
             self._poll_at = self._clock.monotonic() + _POLL_S
 

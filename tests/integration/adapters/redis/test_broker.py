@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from celeriac._core.model.calls.call import Call
 from celeriac._core.model.errors import BrokerUnavailable
 from celeriac._core.model.marks import attempts
-from celeriac._core.model.message import Ack, Claim, Delivery, Message, Record, Release, Settlement
+from celeriac._core.model.message import Ack, ClaimRequest, Delivery, Message, Record, Release, Settlement
 from celeriac._core.model.times.clock import SystemClock
 from celeriac._core.wire.protocol2 import decode_head, encode_call
 from celeriac._core.wire.records import RecordHead, encode_state, encode_success
@@ -289,7 +289,7 @@ class TestClaims:
         eventually(lambda: outside.exists("unacked"))
         eventually(lambda: other.sweep() and not outside.exists("unacked"))
         assert owner.wakeups.drain_wakeups()
-        got = owner.settle([], Claim(("q",), 10)).deliveries
+        got = owner.settle([], ClaimRequest(("q",), 10)).deliveries
         assert ids(got) == ["a"]
         assert not owner.settle([Settlement(got[0].receipt, Ack())], None).stale
 
@@ -344,7 +344,7 @@ class TestClaims:
             records["twice"] = (encode_state(heads["twice"], "PROGRESS"), new["twice"])
             batch = [Settlement(each.receipt, Ack(), records[each.message.id]) for each in taken]
 
-            settled = broker.settle(batch, Claim(("q",), 1))
+            settled = broker.settle(batch, ClaimRequest(("q",), 1))
 
             assert (settled.stale, ids(settled.deliveries)) == ((), ["next"])
             old = encode_success(heads["done"], "old", 1.0)
@@ -506,7 +506,7 @@ class TestOrderWhileWaiting:
         if request_kind == "take":
             got = taker.take(["q"], 1, 0.0)
         else:
-            got = taker.settle([], Claim(("q",), 1)).deliveries
+            got = taker.settle([], ClaimRequest(("q",), 1)).deliveries
 
         assert ids(got) == ["first"]
         assert self.take_next(taker, after) == ["second"]
@@ -526,7 +526,7 @@ class TestOrderWhileWaiting:
         monkeypatch.setattr(taker._claims, "settle_and_claim", step_until_both_have_replied)
         settlement = Settlement(parent.receipt, Ack(), follow_ups=(message("first"), message("second")))
 
-        assert ids(taker.settle([settlement], Claim(("q",), 1)).deliveries) == ["first"]
+        assert ids(taker.settle([settlement], ClaimRequest(("q",), 1)).deliveries) == ["first"]
         assert self.take_next(taker, after) == ["second"]
 
 
@@ -563,7 +563,7 @@ class TestOrderWithALateReply:
         if request_kind == "take":
             got = taker.take(["q"], 1, 0.0)
         else:
-            got = taker.settle([], Claim(("q",), 1)).deliveries
+            got = taker.settle([], ClaimRequest(("q",), 1)).deliveries
         healer.join()
 
         assert ids(got) == ["first"]
@@ -751,10 +751,10 @@ class TestUnanswered:
             Settlement(got.receipt, Ack(), (), (message("b", "later"),)),
             Settlement(None, Ack(), (), (message("c", "later"),)),
         ]
-        error = self.cut(proxy, "to_client", lambda: far.settle(batch, Claim(("q",), 5)))
+        error = self.cut(proxy, "to_client", lambda: far.settle(batch, ClaimRequest(("q",), 5)))
         assert isinstance(error, BrokerUnavailable)
         assert outside.hlen("unacked") == 1, "the claim that nobody heard of"
-        settled = far.settle([*batch, Settlement(None, Ack(), (), (message("d", "later"),))], Claim(("q",), 5))
+        settled = far.settle([*batch, Settlement(None, Ack(), (), (message("d", "later"),))], ClaimRequest(("q",), 5))
         assert not settled.stale
         assert [(each.message.id, each.receipt.attempt) for each in settled.deliveries] == [("next-of-all", 1)]
         assert sorted(ids(take(far, 3, "later"))) == ["b", "c", "d"]

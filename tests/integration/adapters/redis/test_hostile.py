@@ -9,7 +9,7 @@ import time
 import pytest
 
 from celeriac._core.model.errors import BrokerMisconfigured, BrokerRejected, ImproperlyConfigured, OperationalError
-from celeriac._core.model.message import Ack, Bury, Claim, Message, Release, Settlement
+from celeriac._core.model.message import Ack, Bury, ClaimRequest, Message, Release, Settlement
 from celeriac._core.model.workflows.chords import HeaderResult
 from celeriac._core.wire.envelope import encode_envelope
 from celeriac.adapters.base.errors import StoreRejected
@@ -157,7 +157,7 @@ def test_a_follow_up_to_a_queue_key_of_the_wrong_type_rejects_the_whole_settleme
     broker.publish([message("m")])
     (taken,) = broker.take(["q"], 1, 0.0)
     with pytest.raises(BrokerRejected):
-        broker.settle([Settlement(taken.receipt, Ack(), (), (message("next", "other"),))], Claim(["q"], 1))
+        broker.settle([Settlement(taken.receipt, Ack(), (), (message("next", "other"),))], ClaimRequest(["q"], 1))
     assert (client.hlen("unacked"), client.zcard("unacked_index")) == (1, 1)
     client.delete("other")
     assert broker.settle([Settlement(taken.receipt, Ack(), (), (message("next", "other"),))]).stale == ()
@@ -213,10 +213,10 @@ def test_an_unacked_key_of_the_wrong_type_is_named_and_nothing_is_partly_settled
     client.set(key, "x")
     before = {name: client.dump(name) for name in ("unacked", "unacked_index", "q")}
     with pytest.raises(BrokerRejected, match=f'"{key}" is no '):
-        broker.settle([Settlement(taken.receipt, Ack())], Claim(["q"], 1))
+        broker.settle([Settlement(taken.receipt, Ack())], ClaimRequest(["q"], 1))
     assert {name: client.dump(name) for name in ("unacked", "unacked_index", "q")} == before
     client.restore(key, 0, kept, replace=True)
-    settled = broker.settle([Settlement(taken.receipt, Ack())], Claim(["q"], 1))
+    settled = broker.settle([Settlement(taken.receipt, Ack())], ClaimRequest(["q"], 1))
     assert (settled.stale, [each.message.id for each in settled.deliveries]) == ((), ["b"])
 
 

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from celeriac import Exchange, Queue
 from celeriac._core.model.errors import BrokerRejected, BrokerUnavailable
-from celeriac._core.model.message import Ack, Bury, Claim, Delivery, Message, Release, Settlement, Verdict
+from celeriac._core.model.message import Ack, Bury, ClaimRequest, Delivery, Message, Release, Settlement, Verdict
 from celeriac._core.model.ports.backlog import Change
 from celeriac._core.model.stores.entities import Entities
 from celeriac._core.wire.envelope import decode_envelope, encode_envelope
@@ -107,7 +107,7 @@ def test_freeing_a_lane_and_claiming_its_next_message_publishes_no_wakeup(open_b
     broker = open_broker()
     broker.publish(ordered("a0", "a1", "a2"))
     acks = [Settlement(broker.take(Q, 1, 0.0)[0].receipt, Ack())]
-    assert commands(outside, lambda: broker.settle(acks, Claim(Q, 5)))["publish"] == 0
+    assert commands(outside, lambda: broker.settle(acks, ClaimRequest(Q, 5)))["publish"] == 0
     assert commands(outside, lambda: broker.publish(ordered("a3")))["publish"] == 0
     assert commands(outside, lambda: broker.publish(ordered("b0", "c0")))["publish"] == 1
 
@@ -211,7 +211,7 @@ def test_a_claim_whose_reply_is_lost_returns_to_the_front_of_its_lane(open_broke
     acks = [Settlement(broker.take(Q, 1, 0.0)[0].receipt, Ack())]
     proxy.cut_after(0)
     with pytest.raises(BrokerUnavailable):
-        broker.settle(acks, Claim(Q, 5))
+        broker.settle(acks, ClaimRequest(Q, 5))
     assert not broker.settle(acks).stale
     assert drain(broker) == ["a1", "a2"]
 

@@ -11,7 +11,7 @@ import pytest
 import sqlalchemy as sa
 
 from celeriac import chord
-from celeriac._core.model.message import Ack, Claim, Settlement
+from celeriac._core.model.message import Ack, ClaimRequest, Settlement
 from celeriac.adapters.sql.deadlines import Timeout
 from celeriac.exceptions import BackendUnavailable, BrokerMisconfigured, BrokerUnavailable, TimeoutError  # noqa: A004
 from integration.adapters.sql.test_faults import end_connections, message
@@ -185,8 +185,8 @@ def test_the_statements_of_a_task_are_compiled_once(postgres_server, opened):
     sa.event.listen(broker.database.check_open(), "before_cursor_execute", note)
     broker.publish([message("a"), message("b"), message("c")])
     (first,) = broker.take(["q", "other"], 1, 0)
-    rest = broker.settle([Settlement(first.receipt, Ack())], Claim(("q",), 2)).deliveries
-    broker.settle([Settlement(each.receipt, Ack()) for each in rest], Claim(("q",), 2))
+    rest = broker.settle([Settlement(first.receipt, Ack())], ClaimRequest(("q",), 2)).deliveries
+    broker.settle([Settlement(each.receipt, Ack()) for each in rest], ClaimRequest(("q",), 2))
     broker.extend([], 60)
     broker.sweep()
     assert compiled == []

@@ -9,7 +9,7 @@ from contextlib import closing
 import pytest
 import sqlalchemy as sa
 
-from celeriac._core.model.message import Ack, Bury, Claim, Message, Record, Settlement
+from celeriac._core.model.message import Ack, Bury, ClaimRequest, Message, Record, Settlement
 from celeriac._core.model.workflows.chords import ChordHeader, HeaderResult
 from celeriac.adapters.sql import schema
 from celeriac.adapters.sql.backend import SqlBackend
@@ -62,7 +62,9 @@ def test_a_single_result_is_committed_after_a_lost_connection_and_not_with_a_sta
     (delivery,) = broker.take(["q"], 1, 0)
     end_connections(url)
     assert not broker.settle([Settlement(delivery.receipt, Ack(), (Record("a", "FAILURE", b"1"),))]).stale
-    again = broker.settle([Settlement(delivery.receipt, Ack(), (Record("a", "SUCCESS", b"2"),))], Claim(("q",), 9))
+    again = broker.settle(
+        [Settlement(delivery.receipt, Ack(), (Record("a", "SUCCESS", b"2"),))], ClaimRequest(("q",), 9)
+    )
     assert (again.stale, [each.message.id for each in again.deliveries]) == ((delivery.receipt,), ["b"])
     assert backend.read(["a"])[0].state == "FAILURE"
 

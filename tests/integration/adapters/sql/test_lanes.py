@@ -10,7 +10,7 @@ import pytest
 import sqlalchemy as sa
 from msgspec.structs import replace
 
-from celeriac._core.model.message import Ack, Bury, Claim, Message, Release, Settlement
+from celeriac._core.model.message import Ack, Bury, ClaimRequest, Message, Release, Settlement
 from celeriac.adapters.sql import bounds, shortlists
 from celeriac.exceptions import BrokerRejected
 from support.databases import new_url, variants
@@ -76,13 +76,13 @@ def test_an_open_transaction_blocks_no_consumer_and_its_late_commit_causes_no_ov
         broker.publish([message("a1"), message("a2"), message("a3"), message("b1", ordered=False)])
         first = take(broker)
         assert names(first) == ["a1", "b1"]
-        (second,) = broker.settle(acks(first), Claim(("q",), 10)).deliveries
+        (second,) = broker.settle(acks(first), ClaimRequest(("q",), 10)).deliveries
     assert sorted(names(take(opened(url)))) == ["b0", "p0"]
     broker.settle([Settlement(second.receipt, Release())])
     got = take(broker)
     for name in ("a2", "a0", "a3"):
         assert names(got) == [name]
-        got = broker.settle(acks(got), Claim(("q",), 10)).deliveries
+        got = broker.settle(acks(got), ClaimRequest(("q",), 10)).deliveries
 
 
 def test_of_two_simultaneous_claims_that_see_different_first_messages_one_gets_nothing(url, opened):
@@ -120,7 +120,7 @@ def test_consumers_that_settle_and_claim_in_batches_keep_every_lane_in_order(url
                 with lock:
                     runs[each.message.lane].append(each.message.id)
                     ended.extend([] if is_retried else [each])
-            got = broker.settle(settlements, Claim(("q",), 4)).deliveries or broker.take(["q"], 4, 0.05)
+            got = broker.settle(settlements, ClaimRequest(("q",), 4)).deliveries or broker.take(["q"], 4, 0.05)
 
     with ThreadPoolExecutor(4) as threads:
         list(threads.map(consume, [opened(url) for _ in range(4)]))
@@ -136,7 +136,7 @@ def test_a_single_acknowledgement_claims_from_lanes_that_are_new_to_the_consumer
     broker.publish([message(f"p{number}", "", False) for number in range(5)])
     first = take(broker, 1)
     broker.publish([message("a0", ordered=False)])
-    assert names(broker.settle(acks(first), Claim(("q",), 3)).deliveries) == ["p1", "a0", "p2"]
+    assert names(broker.settle(acks(first), ClaimRequest(("q",), 3)).deliveries) == ["p1", "a0", "p2"]
 
 
 @pytest.mark.parametrize("lane", ["a b", "é", "a\0", "a\n", "a" * 101])
@@ -235,7 +235,7 @@ def test_blocked_and_skipped_lanes_are_not_read_again_for_each_claim(url, opened
     other.publish([message("a0"), message("a1")])
     first = cheaply(lambda: take(broker))
     assert (names(first), cheaply(lambda: take(broker))) == (["a0"], [])
-    assert names(cheaply(lambda: broker.settle(acks(first), Claim(("q",), 10))).deliveries) == ["a1"]
+    assert names(cheaply(lambda: broker.settle(acks(first), ClaimRequest(("q",), 10))).deliveries) == ["a1"]
     broker.lanes.reopen_lanes(frozenset({"skipped7"}))
     assert names(cheaply(lambda: take(broker))) == ["s7"]
 
@@ -358,7 +358,7 @@ def test_a_follow_up_beside_waiting_lanes_is_claimed_in_its_own_transaction(besi
     other.publish([message("first", ordered=False)])
     (first,) = take(broker)
     settlement = Settlement(first.receipt, Ack(), follow_ups=(message("second", ordered=False),))
-    assert names(broker.settle([settlement], Claim(("q",), 10)).deliveries) == ["second"]
+    assert names(broker.settle([settlement], ClaimRequest(("q",), 10)).deliveries) == ["second"]
 
 
 def test_more_new_messages_than_waiting_lanes_hide_no_lane(beside_waiting):

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from celeriac import Celeriac
-from celeriac._core.model.message import Ack, Claim, Message, Record, Settlement
+from celeriac._core.model.message import Ack, ClaimRequest, Message, Record, Settlement
 from celeriac.adapters.sql.broker import SqlBroker
 from support.databases import new_url, working
 from support.processes import start_python
@@ -80,7 +80,7 @@ def churn(broker, batches):
             for each in broker.take(["q"], 500, 0)
         ]
         assert len(done) == 500
-        broker.settle(done, Claim(("q",), 1))
+        broker.settle(done, ClaimRequest(("q",), 1))
 
 
 def test_the_tables_stay_small_under_churn():

@@ -9,7 +9,7 @@ import psycopg
 import pytest
 import sqlalchemy as sa
 
-from celeriac._core.model.message import Ack, Bury, Claim, Message, Record, Release, Settlement
+from celeriac._core.model.message import Ack, Bury, ClaimRequest, Message, Record, Release, Settlement
 from celeriac.adapters.sql import bounds
 from celeriac.adapters.sql.broker import SqlBroker
 from support.databases import clean_url, variants
@@ -91,9 +91,9 @@ def costly_statements(site):
     (one,) = broker.take(["q", "second"], 1, 0)
     assert broker.extend([one.receipt], 600) == []
     broker.sweep()
-    broker.settle([Settlement(one.receipt, Ack(), (Record("one", "SUCCESS", b"1"),))], Claim(("second",), 1))
+    broker.settle([Settlement(one.receipt, Ack(), (Record("one", "SUCCESS", b"1"),))], ClaimRequest(("second",), 1))
     (two,) = broker.take(["q"], 1, 60)
-    broker.settle([Settlement(two.receipt, Ack())], Claim(("q",), 1))
+    broker.settle([Settlement(two.receipt, Ack())], ClaimRequest(("q",), 1))
     sa.event.remove(broker.database.check_open(), "before_cursor_execute", measure)
     return {statement: int(count) for count, statement in pages if count >= 100}
 

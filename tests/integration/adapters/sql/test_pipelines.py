@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from celeriac import Celeriac
 from celeriac._core.model.ids import random_id
-from celeriac._core.model.message import Ack, Claim, Record, Settlement
+from celeriac._core.model.message import Ack, ClaimRequest, Record, Settlement
 from celeriac._core.model.workflows.chords import ChordHeader, HeaderResult
 from celeriac.adapters.sql.backend import SqlBackend
 from celeriac.adapters.sql.results import result_channel
@@ -22,7 +22,7 @@ from support.waiting import WAIT_S
 
 pytestmark = pytest.mark.slow
 
-NEXT = Claim(("q",), 4)
+NEXT = ClaimRequest(("q",), 4)
 
 
 def finished(delivery, *follow_ups):

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from celeriac._core.model.message import Ack, Claim, Message, Record, Settlement
+from celeriac._core.model.message import Ack, ClaimRequest, Message, Record, Settlement
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.adapters.sqlite.broker import SqliteBroker
 from celeriac.adapters.sqlite.channels import FileChannels, remove_orphaned_dirs, runtime_dir
@@ -356,7 +356,7 @@ def test_a_damaged_message_is_buried_with_its_reason_and_its_neighbours_go_on(br
         )
     )
     assert [view.message.id[:7] for view in broker.admin.peek("q", 9)] == ["a", "damaged", "c"]
-    settled = broker.settle([], Claim(("q",), 9))
+    settled = broker.settle([], ClaimRequest(("q",), 9))
     assert [one.message.id for one in settled.deliveries] == ["a", "c"]
     (letter,) = broker.admin.dead("q", 9)
     assert (letter.message.queue, letter.message.body, "damaged" in letter.reason) == ("q", b"\xc1\xc1", True)

@@ -9,7 +9,7 @@ import uuid
 import pytest
 
 from celeriac._core.model.errors import BackendUnavailable, BrokerRejected, BrokerUnavailable
-from celeriac._core.model.message import Ack, Bury, Claim, Message, Record, Release, Settlement, SettleResult
+from celeriac._core.model.message import Ack, Bury, ClaimRequest, Message, Record, Release, Settlement, SettleResult
 from celeriac._core.model.ports import Backend, Broker
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.memory.broker import MemoryBroker
@@ -97,7 +97,7 @@ def test_a_stale_settlement_is_dropped_whole(broker: MemoryBroker, backend: Memo
     clock.advance(7)
     (again,) = broker.take(["q"], 1, 0)
     late = Settlement(held.receipt, Ack(), (Record("a", "SUCCESS", b"1"),), (message("next"),))
-    assert broker.settle([late], Claim(("q",), 9)) == SettleResult((held.receipt,), ())
+    assert broker.settle([late], ClaimRequest(("q",), 9)) == SettleResult((held.receipt,), ())
     assert backend.read(["a"]) == [None]
     assert broker.settle([Settlement(again.receipt, Ack())]).stale == ()
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from celeriac._core.model.message import Ack, Claim, Message, Release, Settlement
+from celeriac._core.model.message import Ack, ClaimRequest, Message, Release, Settlement
 from celeriac.adapters.sqlite import lane_views, lanes
 from celeriac.adapters.sqlite.broker import SqliteBroker
 
@@ -40,7 +40,7 @@ def test_a_long_lane_costs_no_more_than_a_short_one(broker: SqliteBroker, backlo
         broker.publish([in_lane("small", ordered), in_lane("long", ordered)])
         got = broker.take(["q"], 8, 0.0)
         assert "small" in [each.message.lane for each in got]
-        more = broker.settle([Settlement(each.receipt, Ack()) for each in got], Claim(("q",), 8)).deliveries
+        more = broker.settle([Settlement(each.receipt, Ack()) for each in got], ClaimRequest(("q",), 8)).deliveries
         broker.settle([Settlement(each.receipt, Ack()) for each in more])
         cursor = broker.backlog.seek("q", "ready", "none") or broker.backlog.scan("q", None, None, 5).cursor
         assert broker.backlog.scan("q", None, cursor, 5).messages

@@ -28,7 +28,7 @@ from typing import ClassVar, NamedTuple
 
 from celeriac._core.model.errors import BrokerRejected
 from celeriac._core.model.message import (
-    Claim,
+    ClaimRequest,
     Delivery,
     Message,
     PeekedMessage,
@@ -150,7 +150,7 @@ class Broker(StoreAdapter):
         """
 
     @abstractmethod
-    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> SettleResult:
+    def settle(self, settlements: Sequence[Settlement], then_take: ClaimRequest | None = None) -> SettleResult:
         """Commit verdicts together with their records and follow-up messages.
 
         With `facts.atomic_commit` this is one transaction, and records go to the backend with the same `store_id`. With

@@ -88,7 +88,7 @@ from celeriac.adapters.amqp.consumer.unacked import (
     UnackedDelivery,
     UnackedTable,
 )
-from celeriac.adapters.amqp.dedupe import ClaimResult, CopyId, is_original_copy, is_superseded, needs_claim
+from celeriac.adapters.amqp.dedupe import CopyId, DedupResult, is_original_copy, is_superseded, needs_dedup
 from celeriac.adapters.amqp.messages.fast_decode import FastDecoder
 from celeriac.adapters.amqp.messages.marks import NO_MARKS, DeliveryMarks
 from celeriac.adapters.amqp.messages.tasks import DeathRecord, decode_message
@@ -234,7 +234,7 @@ class DeliveryDispatcher:
 
         self.is_node = False
         """Whether this process is a worker node. Only nodes run tasks, so only they record the start of suspects."""
-        self.must_claim = False
+        self.must_dedup = False
         """Whether a state store exists in which possible duplicates must be claimed."""
 
         self.on_delayed_arrival: Callable[[Message], None] = lambda _message: None
@@ -365,8 +365,8 @@ class DeliveryDispatcher:
         disposition = choose_disposition(is_done=is_done, left_s=left_s, was_delayed=was_delayed)
 
         was_delivered = requeues > 0 or owner is not None
-        may_be_duplicate = needs_claim(delivery.marks.copy, was_delivered=was_delivered, was_forwarded=bool(deaths))
-        delivery.needs_claim = self.must_claim and may_be_duplicate
+        may_be_duplicate = needs_dedup(delivery.marks.copy, was_delivered=was_delivered, was_forwarded=bool(deaths))
+        delivery.needs_dedup = self.must_dedup and may_be_duplicate
 
         if self.is_node:
             delivery.is_suspect = is_suspect or delivery.crashes > 0
@@ -421,7 +421,7 @@ class DeliveryDispatcher:
             self.drop(delivery)
         elif disposition is Disposition.KEEP:
             self.keep(delivery)
-        elif disposition is Disposition.DELAY or delivery.needs_claim or delivery.owner:
+        elif disposition is Disposition.DELAY or delivery.needs_dedup or delivery.owner:
             self.pending_work.append((disposition, delivery))
         else:
             _insert_ready(delivery)
@@ -436,16 +436,16 @@ class DeliveryDispatcher:
         if delivery.may_be_copied:
             delivery.may_be_copied = False
             delivery.is_suspect = self.is_node
-            delivery.needs_claim = self.must_claim
+            delivery.needs_dedup = self.must_dedup
             _mark_as_repeat(delivery)
         self.dispatch(Disposition.DELIVER, delivery)
 
-    def resolve_claim(self, disposition: Disposition, delivery: UnackedDelivery, result: ClaimResult) -> None:
+    def resolve_claim(self, disposition: Disposition, delivery: UnackedDelivery, result: DedupResult) -> None:
         """Apply the result of a claim: discard the delivery, or dispatch it."""
         self.discard_if_superseded(delivery, result.claim.copy)
         if self.table.held.get(delivery.key) is not delivery:
             return
-        delivery.needs_claim = False
+        delivery.needs_dedup = False
         if result.is_repeat:
             _mark_as_repeat(delivery)
             # A message that this node requeued unstarted is normally no suspect. But the store shows that another node
@@ -525,7 +525,7 @@ class DeliveryDispatcher:
         unclaimed_keys = [
             delivery.key
             for delivery in self.table.held.values()
-            if delivery.needs_claim and delivery.message.queue == queue
+            if delivery.needs_dedup and delivery.message.queue == queue
         ]
         if not unclaimed_keys:
             return len(ready_queue)

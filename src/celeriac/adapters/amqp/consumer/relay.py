@@ -122,7 +122,7 @@ class HoldRelay:
         """Let possible duplicates wait for the end of an outage of the store, and return the rest of the batch."""
         rest: list[tuple[Disposition, UnackedDelivery]] = []
         for disposition, held in batch:
-            if not held.needs_claim:
+            if not held.needs_dedup:
                 rest.append((disposition, held))
                 continue
 
@@ -130,7 +130,7 @@ class HoldRelay:
             if was_only_delayed:
                 # It has only passed through the delay queues, and goes on without a claim. Otherwise every countdown
                 # and retry that is sent during the outage would wait for its end.
-                held.needs_claim = False
+                held.needs_dedup = False
                 self._dispatcher.dispatch(disposition, held)
             else:
                 self._unclaimed.append((disposition, held))
@@ -143,7 +143,7 @@ class HoldRelay:
         that the copy replaced, which may be the only one left.
         """
         lost_claims = self._table.lost_claims
-        if not lost_claims or not self._deduplicator.can_claim:
+        if not lost_claims or not self._deduplicator.can_dedup:
             return
         with self._table.lock:
             requests = list(lost_claims)
@@ -171,13 +171,13 @@ class HoldRelay:
 
     def _work(self, batch: list[tuple[Disposition, UnackedDelivery]]) -> None:
         """Process a batch, removing each item from it once it is done."""
-        needs_claim = [(disposition, held) for disposition, held in batch if held.needs_claim]
-        if needs_claim:
-            results = self._deduplicator.claim([held.claim_request for _, held in needs_claim])
+        needs_dedup = [(disposition, held) for disposition, held in batch if held.needs_dedup]
+        if needs_dedup:
+            results = self._deduplicator.claim([held.dedup_request for _, held in needs_dedup])
             with self._table.lock:
-                for (disposition, held), result in zip(needs_claim, results, strict=True):
+                for (disposition, held), result in zip(needs_dedup, results, strict=True):
                     self._dispatcher.resolve_claim(disposition, held, result)
-            batch[:] = [item for item in batch if item not in needs_claim]
+            batch[:] = [item for item in batch if item not in needs_dedup]
 
         needs_owner_check = [
             (disposition, held) for disposition, held in batch if held.owner and disposition is not Disposition.DELAY
@@ -246,10 +246,10 @@ class HoldRelay:
         finally:
             self._working.release()
 
-        if not self._deduplicator.can_claim:
+        if not self._deduplicator.can_dedup:
             return
         with self._table.lock:
-            requests = {one: one.claim_request for one in suspects if one.key in self._table.held}
+            requests = {one: one.dedup_request for one in suspects if one.key in self._table.held}
         results = self._deduplicator.claim(list(requests.values()))
         with self._table.lock:
             for one, result in zip(requests, results, strict=True):
@@ -271,8 +271,8 @@ class HoldRelay:
                     if held.inbound is inbound and held.key in self._table.held
                 ]
                 # A delivery that may still be a duplicate stays in the list until it has been claimed.
-                dispatcher.urgent = [(held, inbound) for held, inbound in urgent if held.needs_claim]
-                sure = [held for held, _ in urgent if not held.needs_claim]
+                dispatcher.urgent = [(held, inbound) for held, inbound in urgent if held.needs_dedup]
+                sure = [held for held, _ in urgent if not held.needs_dedup]
             self.move(sure, is_running=False)
         return sure
 
@@ -309,7 +309,7 @@ class HoldRelay:
             for one in held:
                 # A delivery that is not claimed yet may be a duplicate. With a later generation, its copy would
                 # supersede the one that has already run, and run again. An alias is a new name for the same generation.
-                one.copy = alias_of(one.copy_id) if one.needs_claim else next_copy(one.copy_id)
+                one.copy = alias_of(one.copy_id) if one.needs_dedup else next_copy(one.copy_id)
                 table.copies[one.copy] = one.key
                 # If the copy arrives before the server confirms it, `DeliveryDispatcher._adopt_relayed_copy` replaces
                 # None with the original's channel and tag. `_stored` or `_undo_copies` removes the entry.

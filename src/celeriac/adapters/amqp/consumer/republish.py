@@ -231,7 +231,7 @@ class Republisher:
         # If the sender gave the parent no copy id, each consumer chooses a root for it, a *late root*. An earlier run
         # then had another lineage, so the copy ids of its follow-ups cannot be reproduced.
         may_have_had_other_root = is_repeat and copy.has_late_root
-        if may_have_had_other_root or not self._deduplicator.can_claim:
+        if may_have_had_other_root or not self._deduplicator.can_dedup:
             return None
         return lineage_of(parent.message_in_task_queue, copy)
 
@@ -310,7 +310,7 @@ class Republisher:
             return False
         is_original = not delivery.marks.copy or is_original_copy(delivery.marks.copy)
         is_periodic = read_tick_headers(delivery.message.headers).mark is not None  # its run needs the store
-        return is_original and not (delivery.history or delivery.needs_claim or is_periodic)
+        return is_original and not (delivery.history or delivery.needs_dedup or is_periodic)
 
     def send(self, moves: Sequence[CopyRequest], names: Sequence[str]) -> None:
         """Publish copies under the ids in `names`. Raises as `move`, and `Nacked` whenever a full queue refuses one."""

@@ -154,7 +154,7 @@ class AmqpSettler:
         Returns False, and does nothing, if the caller should try again instead: the store was only unavailable, or the
         delivery needs more than a delay, such as the check for duplicates.
         """
-        needs_only_delay = disposition is Disposition.DELAY and not held.needs_claim
+        needs_only_delay = disposition is Disposition.DELAY and not held.needs_dedup
         if not needs_only_delay or isinstance(why, (BrokerUnavailable, BackendUnavailable)):
             return False
 

@@ -35,7 +35,7 @@ from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEvent, Pen
 from celeriac.adapters.amqp.codec import methods, spec
 from celeriac.adapters.amqp.consumer.prefetch import QueueLoad
 from celeriac.adapters.amqp.declare import DeadLetterExchange, KnownQueue
-from celeriac.adapters.amqp.dedupe import ClaimRequest, CopyId, identify, is_original_copy
+from celeriac.adapters.amqp.dedupe import CopyId, DedupRequest, identify, is_original_copy
 from celeriac.adapters.amqp.messages.marks import DeliveryMarks
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
 
@@ -380,7 +380,7 @@ class UnackedDelivery(Struct, gc=False, eq=False):
     """
     is_stuck: bool = False
     """Whether the server refuses copies of it."""
-    needs_claim: bool = False
+    needs_dedup: bool = False
     """Whether it may be a duplicate and has not been claimed in the state store yet."""
     was_requeued_here: bool = False
     """Whether this process requeued it without running it, before this delivery."""
@@ -415,9 +415,9 @@ class UnackedDelivery(Struct, gc=False, eq=False):
         return replace(self.message, queue=self.consumer.feed.task_queue)
 
     @property
-    def claim_request(self) -> ClaimRequest:
+    def dedup_request(self) -> DedupRequest:
         """The request by which it is claimed in the state store."""
-        return ClaimRequest(self.message_in_task_queue, self.copy_id, self.is_suspect, self.was_requeued_here)
+        return DedupRequest(self.message_in_task_queue, self.copy_id, self.is_suspect, self.was_requeued_here)
 
     @property
     def is_in_task_queue(self) -> bool:
@@ -461,7 +461,7 @@ class UnackedTable:
         The value is None until the copy arrives. After that it is the channel and the delivery tag of the original,
         which is acknowledged when the confirm comes.
         """
-        self.lost_claims: deque[ClaimRequest] = deque(maxlen=_DONE_MAX)
+        self.lost_claims: deque[DedupRequest] = deque(maxlen=_DONE_MAX)
         """The claims on copies that were lost with their channel, and that the server may have lost too."""
         self.backlogs: frozenset[str] = frozenset()
         """Task queues that have a backlog and a front queue. `FrontQueues.poll_backlogs` sets this."""
@@ -539,7 +539,7 @@ class UnackedTable:
         is_copy = bool(held.marks.copy) and not is_original_copy(held.marks.copy)
         may_be_lost_copy = is_copy and held.is_in_task_queue and held.consumer.feed.kind == "classic"
         if may_be_lost_copy:
-            self.lost_claims.append(held.claim_request)
+            self.lost_claims.append(held.dedup_request)
 
     def _expect_redeliveries(self) -> None:
         """Expect redeliveries of recently settled messages, whose acknowledgements may have been lost."""

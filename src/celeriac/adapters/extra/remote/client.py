@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from celeriac._core.model.message import (
     Bury,
-    Claim,
+    ClaimRequest,
     CountLimits,
     DeadLetter,
     Delivery,
@@ -213,7 +213,7 @@ class RemoteBroker(RemoteStore, Broker):
 
         return self.wait_for(take_once, wait_s, lambda: False)
 
-    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> SettleResult:
+    def settle(self, settlements: Sequence[Settlement], then_take: ClaimRequest | None = None) -> SettleResult:
         """Commit verdicts, records and follow-ups and make the next claim, in one transaction."""
         with self._receiving():
             settled: SettleResult = self.call("settle", [_for_sending(each) for each in settlements], then_take)
