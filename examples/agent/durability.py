@@ -100,7 +100,7 @@ class StepBackend(JournalCallableOperationBackend):
             result = await request(params)
         except ModelAPIError as error:
             if error.retry_after is not None:
-                await self.budget.ahold(error.retry_after)
+                await self.budget.acooldown(error.retry_after)
             raise
         response = result if isinstance(result, ModelResponse) else result.response
         if response.usage.total_tokens:  # some providers report none

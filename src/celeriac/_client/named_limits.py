@@ -3,7 +3,7 @@
 The state of a limit is kept in the state store, in a *bucket*. A limit with `by` has one bucket for each key, which is
 stored under a hash of the key, its *digest*. Before a run starts, it is charged its cost in the bucket.
 
-`Limit.correct` and `Limit.hold` change that bucket. They are not told which call is running, so each run leaves a
+`Limit.correct` and `Limit.cooldown` change that bucket. They are not told which call is running, so each run leaves a
 `LimitedCall` in its context, where `_running_calls` finds it.
 """
 
@@ -139,7 +139,7 @@ class Limit:
         """Like `correct`, without blocking the event loop."""
         await run_in_thread(partial(self.correct, cost))
 
-    def hold(self, duration: float | timedelta | str, /) -> None:
+    def cooldown(self, duration: float | timedelta | str, /) -> None:
         """Let no task or step start under this limit for a time, on any worker. It never shortens an earlier hold.
 
         With `by`, it holds only the key of the running call. Eager mode and outages are treated as in `correct`.
@@ -151,18 +151,18 @@ class Limit:
             ValueError: It is none of these, or is negative.
             RuntimeError: The running task or step does not have this limit.
         """
-        calls = _running_calls(self.name, "hold")
+        calls = _running_calls(self.name, "cooldown")
         try:
-            hold_s = _hold_s(duration, calls[0].app._celeriac.times.wall() if calls else 0.0)
+            cooldown_s = _cooldown_s(duration, calls[0].app._celeriac.times.wall() if calls else 0.0)
         except ValueError as exc:
-            raise ValueError(f"limit {self.name!r}: hold: {exc}") from None
-        with _tolerating_outage(self.name, "hold"):
+            raise ValueError(f"limit {self.name!r}: cooldown: {exc}") from None
+        with _tolerating_outage(self.name, "cooldown"):
             for digest, members in _by_key(self.name, calls).items():
-                members[0].adjust(self.name, digest, partial(rules.with_hold, hold_s=hold_s))
+                members[0].adjust(self.name, digest, partial(rules.with_cooldown, cooldown_s=cooldown_s))
 
-    async def ahold(self, duration: float | timedelta | str, /) -> None:
-        """Like `hold`, without blocking the event loop."""
-        await run_in_thread(partial(self.hold, duration))
+    async def acooldown(self, duration: float | timedelta | str, /) -> None:
+        """Like `cooldown`, without blocking the event loop."""
+        await run_in_thread(partial(self.cooldown, duration))
 
 
 class LimitedCall:
@@ -231,7 +231,7 @@ def _tolerating_outage(name: str, change: str) -> Generator[None]:
         log.warning("A %s of the limit %r is lost, because the state store fails: %s", change, name, exc)
 
 
-def _hold_s(duration: object, now: float) -> float:
+def _cooldown_s(duration: object, now: float) -> float:
     if isinstance(duration, str):
         from email.utils import parsedate_to_datetime  # imported lazily: rarely needed
 

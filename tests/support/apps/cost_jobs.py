@@ -9,7 +9,7 @@ BUDGET = Limit("budget", rate="1000/s", cost="spend.tokens", by="spend.account")
 
 
 def request(spend):
-    BUDGET.hold(spend.get("hold_s", 0))
+    BUDGET.cooldown(spend.get("hold_s", 0))
     BUDGET.correct(spend["used"])
     return time.time()
 
@@ -25,7 +25,7 @@ def spend_in_batch(spend):
 @app.task(durable=True)
 async def spend_in_step(spend):
     async def arequest(spend):
-        await BUDGET.ahold(spend.get("hold_s", 0))
+        await BUDGET.acooldown(spend.get("hold_s", 0))
         await BUDGET.acorrect(spend["used"])
         return time.time()
 

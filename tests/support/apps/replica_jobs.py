@@ -66,5 +66,5 @@ def answer(name: str) -> None:
     for number in range(3):
         emit(number)
         time.sleep(0.3)  # each value gets a write of its own
-    provider.hold(3600)
+    provider.cooldown(3600)
     note("answered")

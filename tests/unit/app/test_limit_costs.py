@@ -49,7 +49,7 @@ class Service:
         def plain(call):
             self.note(call)
             if "hold" in call:
-                BUDGET.hold(call["hold"])
+                BUDGET.cooldown(call["hold"])
             for used in call.get("used", ()):
                 BUDGET.correct(used)
             self._fail_once(call)
@@ -57,7 +57,7 @@ class Service:
         async def coroutine(call):
             self.note(call)
             if "hold" in call:
-                await BUDGET.ahold(call["hold"])
+                await BUDGET.acooldown(call["hold"])
             for used in call.get("used", ()):
                 await BUDGET.acorrect(used)
             self._fail_once(call)
@@ -313,8 +313,8 @@ def test_any_limit_can_be_held_and_a_replay_does_not_hold_it_again(app, service,
     def poll():
         service.note()
         date = formatdate(service.sandbox.clock.wall() + 40, usegmt=True)
-        limit.hold(date if form == "date" else timedelta(seconds=40))
-        limit.hold(1)
+        limit.cooldown(date if form == "date" else timedelta(seconds=40))
+        limit.cooldown(1)
         durable.sleep("first", 1)
         durable.sleep("second", 10)
 
@@ -428,7 +428,7 @@ def test_a_retry_by_hand_in_a_step_waits_for_its_hold(app, service):
         def ask():
             service.note()
             if len(service.starts) == 1:
-                REQUESTS.hold(100)
+                REQUESTS.cooldown(100)
                 raise self.retry(countdown=0)
 
         durable.step(durable.Step("ask", limits=[REQUESTS], max_retries=1), ask)
@@ -454,9 +454,9 @@ def test_a_hold_needs_a_duration_and_a_call_under_the_limit(app, service):
         with pytest.raises(ValueError, match="limit 'model': hold: "):
             service.send("plain", 1, hold=duration).get()
     with pytest.raises(RuntimeError, match=r"hold\(\) belongs in a task, or the function of a step"):
-        app.task(lambda: BUDGET.hold(1), name="other").delay().get()
+        app.task(lambda: BUDGET.cooldown(1), name="other").delay().get()
     with pytest.warns(NoEffectWarning, match="no task is running"):
-        BUDGET.hold(1)
+        BUDGET.cooldown(1)
 
 
 def test_an_outage_loses_the_correction_and_not_the_answer(caplog):

@@ -30,7 +30,7 @@ from msgspec.structs import replace
 
 from celeriac._core.engine.effects import FindPlaces, FreePlaces, KeepPlaces, SettleItem
 from celeriac._core.engine.events import JobFinished, Now
-from celeriac._core.engine.limiter import Holder
+from celeriac._core.engine.limiter import PermitHolder
 from celeriac._core.engine.state import EPSILON_S, EngineOutput, EngineState, InFlightJob
 from celeriac._core.limits.kept_places import KEPT_S, KeptPlaces, holder_of, stamp_of
 from celeriac._core.limits.lanes import LIMIT, is_kept_lane, kept_lane
@@ -77,7 +77,7 @@ def look_for_places(state: EngineState, job: InFlightJob, now: Now, out: EngineO
 def note_holder(state: EngineState, job: InFlightJob, buckets: tuple[str, ...], now: Now) -> None:
     """Record that a job runs in the places that its task has kept."""
     message = job.arrival.delivery.message
-    state.limits.holders[job.seq] = Holder(message, buckets, renew_at=now.monotonic + _renew_s(message))
+    state.limits.holders[job.seq] = PermitHolder(message, buckets, renew_at=now.monotonic + _renew_s(message))
     # The holder's message has arrived, so this node no longer has to claim from a skipped lane to find it.
     for bucket in buckets:
         state.limits.keep_open(bucket, frozenset())

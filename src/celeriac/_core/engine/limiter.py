@@ -87,7 +87,7 @@ class Reopening(NamedTuple):
     limiter: str
 
 
-class Holder(Struct):
+class PermitHolder(Struct):
     """A job that needs no permit, because its durable task has kept its places from an earlier run.
 
     The node renews the places at `renew_at` (`celeriac._core.engine.kept_places`).
@@ -370,7 +370,7 @@ class LimitState:
         """
         self.permits: dict[int, tuple[Bucket, ...]] = {}
         """The buckets in which a job holds a place, by its sequence number."""
-        self.holders: dict[int, Holder] = {}
+        self.holders: dict[int, PermitHolder] = {}
         """The jobs that have places of their own instead, by their sequence number."""
 
         self.paused = frozenset[str]()

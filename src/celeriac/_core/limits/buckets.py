@@ -85,21 +85,21 @@ class BucketRecord(Struct, frozen=True, omit_defaults=True):
     """Those of the minute before it."""
     cost: float = 1.0
     """The number of intervals from `last_at` to the next turn: the cost of that start, with the corrections since."""
-    held_until: float = 0.0
+    cooldown_until: float = 0.0
     """The end of the latest hold. It is apart from `cost`, so that neither a refund nor a new rate shortens it."""
-    hold_s: float = 0.0
+    cooldown_s: float = 0.0
     """The length of a hold that no start has followed yet."""
 
     def next_turn_at(self, interval_s: float) -> float:
         """Return the earliest time of the next start, which may be long past."""
         if self.last_at is None or not interval_s:
-            return self.held_until or -inf
-        return max(self.held_until, self.last_at + self.cost * interval_s)
+            return self.cooldown_until or -inf
+        return max(self.cooldown_until, self.last_at + self.cost * interval_s)
 
     @property
     def keep_s(self) -> float:
         """How long the record has an effect if it does not change."""
-        closed_s = self.hold_s + self.interval_s * (self.cost + cost_of(self.waiters))
+        closed_s = self.cooldown_s + self.interval_s * (self.cost + cost_of(self.waiters))
         return max(_RUNNING_KEEP_S if self.running else 0.0, min(_KEEP_MAX_S, _IDLE_KEEP_S + closed_s))
 
 
@@ -259,7 +259,7 @@ def granted(limit: SharedLimit, record: BucketRecord, asker: Asker, count: int) 
         without_waiter(record, asker),
         last_at=first_turn_at(limit, record, asker) + asker.offset_s(limit, count - 1),
         cost=asker.cost(limit, count - 1),
-        hold_s=0.0,
+        cooldown_s=0.0,
         line=asker.line,
         minute=minute,
         starts=counts.get(minute, 0) + count,
@@ -293,18 +293,22 @@ def corrected(record: BucketRecord, now: float, difference: float) -> BucketReco
     return replace(record, last_at=now, cost=difference) if difference > 0 else record
 
 
-def with_hold(record: BucketRecord, now: float, hold_s: float) -> BucketRecord:
-    """Return the record that allows no start for at least `hold_s`."""
-    hold_s = min(hold_s, _KEEP_MAX_S)
-    return replace(record, held_until=now + hold_s, hold_s=hold_s) if now + hold_s > record.held_until else record
+def with_cooldown(record: BucketRecord, now: float, cooldown_s: float) -> BucketRecord:
+    """Return the record that allows no start for at least `cooldown_s`."""
+    cooldown_s = min(cooldown_s, _KEEP_MAX_S)
+    return (
+        replace(record, cooldown_until=now + cooldown_s, cooldown_s=cooldown_s)
+        if now + cooldown_s > record.cooldown_until
+        else record
+    )
 
 
 def reopened(record: BucketRecord, now: float) -> BucketRecord:
     """Return the record without a hold, and without the wait that a cost has caused."""
     is_charged = record.cost > 1 and record.next_turn_at(record.interval_s) > now
-    if record.held_until <= now and not is_charged:
+    if record.cooldown_until <= now and not is_charged:
         return record
-    return replace(record, cost=min(1.0, record.cost), held_until=0.0, hold_s=0.0, waiters=())
+    return replace(record, cost=min(1.0, record.cost), cooldown_until=0.0, cooldown_s=0.0, waiters=())
 
 
 def with_places(record: BucketRecord, node: str, count: int) -> BucketRecord:

@@ -478,7 +478,7 @@ class AmqpBroker(Broker):
 
     # ---------------------------------------------------------------- used by StateFailures
 
-    def held_message(self, receipt: Receipt) -> Message | None:
+    def unacked_message(self, receipt: Receipt) -> Message | None:
         """Return the message of a delivery with the server's name of its queue, or None if it is no longer held."""
         with self._table.lock:
             held = self._table.find(receipt)

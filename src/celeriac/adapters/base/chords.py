@@ -35,7 +35,7 @@ task may run again.
 """
 REOPENED_CHORD_TTL_S = 30 * 24 * 3600.0
 """How long a chord waits for its retried tasks once its hold has ended: as long as a new chord."""
-HOLD_LOG_ID = "\nholds"
+RESUMABLE_LOG_ID = "\nholds"
 """The id of the log of holds, which is stored in the table of chords as if it were a chord."""
 DROPS_MAX = 100
 """The most older chords that one new hold deletes, so that no transaction becomes long after a limit is lowered."""
@@ -49,9 +49,9 @@ class ChordOutcome(Enum):
     """Results are missing, or the size is not known yet."""
     COMPLETE = auto()
     """This task completes the chord."""
-    HOLD = auto()
+    RESUMABLE = auto()
     """This task completes the chord, which is held because it has a failure that can be retried."""
-    REPEAT_HOLD = auto()
+    REPEAT_RESUMABLE = auto()
     """An earlier run of this task has completed the chord and begun its hold. The store answers as it did then."""
 
 
@@ -60,19 +60,19 @@ def is_full(size: int | None, counted: int) -> bool:
     return size is not None and counted >= size
 
 
-def chord_outcome(size: int | None, counted: int, *, keep_s: float, has_begun_hold: bool) -> ChordOutcome:
+def chord_outcome(size: int | None, counted: int, *, keep_s: float, has_become_resumable: bool) -> ChordOutcome:
     """Decide what a header result means for a chord that no task has completed, or that is held.
 
     Args:
         size: As for `is_full`.
         counted: The number of results, with this one.
         keep_s: The longest `keep_s` of the chord's failures, or 0. It matters only if the chord `is_full`.
-        has_begun_hold: Whether this task was counted before, and the chord is held in its name.
+        has_become_resumable: Whether this task was counted before, and the chord is held in its name.
     """
     if is_full(size, counted):
-        return ChordOutcome.HOLD if keep_s else ChordOutcome.COMPLETE
-    if has_begun_hold:
-        return ChordOutcome.REPEAT_HOLD
+        return ChordOutcome.RESUMABLE if keep_s else ChordOutcome.COMPLETE
+    if has_become_resumable:
+        return ChordOutcome.REPEAT_RESUMABLE
     return ChordOutcome.WAIT
 
 
@@ -93,7 +93,7 @@ def stored_result(group_id: str, task_id: str, index: int | None, entry: bytes, 
     return HeaderResult(group_id, task_id, index, entry, is_failure=True, keep_s=keep_s)
 
 
-def held_ttl_s(keep_s: float) -> float:
+def resumable_ttl_s(keep_s: float) -> float:
     """Return the lifetime of a failed chord. The task that completed it may have to run again to fail the body."""
     return max(keep_s, COMPLETED_CHORD_TTL_S)
 

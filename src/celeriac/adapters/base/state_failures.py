@@ -42,7 +42,7 @@ class FailureSource(Protocol):
 
     state: BrokerState
 
-    def held_message(self, receipt: Receipt) -> Message | None:
+    def unacked_message(self, receipt: Receipt) -> Message | None:
         """Return the message of a delivery, or None if it is no longer held."""
         ...
 
@@ -133,7 +133,7 @@ class StateFailures(BaseFailureStore):
         failures: dict[int, tuple[Message, Bury]] = {}  # by position in `settlements`
         for index, one in enumerate(settlements):
             if type(one.verdict) is Bury and one.verdict.failed:
-                message = one.verdict.message if one.receipt is None else self._broker.held_message(one.receipt)
+                message = one.verdict.message if one.receipt is None else self._broker.unacked_message(one.receipt)
                 if message is not None:
                     failures[index] = message, one.verdict
         if not failures:

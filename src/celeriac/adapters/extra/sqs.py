@@ -44,9 +44,9 @@ from celeriac.adapters.base.tls import parse_tls_options
 from celeriac.adapters.simple.aws import classify, error_code, make_session
 from celeriac.adapters.simple.broker import HOLD_S_MAX
 from celeriac.adapters.simple.dead_letters import DEAD_QUEUE, PARKED_QUEUE
-from celeriac.adapters.simple.held import HeldMessage
 from celeriac.adapters.simple.long_polls import LongPollBroker
 from celeriac.adapters.simple.queues import QueueItem, Received, Traits, receive_in_batches
+from celeriac.adapters.simple.unacked import UnackedMessage
 
 _BYTES_MAX = 1024 * 1024
 """The limit of one message, and of all messages in a batch."""
@@ -324,7 +324,7 @@ class SqsBroker(LongPollBroker):
 
     # ---------------------------------------------------------------- returning messages
 
-    def _bury(self, claim: HeldMessage, verdict: Bury) -> bool:
+    def _bury(self, claim: UnackedMessage, verdict: Bury) -> bool:
         """Move a message to the queue of dead letters, or leave it to SQS. Return whether it was still held.
 
         It is left if that queue is not among the predefined ones, or if its task has failed or rejected it and its own
@@ -335,7 +335,7 @@ class SqsBroker(LongPollBroker):
             return super()._bury(claim, verdict)
         return self._leave(claim, self._policy(claim.source).visibility_s)
 
-    def _return(self, claim: HeldMessage, verdict: Release) -> bool:
+    def _return(self, claim: UnackedMessage, verdict: Release) -> bool:
         """Release a message for a further delivery. The first case that applies decides how.
 
         - The task was requeued or reached its time limit, under a redrive policy: SQS delivers the message again, so
@@ -367,13 +367,13 @@ class SqsBroker(LongPollBroker):
             self._undelivered.add(kept)
         return True
 
-    def _hand_back(self, claims: Sequence[HeldMessage]) -> None:
+    def _hand_back(self, claims: Sequence[UnackedMessage]) -> None:
         """Return undelivered messages to their queues: those in a FIFO group unchanged, and the others as copies."""
         for claim in filter(_is_in_order, claims):
             self._leave(claim, 0.0)
         super()._hand_back([claim for claim in claims if not _is_in_order(claim)])
 
-    def _is_overdue(self, claim: HeldMessage, unwanted_s: float) -> bool:
+    def _is_overdue(self, claim: UnackedMessage, unwanted_s: float) -> bool:
         """Return whether a message that this process holds, and has not delivered, should go back to its queue.
 
         It usually goes back once it has been held and due for `unwanted_s` seconds without the worker taking it.
@@ -393,7 +393,7 @@ class SqsBroker(LongPollBroker):
             self._policy(queue)  # `_is_overdue` runs under the lock, and cannot ask
         super()._return_undelivered(unwanted_s)
 
-    def _leave(self, claim: HeldMessage, after_s: float) -> bool:
+    def _leave(self, claim: UnackedMessage, after_s: float) -> bool:
         """Let SQS deliver the stored message again, or redrive it, after `after_s` seconds."""
         # For each message, the state store counts the runs that have not ended: the earlier ones whose workers were
         # lost (`lost_runs`), plus one while it runs here. The next delivery takes each of them for a crash, so the
@@ -482,7 +482,7 @@ class SqsBroker(LongPollBroker):
         return Depth(queue, ready, delayed, claimed)
 
 
-def _is_in_order(claim: HeldMessage) -> bool:
+def _is_in_order(claim: UnackedMessage) -> bool:
     """Return whether a message has a place in a FIFO group. A delayed one has a group of its own."""
     return claim.source.endswith(".fifo") and claim.envelope.message.eta_at is None
 

@@ -48,7 +48,7 @@ POLL_LATER = -1
 """In `SettleReply.due`, in place of a queue: the waiting connection must not block again at once."""
 
 
-class HeldClaim(msgspec.Struct, frozen=True, gc=False):
+class UnackedClaim(msgspec.Struct, frozen=True, gc=False):
     """The local record of a claim that this process holds."""
 
     tag: str
@@ -376,7 +376,7 @@ class RedisLeaseOwner:
         self.lease_s = lease_s
         self.is_registered = False
         """Whether the server has registered this owner. From then on, being unknown there means the lease is lost."""
-        self.held: dict[int | str, HeldClaim] = {}
+        self.held: dict[int | str, UnackedClaim] = {}
         """The claims of this owner, by the key of their receipts."""
         self.skipped_version = 0
         """The version of the set of skipped lanes that the server has for this owner, or 0 if that is not known."""

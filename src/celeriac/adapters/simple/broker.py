@@ -60,8 +60,8 @@ from celeriac.adapters.base.priorities import LEVELS, NORMAL, QueueOrder, priori
 from celeriac.adapters.base.state_failures import StateFailures
 from celeriac.adapters.simple.admin import SimpleAdmin
 from celeriac.adapters.simple.dead_letters import DEAD_QUEUE, PARKED_QUEUE, DeadLetterStore, encode_dead_letter
-from celeriac.adapters.simple.held import HeldMessage, Undelivered
 from celeriac.adapters.simple.queues import QueueHooks, QueueItem, Received, Traits
+from celeriac.adapters.simple.unacked import UnackedMessage, Undelivered
 
 _HEADERS_BYTES = 16 * 1024
 """The part of the size limit that `facts.body_bytes_max` leaves for the rest of the envelope."""
@@ -156,7 +156,7 @@ class SimpleBroker(QueueHooks):
 
     def _reset_claims(self) -> None:
         self._lock = threading.Condition()
-        self._claims: dict[int | str, HeldMessage] = {}
+        self._claims: dict[int | str, UnackedMessage] = {}
         """The delivered messages, by the key of their receipt."""
         self._undelivered = Undelivered()
         self._unreported: set[Receipt] = set()
@@ -288,15 +288,15 @@ class SimpleBroker(QueueHooks):
         """Return the system's queues for a queue, highest priority first."""
         return (f"{queue}.high", queue, f"{queue}.low") if self._priority_queues else (queue,)
 
-    def _requeue(self, claim: HeldMessage, envelope: Envelope) -> bool:
+    def _requeue(self, claim: UnackedMessage, envelope: Envelope) -> bool:
         """Replace a claimed message with a copy that has `envelope`. Return False if it was no longer held."""
         return self._replace_claim(claim, *self._outgoing(envelope))
 
-    def _replace_claim(self, claim: HeldMessage, target: str, copy: QueueItem) -> bool:
+    def _replace_claim(self, claim: UnackedMessage, target: str, copy: QueueItem) -> bool:
         with self._using(target, "written"):
             return self._move(claim.source, claim.received.handle, target, copy)
 
-    def _hand_back_within(self, claims: Iterable[HeldMessage], limit_s: float) -> None:
+    def _hand_back_within(self, claims: Iterable[UnackedMessage], limit_s: float) -> None:
         """Return undelivered messages to their queues. No batch starts after `limit_s` seconds."""
         deadline = time.monotonic() + limit_s
         left = iter(claims)
@@ -309,7 +309,7 @@ class SimpleBroker(QueueHooks):
                 return
             size = min(2 * size, _HAND_BACK_MAX)
 
-    def _hand_back(self, claims: Sequence[HeldMessage]) -> None:
+    def _hand_back(self, claims: Sequence[UnackedMessage]) -> None:
         """Replace messages that were not delivered by copies. Those whose copies are denied stay here."""
         routes: dict[tuple[str, str], dict[Any, QueueItem]] = defaultdict(dict)
         for claim in claims:
@@ -366,7 +366,7 @@ class SimpleBroker(QueueHooks):
             if deliveries or now >= until:
                 return deliveries
 
-    def _due(self, queues: Iterable[str], limit: int) -> list[HeldMessage]:
+    def _due(self, queues: Iterable[str], limit: int) -> list[UnackedMessage]:
         with self._lock:
             return self._undelivered.due(queues, limit, time.time())
 
@@ -416,7 +416,7 @@ class SimpleBroker(QueueHooks):
         is_due = due_at <= time.time()
         receipt = Receipt(next(self._keys), envelope.attempts + 1 + (lost if is_due else 0))
         lease_until = math.inf if self.traits.connection_lease else lease_until
-        claim = HeldMessage(
+        claim = UnackedMessage(
             source, received, envelope, receipt, claimed_at=time.monotonic(), lease_until=lease_until, due_at=due_at
         )
 
@@ -464,7 +464,7 @@ class SimpleBroker(QueueHooks):
                 deliveries.append(with_revocations(delivery, revoked_at))
         return deliveries
 
-    def _with_lost_deliveries(self, claim: HeldMessage) -> Envelope:
+    def _with_lost_deliveries(self, claim: UnackedMessage) -> Envelope:
         """Add the deliveries whose leases ended to the crash count and the run history.
 
         With a state store, exactly those count as crashes that were running (`lost_runs`). Without one, those beyond
@@ -480,7 +480,7 @@ class SimpleBroker(QueueHooks):
             history = after(history, Cause.WORKER_LOST if claim.lost_runs else Cause.HELD_BY_LOST_WORKER)
         return envelope._replace(crashes=envelope.crashes + crashes, history=history)
 
-    def _runs_key(self, claim: HeldMessage) -> str:
+    def _runs_key(self, claim: UnackedMessage) -> str:
         """Return the key in the state store that counts the runs of a stored message that have not ended.
 
         The key is a digest of the message's bytes, so a copy with new counters starts without a count.
@@ -498,7 +498,7 @@ class SimpleBroker(QueueHooks):
                 self._store_runs(claim, claim.lost_runs + (key in keys))
         self._running = set(keys)
 
-    def _store_runs(self, claim: HeldMessage, count: int) -> None:
+    def _store_runs(self, claim: UnackedMessage, count: int) -> None:
         if self._store is None:
             return
         with self._outages.request(), self._store.session() as kv:
@@ -509,29 +509,29 @@ class SimpleBroker(QueueHooks):
 
     # ---------------------------------------------------------------- leases and settlement
 
-    def _claim_of(self, receipt: Receipt) -> HeldMessage | None:
+    def _claim_of(self, receipt: Receipt) -> UnackedMessage | None:
         claim = self._claims.get(receipt.key)
         return claim if claim is not None and claim.receipt == receipt else None
 
     def _not_held(self, receipts: Iterable[Receipt]) -> list[Receipt]:
         return [each for each in receipts if self._claim_of(each) is None and each not in self._unreported]
 
-    def _drop(self, claims: Iterable[HeldMessage]) -> None:
+    def _drop(self, claims: Iterable[UnackedMessage]) -> None:
         with self._lock:
             for claim in claims:
                 self._claims.pop(claim.receipt.key, None)
                 self._undelivered.remove(claim)
 
     def _apply(
-        self, claims: Iterable[HeldMessage], hook: Callable[[str, list[Any]], Collection[Any]]
-    ) -> list[HeldMessage]:
+        self, claims: Iterable[UnackedMessage], hook: Callable[[str, list[Any]], Collection[Any]]
+    ) -> list[UnackedMessage]:
         """Call a hook with the handles of each queue, and return the claims that it reports as lost."""
-        by_source: dict[str, dict[Any, HeldMessage]] = defaultdict(dict)
+        by_source: dict[str, dict[Any, UnackedMessage]] = defaultdict(dict)
         for claim in claims:
             by_source[claim.source][claim.received.handle] = claim
         return [batch[handle] for source, batch in by_source.items() for handle in hook(source, list(batch))]
 
-    def _renew_claims(self, claims: Sequence[HeldMessage], lease_s: float) -> list[HeldMessage]:
+    def _renew_claims(self, claims: Sequence[UnackedMessage], lease_s: float) -> list[UnackedMessage]:
         """Renew leases, forget the lost claims, and return the others."""
         now = time.monotonic()
         # On some systems, a late renewal succeeds although another consumer has the message. There, a claim counts as
@@ -547,7 +547,7 @@ class SimpleBroker(QueueHooks):
                 claim.lease_until = now + lease_s
         return held
 
-    def _still_held(self, claims: Sequence[HeldMessage]) -> list[HeldMessage]:
+    def _still_held(self, claims: Sequence[UnackedMessage]) -> list[UnackedMessage]:
         """Return the claims that are still held. The system is asked only about those whose lease has ended."""
         now = time.monotonic()
         late = [claim for claim in claims if claim.lease_until <= now]
@@ -574,7 +574,7 @@ class SimpleBroker(QueueHooks):
         oldest = [claim for claim in overdue if claim.due_at > now][:_HAND_BACK_MIN]
         self._hand_back_within([*due, *oldest], self._lease_s / 10)
 
-    def _is_overdue(self, claim: HeldMessage, unwanted_s: float) -> bool:
+    def _is_overdue(self, claim: UnackedMessage, unwanted_s: float) -> bool:
         """Return whether an undelivered message was held for too long, or has been due for `unwanted_s` seconds."""
         held_s = time.monotonic() - claim.claimed_at
         return held_s > HOLD_S_MAX or min(held_s, time.time() - claim.due_at) > unwanted_s
@@ -618,7 +618,7 @@ class SimpleBroker(QueueHooks):
         # The order of the keys is the order in which the messages were taken.
         claims = sorted(filter(None, map(self._claim_of, verdicts)), key=lambda claim: claim.receipt)
 
-        acked: list[HeldMessage] = []
+        acked: list[UnackedMessage] = []
         for claim in self._still_held(claims):
             verdict = verdicts[claim.receipt]
             if isinstance(verdict, Ack):
@@ -637,7 +637,7 @@ class SimpleBroker(QueueHooks):
         self._unreported -= replaced
         return replaced | ({claim.receipt for claim in acked} - {claim.receipt for claim in lost})
 
-    def _return(self, claim: HeldMessage, verdict: Release) -> bool:
+    def _return(self, claim: UnackedMessage, verdict: Release) -> bool:
         """Release a message by replacing it with an updated copy. Return False if it was no longer held."""
         old = claim.envelope
         message = replace(old.message, eta_at=time.time() + verdict.after_s) if verdict.after_s > 0 else old.message
@@ -646,14 +646,14 @@ class SimpleBroker(QueueHooks):
             claim, old._replace(message=message, crashes=old.crashes + verdict.crashed, history=history)
         )
 
-    def _bury(self, claim: HeldMessage, verdict: Bury) -> bool:
+    def _bury(self, claim: UnackedMessage, verdict: Bury) -> bool:
         envelope = claim.envelope._replace(crashes=claim.envelope.crashes + verdict.crashed)
         letter = QueueItem(encode_dead_letter(envelope, verdict, claim.received.data))
         return self._replace_claim(claim, PARKED_QUEUE if verdict.parked else DEAD_QUEUE, letter)
 
     # ---------------------------------------------------------------- used by StateFailures
 
-    def held_message(self, receipt: Receipt) -> Message | None:
+    def unacked_message(self, receipt: Receipt) -> Message | None:
         """Return the message of a delivery, or None if it is no longer held."""
         claim = None if self.stale_receipts([receipt]) else self._claim_of(receipt)
         return None if claim is None else claim.envelope.message

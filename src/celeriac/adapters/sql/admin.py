@@ -28,8 +28,8 @@ from celeriac.adapters.sql.database import BATCH_ROWS, Database
 from celeriac.adapters.sql.deadlines import BULK, Timeout
 from celeriac.adapters.sql.dialects import NOW, POSTGRESQL
 from celeriac.adapters.sql.messages import (
-    HOLDS_LANE,
     IN_ANY_QUEUE,
+    LOCKS_LANE,
     READY_AGAIN,
     decode_message,
     in_state,
@@ -223,7 +223,7 @@ def _drop(conn: sa.Connection, ids: Sequence[str], until_at: float | None) -> in
     for some in batched(ids, BATCH_ROWS):
         is_named = failures.is_named(some, until_at)
         # A parked message may keep the later messages of its ordered lane waiting. Deleting it frees them.
-        notify_queues(conn, conn.scalars(sa.select(m.queue).where(is_named, HOLDS_LANE)))
+        notify_queues(conn, conn.scalars(sa.select(m.queue).where(is_named, LOCKS_LANE)))
         count += failures.delete_where(conn, is_named)
     return count
 

@@ -46,7 +46,7 @@ from celeriac.adapters.sql.deadlines import BULK
 from celeriac.adapters.sql.dialects import NOW
 from celeriac.adapters.sql.lanes import LaneClaims
 from celeriac.adapters.sql.messages import (
-    HOLDS_LANE,
+    LOCKS_LANE,
     READY_AGAIN,
     in_state,
     m,
@@ -208,7 +208,7 @@ def _change(
 def _replace(conn: sa.Connection, queue: str, rows: Sequence[Row], state: int) -> None:
     """Give locked messages of `queue`, named by ``key``, the ``queue`` and ``data`` of `rows`."""
     if moved := [row["key"] for row in rows if row["queue"] != queue]:
-        conn.execute(message.update().where(m.id.in_(moved), HOLDS_LANE).values(held_lane=None))
+        conn.execute(message.update().where(m.id.in_(moved), LOCKS_LANE).values(locked_lane=None))
     update = message.update().where(m.id == sa.bindparam("key"))
     if state == READY:  # `ScanBounds` finds a row that has become ready in a queue by its `due_at`
         update = update.values(state=READY_AGAIN, due_at=NOW)
@@ -224,7 +224,7 @@ def locate(conn: sa.Connection, ids: Sequence[str]) -> list[Any]:
 
 _PLACES = sa.select(m.runs_for, m.queue, m.state, m.precedence, m.id).limit(DELAYED_SEARCH_MAX)
 _DUE_NEXT = _PLACES.where(in_state(DELAYED), m.due_at > NOW).order_by(m.due_at).subquery()
-_LANE_HOLDERS = _PLACES.where(m.held_lane.is_not(None)).order_by(m.held_lane).subquery()
+_LANE_HOLDERS = _PLACES.where(m.locked_lane.is_not(None)).order_by(m.locked_lane).subquery()
 """The messages that hold an ordered lane, which means that the lane's other messages have to wait for them."""
 
 

@@ -7,7 +7,7 @@ become complete.
 
 A chord that has failed may be kept with its results, so that its failed tasks can be retried. That is called a *hold*.
 To bound that storage, each hold is entered in the *log of holds*, which is stored like a chord with the id
-`HOLD_LOG_ID`. An entry's *offset* is the running total of the bytes of all holds. See `celeriac.adapters.base.chords`.
+`RESUMABLE_LOG_ID`. An entry's *offset* is the running total of the bytes of all holds. See `celeriac.adapters.base.chords`.
 
 A failed header task can be retried for ``keep_s`` seconds, and a chord is held only if one of its failures has a
 ``keep_s`` above 0. A retry *withdraws* the failure, which removes it from the count. The hold ends when the last
@@ -31,17 +31,17 @@ from celeriac._core.runtime.batches import batched
 from celeriac.adapters.base.chords import (
     COMPLETED_CHORD_TTL_S,
     DROPS_MAX,
-    HOLD_LOG_ID,
     REOPENED_CHORD_TTL_S,
+    RESUMABLE_LOG_ID,
     ChordOutcome,
     chord_outcome,
     header_sort_key,
-    held_ttl_s,
     is_full,
     keep_s_of,
     next_offsets,
     reopens,
     results_ttl_s,
+    resumable_ttl_s,
     stored_result,
 )
 from celeriac.adapters.sql.by_key import delete_matching, delete_rows, lock_rows
@@ -95,10 +95,10 @@ _KINDS = sa.select(chord_part.c.task_id, chord_part.c.kind).where(
     _OF_CHORD, chord_part.c.task_id.in_(sa.bindparam("ids", expanding=True))
 )
 _FAILURES = sa.select(chord_part.c.task_id).where(_OF_CHORD, chord_part.c.kind == _FAILED)
-_IS_HOLD = _OF_CHORD & (chord_part.c.kind == _HELD)
+_IS_RESUMABLE = _OF_CHORD & (chord_part.c.kind == _HELD)
 _KEEP_S = _FAILURES.with_only_columns(sa.func.max(chord_part.c.keep_s))
 _KEPT_FAILURES = _FAILURES.where(chord_part.c.keep_s > 0)
-_HOLDS = sa.select(sa.func.count()).where(_IS_HOLD).scalar_subquery()
+_HOLDS = sa.select(sa.func.count()).where(_IS_RESUMABLE).scalar_subquery()
 # A hold counts as an added task, so the parts of an ordinary chord need not be searched for one.
 _SIZE = chord.c.expected + sa.case((chord.c.added > 0, chord.c.added - _HOLDS), else_=0)
 _PROGRESS = sa.select(chord.c.counted, _SIZE.label("size")).where(
@@ -307,22 +307,22 @@ def add_result(conn: sa.Connection, part: HeaderResult) -> bool | CompletedHeade
     if is_first_result and part.is_failure:
         _add_part(conn, **row, kind=_FAILED, keep_s=keep_s_of(part))
         # Only a chord with an added task can have a hold.
-        if state.added and conn.scalar(sa.select(1).where(_IS_HOLD), {"group_id": group_id}):
+        if state.added and conn.scalar(sa.select(1).where(_IS_RESUMABLE), {"group_id": group_id}):
             part = replace(part, expires_s=max(part.expires_s or 0, keep_s_of(part)))
 
     counted = state.counted + is_stored
-    has_begun_hold = not is_first_result and bool(conn.scalar(_HAS_PART, {**row, "kind": _HELD}))
+    has_become_resumable = not is_first_result and bool(conn.scalar(_HAS_PART, {**row, "kind": _HELD}))
     keep_s = _keep_s(conn, group_id) if is_full(state.size, counted) else 0.0
-    outcome = chord_outcome(state.size, counted, keep_s=keep_s, has_begun_hold=has_begun_hold)
+    outcome = chord_outcome(state.size, counted, keep_s=keep_s, has_become_resumable=has_become_resumable)
 
-    if outcome is ChordOutcome.HOLD:
+    if outcome is ChordOutcome.RESUMABLE:
         return _hold(conn, part, state._replace(counted=counted))
     if outcome is ChordOutcome.COMPLETE:
         expires_at = state.now + results_ttl_s(part.expires_s)
         _update(conn, group_id, state, None, counted=counted, completed_by=task_id, expires_at=expires_at)
         return True
     _update(conn, group_id, state, part.expires_s, counted=counted)
-    if outcome is ChordOutcome.REPEAT_HOLD:
+    if outcome is ChordOutcome.REPEAT_RESUMABLE:
         return _read_failed(conn, group_id)
     return False
 
@@ -382,18 +382,18 @@ def _hold(conn: sa.Connection, part: HeaderResult, state: _Chord) -> CompletedHe
     """Keep a chord that has failed, in place of the oldest others if there is no room."""
     group_id = part.group_id
     columns = chord_part.c
-    log = {"group_id": HOLD_LOG_ID}
+    log = {"group_id": RESUMABLE_LOG_ID}
     completed = _read_failed(conn, group_id)
     dropped = 0
 
-    ttl_s = held_ttl_s(completed.keep_s)
+    ttl_s = resumable_ttl_s(completed.keep_s)
     _update(conn, group_id, state, None, counted=state.counted, added=state.added + 1, expires_at=state.now + ttl_s)
-    _update(conn, HOLD_LOG_ID, _lock(conn, HOLD_LOG_ID), ttl_s)
+    _update(conn, RESUMABLE_LOG_ID, _lock(conn, RESUMABLE_LOG_ID), ttl_s)
 
     last_offset = conn.scalar(sa.select(sa.func.max(columns.task_id)).where(_OF_CHORD), log)
     # An offset is padded, as in "00000000000000004096", so that it sorts as text.
     offset, displaced = (f"{number:020}" for number in next_offsets(part, completed.entries, int(last_offset or 0)))
-    _add_part(conn, chord_id=HOLD_LOG_ID, task_id=offset, kind=_ADDED, entry=group_id.encode())
+    _add_part(conn, chord_id=RESUMABLE_LOG_ID, task_id=offset, kind=_ADDED, entry=group_id.encode())
     _add_part(conn, chord_id=group_id, task_id=part.task_id, kind=_HELD, entry=offset.encode())
 
     # The entries up to the offset `displaced` no longer fit. The chord of such an entry is deleted only if that entry
@@ -405,7 +405,7 @@ def _hold(conn: sa.Connection, part: HeaderResult, state: _Chord) -> CompletedHe
         if conn.execute(_LOCK, old_chord).first() is None:
             continue
 
-        current_offset = conn.scalar(sa.select(columns.entry).where(_IS_HOLD), old_chord)
+        current_offset = conn.scalar(sa.select(columns.entry).where(_IS_RESUMABLE), old_chord)
         if current_offset == old_offset.encode():
             conn.execute(_UPDATE, {**old_chord, "expires_at": 0.0})
             _expire(conn, [old_chord["group_id"]])
@@ -429,7 +429,7 @@ def withdraw_failures(
     counted = frozenset(task_id for task_id, kind in kinds if kind == _RESULT)
     failed = frozenset(task_id for task_id, kind in kinds if kind == _FAILED)
     total = conn.scalar(sa.select(sa.func.count()).select_from(_FAILURES.subquery()), chord_id) or 0
-    held_by = conn.scalar(sa.select(chord_part.c.task_id).where(_IS_HOLD), chord_id) if total else None
+    held_by = conn.scalar(sa.select(chord_part.c.task_id).where(_IS_RESUMABLE), chord_id) if total else None
     failures = ChordFailures(total, held_by is not None, failed, counted - failed)
 
     if failed and not dry_run:
@@ -438,7 +438,7 @@ def withdraw_failures(
         # The `_HELD` row names the task that completed the chord. If that task is retried, its id is replaced with "".
         # Otherwise `add_result` would take the retry for a repetition of the run that began the hold.
         if held_by in failed:
-            conn.execute(chord_part.update().where(_IS_HOLD).values(task_id=""), chord_id)
+            conn.execute(chord_part.update().where(_IS_RESUMABLE).values(task_id=""), chord_id)
         _withdraw(conn, group_id, state, [*failed])
     return failures
 
@@ -451,7 +451,7 @@ def _withdraw(conn: sa.Connection, group_id: str, state: _Chord, failed_ids: Seq
     counted = state.counted - len(failed_ids)
     added = state.added
     if conn.scalar(_FAILURES.limit(1), chord_id) is None:
-        added -= conn.execute(chord_part.delete().where(_IS_HOLD), chord_id).rowcount
+        added -= conn.execute(chord_part.delete().where(_IS_RESUMABLE), chord_id).rowcount
     _update(conn, group_id, state, None, counted=counted, added=added)
     return state._replace(counted=counted, added=added)
 

@@ -5,7 +5,7 @@ consists of the rows of ``celeriac_message`` (`m`) that have its name in the col
 IN_LANE while it is ready. A row's ``precedence`` is its priority, with the smallest number first.
 
 An *ordered* lane delivers one message at a time, and its rows have `ORDERED_PRECEDENCE`. From its first claim until it
-ends, a message *holds* that lane, and has the lane's name in ``held_lane`` too. Within a lane, rows are sorted by
+ends, a message *holds* that lane, and has the lane's name in ``locked_lane`` too. Within a lane, rows are sorted by
 ``lane_rank``, which puts a retry before the other messages of an ordered lane, and then by id.
 """
 
@@ -144,7 +144,7 @@ def _lane(conn: sa.Connection, queue: str, name: str) -> Lane | None:
     parts = [(key, count) for key, count in zip(conn.execute(_FIRST_IDS, values).one(), _COUNTS, strict=True) if key]
     counts = [conn.execute(count, values).scalar_one() for _, count in parts]
 
-    first = conn.execute(_FIRST.where(m.held_lane == name, unindexed_queue == queue)).first()
+    first = conn.execute(_FIRST.where(m.locked_lane == name, unindexed_queue == queue)).first()
     if first is None:
         keys = [key for key, _ in parts]
         firsts = conn.execute(_FIRST.where(m.id.in_(keys))).all() if keys else ()
@@ -190,7 +190,7 @@ def _count_lanes(conn: sa.Connection, queue: str, limit: int) -> LaneCounts:
 def _held_up(conn: sa.Connection, queue: str, first_ids: Mapping[str, int]) -> set[str]:
     """Return those ordered lanes in which a claimed, parked or delayed message precedes the first ready one."""
     names = list(first_ids)
-    holders = sa.select(m.held_lane).where(m.held_lane.in_(names), unindexed_queue == queue, m.state != IN_LANE)
+    holders = sa.select(m.locked_lane).where(m.locked_lane.in_(names), unindexed_queue == queue, m.state != IN_LANE)
     delayed = sa.select(m.lane, sa.func.min(m.id)).where(in_state(DELAYED), m.queue == queue, m.lane.in_(names))
     earliest = conn.execute(delayed.where(m.precedence == ORDERED_PRECEDENCE).group_by(m.lane))
     return {name for name, key in earliest if key < first_ids[name]}.union(conn.scalars(holders))

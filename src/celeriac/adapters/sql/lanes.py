@@ -6,7 +6,7 @@ many messages does not delay the others. An *ordered* lane also delivers only on
 *paused*, and over those that this consumer has chosen to *skip*.
 
 A ready message with a lane has the state `IN_LANE`, so the statements for other messages never read past it. The claim
-of an ordered message sets its ``held_lane``. That column is unique, so of two claims that see different first messages,
+of an ordered message sets its ``locked_lane``. That column is unique, so of two claims that see different first messages,
 as after a late commit, one fails and is repeated.
 
 Within a precedence, a claim alternates between two *sides*, each of which gets half of the messages:
@@ -139,7 +139,7 @@ MySQL cannot start a range of an index at a value from another row, but it can j
 _PAGE = f"""
 SELECT lane, lane_rank, CASE WHEN lane_rank < {UNORDERED} THEN coalesce(
     (SELECT CASE WHEN state = {IN_LANE} THEN id ELSE 0 END
-        FROM {{table}} {{by_held_lane}} WHERE held_lane = head.lane AND {{unindexed_queue}} = :source),
+        FROM {{table}} {{by_locked_lane}} WHERE locked_lane = head.lane AND {{unindexed_queue}} = :source),
     (SELECT CASE WHEN (lane_rank, id) < (head.lane_rank, head.id) THEN 0 END
         FROM {{table}} {{by_lane}} WHERE state = {DELAYED} AND {_AT_LEVEL} AND lane = head.lane
         ORDER BY lane_rank, id LIMIT 1),
@@ -422,7 +422,7 @@ class LaneClaims:
         # Adding to a column keeps the planner from using an index on it.
         is_waiting = (m.state + 0 == IN_LANE, unindexed_queue == sa.bindparam("source"))
         self._firsts = sa.select(m.id).where(is_first, *is_waiting).with_for_update(skip_locked=True)
-        mark = mark.values(held_lane=sa.case((is_first, m.lane), else_=m.held_lane))
+        mark = mark.values(locked_lane=sa.case((is_first, m.lane), else_=m.locked_lane))
         firsts = sa.func.array(self._firsts.correlate(None).scalar_subquery())
         self._claim = mark.where(m.id == sa.any_(firsts.op("||")(self._text(_CHOSEN)))).returning(m.lane, *delivered)
         self._mark = mark.where(db.among(m.id, "ids"))
@@ -730,7 +730,7 @@ def _names(db: Database) -> dict[str, str]:
         name: preparer.format_table(sa.table(table.name, schema=db.schema))
         for name, table in (("table", message), ("paused", paused_queue), ("paused_lanes", paused_lane))
     }
-    for name in ("order", "due", "lane", "held_lane"):
+    for name in ("order", "due", "lane", "locked_lane"):
         names[f"by_{name}"] = f"FORCE INDEX (celeriac_message_{name})" if db.family == MYSQL else ""
     return names | {
         "lock": "FOR UPDATE SKIP LOCKED" if db.family in {POSTGRESQL, MYSQL} else "",

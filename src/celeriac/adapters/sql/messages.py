@@ -7,7 +7,7 @@ their ``owner`` to the id of the claiming broker. After that, the lease protects
 A row's ``precedence`` is its priority, with the smallest number first. A message may be in a *lane*, the part of its
 queue for one key. It then has the state IN_LANE instead of READY, and `lanes.py` claims it. A *plain* message has no
 lane. An *ordered* lane delivers one message at a time. That message *holds* the lane, and has the lane's name in the
-unique column ``held_lane``.
+unique column ``locked_lane``.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ change among the idle consumers (`rotation.py`).
 NEW_DELAY = "delay"
 """The payload that announces a delayed message. Its due time and queue follow; without them, consumers look it up."""
 ROW_COLUMNS = ("state", "queue", "precedence", "due_at", "task_id", "task", "runs_for", "data")
-NO_LANE: Row = dict.fromkeys(("lane", "lane_rank", "held_lane"))
+NO_LANE: Row = dict.fromkeys(("lane", "lane_rank", "locked_lane"))
 """The further columns that only the row of a message with a lane has."""
 _NAME_CHARS_MAX = 255
 _STALE = "celeriac: a claim was lost, so the acknowledgements are repeated one by one"
@@ -150,7 +150,7 @@ def _row_of(new: Message, now: float) -> Row:
         row["state"] = IN_LANE
         row["lane"] = new.lane
         row["lane_rank"] = ORDERED if new.ordered else UNORDERED
-        row["held_lane"] = None
+        row["locked_lane"] = None
         if new.ordered:
             row["precedence"] = ORDERED_PRECEDENCE
 
@@ -166,8 +166,8 @@ def as_retries(rows: Sequence[Row]) -> list[Row]:
     retries = []
     for row in rows:
         lane = (row["queue"], row["lane"])
-        held_lane = None if lane in held else row["lane"]
-        retries.append(row | {"lane_rank": RETRY, "held_lane": held_lane})
+        locked_lane = None if lane in held else row["lane"]
+        retries.append(row | {"lane_rank": RETRY, "locked_lane": locked_lane})
         held.add(lane)
     return retries
 
@@ -205,7 +205,7 @@ IN_ANY_QUEUE = m.queue >= sa.literal_column("''")
 That index is partial, with the condition ``queue IS NOT NULL``, so a statement has to imply this to use it. PostgreSQL
 18 would drop a literal IS NOT NULL from the statement, and then not use the index.
 """
-HOLDS_LANE = sa.func.length(m.held_lane) > 0
+LOCKS_LANE = sa.func.length(m.locked_lane) > 0
 """The condition that a message holds an ordered lane, for statements that want a few rows by their ids.
 
 With IS NOT NULL in place of the length, PostgreSQL might read the whole index of held lanes.
@@ -488,7 +488,7 @@ _RELEASE_OR_BURY = (
     .where(m.id == sa.bindparam("key"))
     .values(owner=None, due_at=NOW + sa.bindparam("after_s", type_=SECONDS))
     .values(state=sa.case((_NEW_STATE == READY, READY_AGAIN), else_=_NEW_STATE))
-    .values(held_lane=sa.case(((_NEW_STATE == DEAD) | (_NEW_STATE == FAILED), sa.null()), else_=m.held_lane))
+    .values(locked_lane=sa.case(((_NEW_STATE == DEAD) | (_NEW_STATE == FAILED), sa.null()), else_=m.locked_lane))
     .values({name: sa.bindparam(f"new_{name}") for name in ("crashes", "history", "reason")})
 )
 

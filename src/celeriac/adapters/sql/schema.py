@@ -165,7 +165,7 @@ message = sa.Table(
     sa.Column("data", BYTES, nullable=False),
     sa.Column("lane", _LANE),
     sa.Column("lane_rank", sa.SmallInteger),
-    sa.Column("held_lane", _LANE),  # the lane of an ordered message, from its first claim until it ends; see `lanes`
+    sa.Column("locked_lane", _LANE),  # the lane of an ordered message, from its first claim until it ends; see `lanes`
     sa.Column("written_by", sa.BigInteger, server_default=TRANSACTION_ID, onupdate=TRANSACTION_ID),  # see `shortlists`
     # The conditions on the queue and the state always hold. They reserve each index for the statements that name these
     # columns. Once the table has been analyzed while empty, PostgreSQL considers all indexes equally cheap, and would
@@ -188,11 +188,11 @@ message = sa.Table(
     # MySQL's check for duplicates also locks the next entry of the index. The rows of a sender's open transaction have
     # no held lane, so with that column first they sort before all held lanes, and are never the next entry.
     sa.Index(
-        "celeriac_message_held_lane",
-        "held_lane",
+        "celeriac_message_locked_lane",
+        "locked_lane",
         "queue",
         unique=True,
-        postgresql_where=sa.text("held_lane IS NOT NULL"),
+        postgresql_where=sa.text("locked_lane IS NOT NULL"),
     ),
     sa.Index(
         "celeriac_message_written",

@@ -39,7 +39,7 @@ from celeriac.adapters.sql.statements import BulkInsert, notify
 _PAGE_ROWS = 200
 _WAITING = schema.message.select().where((m.state + 0).in_((IN_LANE, READY, DELAYED, PARKED)))
 """``state + 0`` makes each page a range of the primary key."""
-_TURN = sa.case((m.held_lane.is_not(None), -2), (m.lane_rank == RETRY, -1), else_=m.precedence)
+_TURN = sa.case((m.locked_lane.is_not(None), -2), (m.lane_rank == RETRY, -1), else_=m.precedence)
 """The number by which `SqlBrokerTransfer.messages` sorts, before the id. It reproduces the order of delivery.
 
 It is the message's ``precedence``, which is its priority with the smallest number first. Two negative numbers put

@@ -15,7 +15,7 @@ failure from the count, and the hold ends when no failure is left.
 
 The storage of held chords has to be bounded. Each hold is therefore written to a log with an *offset*, which is the
 running total of the bytes of the results of all holds so far. Once the total is `FailureLimits.bytes_max` past the
-offset of a hold, its chord is dropped. The log is stored as if it were a chord, with the id `HOLD_LOG_ID`.
+offset of a hold, its chord is dropped. The log is stored as if it were a chord, with the id `RESUMABLE_LOG_ID`.
 
 Besides the header tasks, the table ``chord_part`` has *marks*. These are rows for bookkeeping, which have no ``entry``
 and put the other columns to different uses:
@@ -51,16 +51,16 @@ from celeriac._core.model.workflows.chords import (
 from celeriac.adapters.base.chords import (
     COMPLETED_CHORD_TTL_S,
     DROPS_MAX,
-    HOLD_LOG_ID,
     REOPENED_CHORD_TTL_S,
+    RESUMABLE_LOG_ID,
     ChordOutcome,
     chord_outcome,
-    held_ttl_s,
     is_full,
     keep_s_of,
     next_offsets,
     reopens,
     results_ttl_s,
+    resumable_ttl_s,
     stored_result,
 )
 from celeriac.adapters.sqlite.driver import ClockedConnection
@@ -232,14 +232,14 @@ def _add_result(conn: ClockedConnection, part: HeaderResult) -> int | CompletedH
 
     # The task that completed a held chord has to fail the chord's body, and may run again before it has done so. Such a
     # repeated run is recognized by the task's id in the mark of the hold, and gets all results again.
-    has_begun_hold = not is_new and _first_mark(conn, row, _HELD) == _HELD + part.task_id
+    has_become_resumable = not is_new and _first_mark(conn, row, _HELD) == _HELD + part.task_id
     keep_s = _keep_s(conn, row) if is_full(row.size, row.counted) else 0.0
-    outcome = chord_outcome(row.size, row.counted, keep_s=keep_s, has_begun_hold=has_begun_hold)
+    outcome = chord_outcome(row.size, row.counted, keep_s=keep_s, has_become_resumable=has_become_resumable)
     if outcome is ChordOutcome.WAIT:
         return None
-    if outcome is ChordOutcome.REPEAT_HOLD:
+    if outcome is ChordOutcome.REPEAT_RESUMABLE:
         return replace(_read_results(conn, row.key), keep_s=_keep_s(conn, row))
-    if outcome is ChordOutcome.HOLD:
+    if outcome is ChordOutcome.RESUMABLE:
         return _hold(conn, row, part, keep_s, now)
 
     # The chord is complete. Its row is renamed and keeps the results, and a new row records who completed it.
@@ -276,9 +276,9 @@ def _keep_s(conn: ClockedConnection, row: _Row) -> float:
 def _hold(conn: ClockedConnection, row: _Row, part: HeaderResult, keep_s: float, now: Clocks) -> CompletedHeader:
     """Hold a chord that has failed, and return its results. The oldest held chords are dropped if there is no room."""
     completed = _read_results(conn, row.key)
-    ttl_s = held_ttl_s(keep_s)
+    ttl_s = resumable_ttl_s(keep_s)
 
-    log = _get_or_create(conn, HOLD_LOG_ID, ttl_s, now).key
+    log = _get_or_create(conn, RESUMABLE_LOG_ID, ttl_s, now).key
     (last_offset,) = conn.execute("select max(task_id) from chord_part where chord=?", (log,)).fetchone()
     # The holds whose offsets are at most `displaced` no longer fit into the limit.
     offset, displaced = next_offsets(part, completed.entries, int(last_offset or 0))

@@ -296,8 +296,8 @@ class HistoryRecorder(NodeObserver):
         for task_id in list(self._held):
             held = self._held.pop(task_id, None)
             if held is not None:
-                at, head, held_message = held
-                if place := place_of(head, self._decode(held_message)):
+                at, head, unacked_message = held
+                if place := place_of(head, self._decode(unacked_message)):
                     self._events.append(StepEvent(at, head.id, head.shadow or head.task, RECEIVED, place))
 
         for _ in range(len(self._linked)):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from celeriac._core.limits.buckets import Asker, BucketRecord, Waiter, decide, with_hold
+from celeriac._core.limits.buckets import Asker, BucketRecord, Waiter, decide, with_cooldown
 from celeriac._core.model.calls.policy import SharedLimit
 
 NOW = 1000.0
@@ -25,8 +25,8 @@ def test_the_place_of_an_earlier_waiter_is_not_granted():
 @pytest.mark.parametrize("holds_s", [(10, 60), (60, 10)], ids=str)
 def test_the_longer_of_two_holds_applies(holds_s):
     record = BucketRecord()
-    for hold_s in holds_s:
-        record = with_hold(record, NOW, hold_s)
+    for cooldown_s in holds_s:
+        record = with_cooldown(record, NOW, cooldown_s)
     assert record.next_turn_at(0) == NOW + 60
 
 

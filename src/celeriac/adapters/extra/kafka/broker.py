@@ -40,8 +40,8 @@ from celeriac.adapters.extra.kafka.progress import PartitionState, Report
 from celeriac.adapters.extra.kafka.rights import needed_topics, requirements_of
 from celeriac.adapters.simple.broker import SimpleBroker
 from celeriac.adapters.simple.dead_letters import DEAD_QUEUE, PARKED_QUEUE
-from celeriac.adapters.simple.held import HeldMessage
 from celeriac.adapters.simple.queues import QueueItem, Received, Traits
+from celeriac.adapters.simple.unacked import UnackedMessage
 
 _LETTERS = (DEAD_QUEUE, PARKED_QUEUE)
 _CHECKS_AT_ONCE = 8
@@ -383,7 +383,7 @@ class KafkaBroker(SimpleBroker):
         self._gather_delayed()
         return super()._fill(queues, limit, wait_s)
 
-    def _hand_back(self, claims: Sequence[HeldMessage]) -> None:
+    def _hand_back(self, claims: Sequence[UnackedMessage]) -> None:
         super()._hand_back(claims)
         self._gather_delayed()
 

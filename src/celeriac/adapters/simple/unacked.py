@@ -14,7 +14,7 @@ from celeriac.adapters.simple.queues import Received
 
 
 @dataclass
-class HeldMessage:
+class UnackedMessage:
     """A message that this process holds."""
 
     source: str
@@ -38,8 +38,8 @@ class Undelivered:
     """
 
     def __init__(self) -> None:
-        self._all: dict[int | str, HeldMessage] = {}
-        self._due: dict[str, dict[int | str, HeldMessage]] = defaultdict(dict)
+        self._all: dict[int | str, UnackedMessage] = {}
+        self._due: dict[str, dict[int | str, UnackedMessage]] = defaultdict(dict)
         """By queue."""
         self._timers: list[tuple[float, int | str]] = []
         """A heap of the other messages' due times and keys. It may still have those of removed ones."""
@@ -47,10 +47,10 @@ class Undelivered:
     def __len__(self) -> int:
         return len(self._all)
 
-    def __iter__(self) -> Iterator[HeldMessage]:
+    def __iter__(self) -> Iterator[UnackedMessage]:
         return iter(self._all.values())
 
-    def add(self, claim: HeldMessage, is_due: bool = False) -> None:
+    def add(self, claim: UnackedMessage, is_due: bool = False) -> None:
         """Keep a message. Unless it `is_due`, it waits for its time."""
         key = claim.receipt.key
         self._all[key] = claim
@@ -61,14 +61,14 @@ class Undelivered:
             self._timers = sorted(timer for timer in self._timers if timer[1] in self._all)
         heapq.heappush(self._timers, (claim.due_at, key))
 
-    def remove(self, claim: HeldMessage) -> bool:
+    def remove(self, claim: UnackedMessage) -> bool:
         """Forget a message, and return whether it was here."""
         if self._all.pop(claim.receipt.key, None) is None:
             return False
         self._due[claim.envelope.message.queue].pop(claim.receipt.key, None)
         return True
 
-    def due(self, queues: Iterable[str], limit: int, now: float) -> list[HeldMessage]:
+    def due(self, queues: Iterable[str], limit: int, now: float) -> list[UnackedMessage]:
         """Return up to `limit` of the messages of these queues that are due at `now`, in POSIX seconds."""
         if not self._all:
             return []
