@@ -375,13 +375,13 @@ class AppInternals:
         """
         if not any(task._celeriac.policy.is_durable for task in self.app.tasks.values()):
             return set()
-        from celeriac._features.durable.journals.index import revoke_owned_tasks, unfinished_owners  # rarely needed
+        from celeriac._features.durable.journals.index import revoke_owned_tasks, unfinished_ancestors  # rarely needed
         from celeriac._features.durable.journals.store import revoke_durable_tasks, revoke_running
 
         revoke_running(self.app, running, set(revoked_ids), terminate=terminate)
         begun = revoke_durable_tasks(self.app, task_ids, terminate=terminate).begun
         revoke_owned_tasks(self.app, revoked_ids, terminate=terminate)
-        return begun | unfinished_owners(self.app, task_ids)
+        return begun | unfinished_ancestors(self.app, task_ids)
 
     def without_spent_timers(self, views: Sequence[PeekedMessage]) -> Sequence[PeekedMessage]:
         """Return the messages without the spent timers.

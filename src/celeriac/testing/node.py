@@ -152,7 +152,7 @@ def _frame_of(job: fx.Job) -> JobFrame:
         history=delivery.history or 0,
         final_state=final,
         is_cancelled=delivery.cancelled,
-        revoked_owners=delivery.revoked_owners,
+        revoked_ancestors=delivery.revoked_ancestors,
     )
 
 

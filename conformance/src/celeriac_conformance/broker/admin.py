@@ -351,7 +351,7 @@ class BrokerAdminTests(BrokerTestBase):
         for _ in range(3):
             self.sweep()
         got += self.take_all(2)
-        found = {delivery.message.id: (delivery.cancelled, delivery.revoked_owners) for delivery in got}
+        found = {delivery.message.id: (delivery.cancelled, delivery.revoked_ancestors) for delivery in got}
         assert found == {"first": (True, ("my é",)), "late": (True, ("my é",)), "other": (False, ())}
 
     def test_a_cancellation_spares_a_later_periodic_run_and_the_calls_after_a_day(self) -> None:

@@ -148,7 +148,7 @@ class _Context:
         options.update(task_id=self.id, group_id=self.group, link=self.callbacks, link_error=self.errbacks)
         options["headers"] = strip_broker_headers(self.headers or {})
         # The owners are the other calls whose revocation also ends this one. The repeated call has to keep them.
-        if decode_scope(self.cancel_scope).owners:
+        if decode_scope(self.cancel_scope).ancestors:
             options["cancel_scope"] = self.cancel_scope
         if self.stamps:
             options.update(self.stamps, stamped_headers=self.stamped_headers)

@@ -84,7 +84,7 @@ def _may_be_step(task_id: str) -> bool:
 def _holds_up_others(message: Message) -> bool:
     """Return whether a message is in an ordered lane, has an owner, or may have callbacks, a chain or a chord."""
     try:
-        return message.ordered or bool(scope_of(message).owners) or decode_head(message).linked
+        return message.ordered or bool(scope_of(message).ancestors) or decode_head(message).linked
     except CeleriacError:  # this process cannot decode the message, but a node may, and may find that others wait
         return True
 
@@ -122,7 +122,7 @@ def unclaimed_unfinished_ids(
 def ids_working_for(owner: str | None, messages: Iterable[Message]) -> set[str]:
     """Return the `revocable_ids` of those messages that run in the name of a call, or of all if `owner` is None."""
     if owner is not None:
-        messages = [message for message in messages if owner in scope_of(message).owners]
+        messages = [message for message in messages if owner in scope_of(message).ancestors]
     return set(revocable_ids(*messages))
 
 

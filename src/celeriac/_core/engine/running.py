@@ -449,14 +449,14 @@ def _note_if_revoked(job: InFlightJob, ids: set[str]) -> bool:
     """Return whether the job's id, or that of one of its owners, is among the revoked `ids`.
 
     The *owners* of a job are the calls for which it runs, such as its workflow or a durable task that has called it.
-    Revoked owners are also added to `revoked_owners` in the job's delivery.
+    Revoked owners are also added to `revoked_ancestors` in the job's delivery.
     """
     delivery = job.arrival.delivery
-    owners = ids.intersection(scope_of(delivery.message).owners)
-    if owners:
-        delivery = replace(delivery, revoked_owners=tuple(sorted(owners.union(delivery.revoked_owners))))
+    ancestors = ids.intersection(scope_of(delivery.message).ancestors)
+    if ancestors:
+        delivery = replace(delivery, revoked_ancestors=tuple(sorted(ancestors.union(delivery.revoked_ancestors))))
         job.arrival = replace(job.arrival, delivery=delivery)
-    return bool(owners) or job.head.id in ids
+    return bool(ancestors) or job.head.id in ids
 
 
 def _cancel_in_child(

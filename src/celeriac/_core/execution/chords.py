@@ -272,16 +272,16 @@ class _BodyRevoked(Exception):
     """A chord's body is revoked. The arguments are the ids of the revoked calls in whose name it would run."""
 
 
-def revocation_of_body(revoked_owners: Iterable[str], skipped: Iterable[Any]) -> TaskRevokedError | None:
+def revocation_of_body(revoked_ancestors: Iterable[str], skipped: Iterable[Any]) -> TaskRevokedError | None:
     """Return the error with which a header task tells that the body is revoked too, or None if it is not.
 
     Args:
-        revoked_owners: The ids of the header task's owners that are revoked.
+        revoked_ancestors: The ids of the header task's owners that are revoked.
         skipped: The signatures of the steps up to the end of that task. An owner among them is a task within the
             header that has replaced itself. It owns only its replacement and not the body, so it is left out.
     """
     skipped_ids = {task_id for signature in skipped for task_id, _ in iter_task_ids(signature)}
-    owners = sorted(set(revoked_owners) - skipped_ids)
+    owners = sorted(set(revoked_ancestors) - skipped_ids)
     return TaskRevokedError(_BODY_REVOKED, *owners) if owners else None
 
 
@@ -316,7 +316,7 @@ def join_chords(workflow: ChordWorkflow, ends: Iterable[HeaderOutcome]) -> Itera
         seen.add((position.group_id, position.task_id))
 
         completed = None
-        revoked_owners: tuple[str, ...] = ()
+        revoked_ancestors: tuple[str, ...] = ()
         error: BaseException
         try:
             completed = _count(workflow, end)
@@ -329,7 +329,7 @@ def join_chords(workflow: ChordWorkflow, ends: Iterable[HeaderOutcome]) -> Itera
         except BackendUnavailable:
             raise
         except _BodyRevoked as revocation:
-            revoked_owners = revocation.args
+            revoked_ancestors = revocation.args
             error = TaskRevokedError("revoked")
         except Exception as exc:  # noqa: BLE001 - reported as the failure of the body
             error = exc if isinstance(exc, ChordError) else ChordError(f"Join error: {exc!r}")
@@ -343,9 +343,9 @@ def join_chords(workflow: ChordWorkflow, ends: Iterable[HeaderOutcome]) -> Itera
                 continue
 
         # The body will not run, and `error` says why.
-        if revoked_owners:
+        if revoked_ancestors:
             yield from workflow.body_revoked(position, error)
-            error = revocation_of_body(revoked_owners, map(plain, position.following)) or error
+            error = revocation_of_body(revoked_ancestors, map(plain, position.following)) or error
         else:
             yield from workflow.body_failed(position, error)
 

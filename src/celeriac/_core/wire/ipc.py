@@ -81,7 +81,7 @@ class JobFrame(Struct, frozen=True, gc=False, array_like=True, omit_defaults=Tru
     That is allowed if the task has no time limit, rate limit or concurrency limit. The node decides it, because only
     the node knows the limits that remote control has set.
     """
-    revoked_owners: tuple[str, ...] = ()
+    revoked_ancestors: tuple[str, ...] = ()
     """The ids of the revoked calls in whose name the task would run, such as its workflow."""
 
 

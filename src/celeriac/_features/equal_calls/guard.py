@@ -85,7 +85,7 @@ class EqualCallGuard(RunGuard):
     def _has_own_run(self, shared: SharedOutcome) -> bool:
         """Return whether a durable task with this id has begun, so that it keeps its outcome. Raises BackendUnavailable."""
         message = self._delivery.message
-        if shared.owner_id == message.id:
+        if shared.leader_id == message.id:
             return True
 
         journals = (stored.journal for stored in journals_of(self._app, [message.id], unreadable=set()))
@@ -163,8 +163,8 @@ def _requeue(message: Message, builder: OutcomeBuilder, postponed: Postponed, *,
 def _answer_equal_call(delivery: DeliveredCall, shared: SharedOutcome) -> JobResult:
     """End a call with the outcome of its owner, and let its workflow go on. Raises BackendUnavailable."""
     builder = delivery.builder
-    log_tasks.run_shared(builder.fields, shared.owner_id)
-    text = f"shares the run of {shared.owner_id}"
+    log_tasks.run_shared(builder.fields, shared.leader_id)
+    text = f"shares the run of {shared.leader_id}"
 
     if shared.error is None:
         outcome = Outcome(states.SUCCESS, restore_result(builder.run, shared.value))

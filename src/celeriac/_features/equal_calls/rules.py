@@ -117,13 +117,13 @@ class Burst(Struct, frozen=True):
 class KeyHistory(Struct, frozen=True, omit_defaults=True):
     """The recent calls of one key."""
 
-    owners: tuple[ComparedCall, ...] = ()
+    leaders: tuple[ComparedCall, ...] = ()
     """The calls that have started, in that order."""
     bursts: tuple[Burst, ...] = ()
 
     def has_started(self, call: ComparedCall) -> bool:
         """Return whether the call is one of the owners."""
-        return any(owner.stamp.token == call.stamp.token for owner in self.owners)
+        return any(leader.stamp.token == call.stamp.token for leader in self.leaders)
 
 
 def decode(data: bytes | None, kind: type[T]) -> T | None:
@@ -149,7 +149,7 @@ def stamped_after(stamp: SendStamp, event: Moment | None) -> SendStamp:
 
 def stamped_last(stamp: SendStamp, history: KeyHistory) -> SendStamp:
     """Give a debounced call the logical time that puts it after the calls of a history."""
-    known = (*history.owners, *(burst.last for burst in history.bursts))
+    known = (*history.leaders, *(burst.last for burst in history.bursts))
     return stamped_after(stamp, max((call.order for call in known if _can_follow(stamp, call.order)), default=None))
 
 
@@ -160,23 +160,23 @@ def _can_follow(stamp: SendStamp, event: Moment) -> bool:
 
 def with_end(history: KeyHistory, finished: ComparedCall) -> KeyHistory:
     """Record when an owner has finished."""
-    owners = (finished if owner.stamp.token == finished.stamp.token else owner for owner in history.owners)
-    return replace(history, owners=tuple(owners))
+    leaders = (finished if leader.stamp.token == finished.stamp.token else leader for leader in history.leaders)
+    return replace(history, leaders=tuple(leaders))
 
 
-def is_after_end(call: ComparedCall, owner: ComparedCall, parent_id: str | None) -> bool:
+def is_after_end(call: ComparedCall, leader: ComparedCall, parent_id: str | None) -> bool:
     """Return whether a call was made after an owner had finished. Its next steps and the calls of its hooks were."""
-    if call.stamp.finished_run_id == owner.id:
+    if call.stamp.finished_run_id == leader.id:
         return True
-    is_next_step = call.stamp.is_step and parent_id == owner.id
-    return owner.ended is not None and (is_next_step or call.order > owner.ended)
+    is_next_step = call.stamp.is_step and parent_id == leader.id
+    return leader.ended is not None and (is_next_step or call.order > leader.ended)
 
 
-def with_owner(history: KeyHistory, call: ComparedCall, lost: Collection[ComparedCall], now: float) -> KeyHistory:
+def with_leader(history: KeyHistory, call: ComparedCall, lost: Collection[ComparedCall], now: float) -> KeyHistory:
     """Record that a call starts, in place of the owners that are `lost`."""
-    others = [owner for owner in history.owners if owner not in lost and owner.stamp.token != call.stamp.token]
-    owners = (*others, replace(call, started_at=now, runs_for=()))
-    return replace(history, owners=owners[-_REMEMBERED_MAX:])
+    others = [leader for leader in history.leaders if leader not in lost and leader.stamp.token != call.stamp.token]
+    leaders = (*others, replace(call, started_at=now, runs_for=()))
+    return replace(history, leaders=leaders[-_REMEMBERED_MAX:])
 
 
 def with_debounced(history: KeyHistory, call: ComparedCall, debounce: Debounce) -> tuple[KeyHistory, Burst]:
@@ -197,9 +197,9 @@ def _has_run_before_commit(history: KeyHistory, burst: Burst, call: ComparedCall
 
     That run may have missed those writes, so the call must not join the burst.
     """
-    own_runs = [owner for owner in history.owners if owner.stamp.token == burst.last.stamp.token]
-    runs = [*own_runs, *_later_owners(history, burst.last)]
-    return any(owner.started_at < _committed_by(call.stamp) for owner in runs)
+    own_runs = [leader for leader in history.leaders if leader.stamp.token == burst.last.stamp.token]
+    runs = [*own_runs, *_later_leaders(history, burst.last)]
+    return any(leader.started_at < _committed_by(call.stamp) for leader in runs)
 
 
 def later_burst(history: KeyHistory, call: ComparedCall) -> Burst | None:
@@ -211,7 +211,7 @@ def later_burst(history: KeyHistory, call: ComparedCall) -> Burst | None:
 
     The result is a burst of the last calls of the waiting bursts, so that the next newest runs if the newest does not.
     """
-    if not any(owner.started_at > call.stamp.sent_at for owner in history.owners):
+    if not any(leader.started_at > call.stamp.sent_at for leader in history.leaders):
         return None
 
     later = [burst for burst in history.bursts if _will_run_for(history, burst.last, call)]
@@ -226,7 +226,7 @@ def _will_run_for(history: KeyHistory, last: ComparedCall, call: ComparedCall) -
     """Return whether the last call of a burst is later than `call`, and has its run, or a later one, still to come."""
     is_later = supersedes(last, call) and _can_follow(call.stamp, last.order)
     is_in_same_queue = last.queue == call.queue
-    return is_later and is_in_same_queue and not history.has_started(last) and not _later_owners(history, last)
+    return is_later and is_in_same_queue and not history.has_started(last) and not _later_leaders(history, last)
 
 
 def displaced_call(before: KeyHistory, burst: Burst) -> ComparedCall | None:
@@ -241,7 +241,7 @@ def may_be_revoked(history: KeyHistory, call: ComparedCall) -> bool:
     It cannot if a callback or a workflow needs its outcome. Nor can it if a later call has the same id, because the two
     have one result, which would show as revoked.
     """
-    known = (*history.owners, *(burst.last for burst in history.bursts))
+    known = (*history.leaders, *(burst.last for burst in history.bursts))
     return not call.has_dependents and not any(other.id == call.id and supersedes(other, call) for other in known)
 
 
@@ -252,44 +252,44 @@ def successor_of_run(history: KeyHistory, call: ComparedCall) -> ComparedCall | 
     """
     later_calls = [burst.last for burst in history.bursts if burst.began_at > call.stamp.sent_at]
     waiting = [later for later in later_calls if supersedes(later, call) and not history.has_started(later)]
-    successors = [later for later in waiting if not later.has_dependents] + _later_owners(history, call)
+    successors = [later for later in waiting if not later.has_dependents] + _later_leaders(history, call)
     return successors[0] if successors and may_be_revoked(history, call) else None
 
 
-def owners_for(history: KeyHistory, call: ComparedCall, rule: Uniqueness | Debounce) -> list[ComparedCall]:
+def leaders_for(history: KeyHistory, call: ComparedCall, rule: Uniqueness | Debounce) -> list[ComparedCall]:
     """Return the other calls whose run can stand for this one."""
     if isinstance(rule, Debounce):
-        return _later_owners(history, call)
-    others = [owner for owner in history.owners if owner.stamp.token != call.stamp.token]
-    return [owner for owner in others if _is_duplicate(call, owner, rule)]
+        return _later_leaders(history, call)
+    others = [leader for leader in history.leaders if leader.stamp.token != call.stamp.token]
+    return [leader for leader in others if _is_duplicate(call, leader, rule)]
 
 
-def _later_owners(history: KeyHistory, call: ComparedCall) -> list[ComparedCall]:
-    return [owner for owner in history.owners if supersedes(owner, call) and _has_started_after(owner, call.stamp)]
+def _later_leaders(history: KeyHistory, call: ComparedCall) -> list[ComparedCall]:
+    return [leader for leader in history.leaders if supersedes(leader, call) and _has_started_after(leader, call.stamp)]
 
 
-def _has_started_after(owner: ComparedCall, stamp: SendStamp) -> bool:
+def _has_started_after(leader: ComparedCall, stamp: SendStamp) -> bool:
     """Return whether the run of a later call sees what the sender of an earlier one had done."""
-    if stamp.logical_at is not None and _can_follow(stamp, owner.order):
+    if stamp.logical_at is not None and _can_follow(stamp, leader.order):
         # The sender has put its call after all that had started by then. The owner comes later in that order, so it
         # has started after the call was made, whatever the clocks say.
         return True
-    return owner.started_at >= _committed_by(stamp)
+    return leader.started_at >= _committed_by(stamp)
 
 
-def _is_duplicate(call: ComparedCall, owner: ComparedCall, rule: Uniqueness) -> bool:
+def _is_duplicate(call: ComparedCall, leader: ComparedCall, rule: Uniqueness) -> bool:
     """Return whether a unique call shares the run of an owner, because they were sent within the period of each other.
 
     There are two exceptions. Each due time of a schedule runs, unless the task has `unique_until`. And a task that
     replaces the owner has to run, because the owner ends only with its replacement.
     """
-    is_other_tick = bool(call.periodic_entry) and call.periodic_entry == owner.periodic_entry
+    is_other_tick = bool(call.periodic_entry) and call.periodic_entry == leader.periodic_entry
     if rule.until_finished:  # only a fixed period would swallow the later runs of a schedule
         is_other_tick = False
-    is_replacement = call.root_id == owner.root_id and call.nesting > owner.nesting
-    if call.runs_for and owner.id not in call.runs_for:  # it replaces another task of that workflow
+    is_replacement = call.root_id == leader.root_id and call.nesting > leader.nesting
+    if call.runs_for and leader.id not in call.runs_for:  # it replaces another task of that workflow
         is_replacement = False
-    is_in_period = abs(call.stamp.sent_at - owner.stamp.sent_at) < rule.for_s
+    is_in_period = abs(call.stamp.sent_at - leader.stamp.sent_at) < rule.for_s
     return is_in_period and not is_other_tick and not is_replacement
 
 

@@ -22,7 +22,7 @@ from celeriac._core.model.ports import BrokerAdmin
 from celeriac._core.runtime.batches import batched
 from celeriac.adapters.sql import failures
 from celeriac.adapters.sql.by_key import delete_matching, delete_rows, lock_matching
-from celeriac.adapters.sql.cancellations import decode_owners
+from celeriac.adapters.sql.cancellations import decode_ancestors
 from celeriac.adapters.sql.counts import IS_DUE, count_all, count_up_to
 from celeriac.adapters.sql.database import BATCH_ROWS, Database
 from celeriac.adapters.sql.deadlines import BULK, Timeout
@@ -169,7 +169,7 @@ class SqlAdmin(BrokerAdmin):
 def _claimed_ids(conn: sa.Connection) -> set[str]:
     """Return the ids of the claimed messages, and those of the calls in whose name they run."""
     rows = conn.execute(sa.select(m.task_id, m.runs_for).where(in_state(CLAIMED), IN_ANY_QUEUE)).all()
-    return {row.task_id for row in rows} | decode_owners(row.runs_for for row in rows)
+    return {row.task_id for row in rows} | decode_ancestors(row.runs_for for row in rows)
 
 
 def _peek(conn: sa.Connection, queue: str, limit: int, state: MessageState | None) -> list[PeekedMessage]:

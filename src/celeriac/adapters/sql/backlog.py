@@ -40,7 +40,7 @@ from celeriac.adapters.base.backlog import (
     text_in_all,
 )
 from celeriac.adapters.sql.by_key import delete_rows, lock_rows
-from celeriac.adapters.sql.cancellations import decode_owners
+from celeriac.adapters.sql.cancellations import decode_ancestors
 from celeriac.adapters.sql.database import BATCH_ROWS, Database, Row
 from celeriac.adapters.sql.deadlines import BULK
 from celeriac.adapters.sql.dialects import NOW
@@ -237,7 +237,7 @@ def _locate_with_work(conn: sa.Connection, ids: Sequence[str], candidates: Any) 
     # The server only tests for a beginning that all of the ids share. The exact comparison follows in Python.
     has_text = candidates.c.runs_for.contains(text_in_all(ids).decode())
     rows = conn.execute(sa.select(candidates).where(has_text)).all()
-    return [*locate(conn, ids), *(row for row in rows if not wanted.isdisjoint(decode_owners([row.runs_for])))]
+    return [*locate(conn, ids), *(row for row in rows if not wanted.isdisjoint(decode_ancestors([row.runs_for])))]
 
 
 def _seek(conn: sa.Connection, queue: str, state: WaitingState, task_id: str) -> str | None:

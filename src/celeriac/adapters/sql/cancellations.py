@@ -35,13 +35,13 @@ m = message.c
 c = cancellation.c
 
 
-def encode_owners(new: Message) -> str | None:
+def encode_ancestors(new: Message) -> str | None:
     """Return the value of the column ``runs_for``."""
-    owners = scope_of(new).owners
-    return _SEPARATOR.join(owners).replace("\0", "") if owners else None
+    ancestors = scope_of(new).ancestors
+    return _SEPARATOR.join(ancestors).replace("\0", "") if ancestors else None
 
 
-def decode_owners(texts: Iterable[str | None]) -> set[str]:
+def decode_ancestors(texts: Iterable[str | None]) -> set[str]:
     """Return the ids in some values of the column ``runs_for``."""
     return {owner for text in texts if text for owner in text.split(_SEPARATOR)}
 
@@ -68,7 +68,7 @@ def revocation_times(conn: sa.Connection, rows: Sequence[Any]) -> dict[str, floa
     if conn.dialect.name == POSTGRESQL:
         entries = [entry.partition(_SEPARATOR) for row in rows if row.revoked for entry in row.revoked]
         return {task_id: float(at) for at, _, task_id in entries}
-    ids = decode_owners(row.runs_for for row in rows) | {row.cancelled_id for row in rows if row.cancelled_id}
+    ids = decode_ancestors(row.runs_for for row in rows) | {row.cancelled_id for row in rows if row.cancelled_id}
     query = sa.select(c.task_id, c.revoked_at)
     batches = (conn.execute(query.where(c.task_id.in_(some))) for some in batched(sorted(ids), BATCH_ROWS))
     return {row.task_id: row.revoked_at for batch in batches for row in batch}
@@ -112,7 +112,7 @@ def _continue_scan(conn: sa.Connection, scan: _Scan | None) -> _Scan | None:
     has_expired = c.expires_at < scan.began_at
 
     rows = conn.execute(sa.select(m.id, m.runs_for).where(m.id > scan.last_id).order_by(m.id).limit(_SCAN_ROWS)).all()
-    _renew(conn, sorted(decode_owners(row.runs_for for row in rows)), has_expired)
+    _renew(conn, sorted(decode_ancestors(row.runs_for for row in rows)), has_expired)
     if rows:
         scan = scan._replace(last_id=rows[-1].id)
     if len(rows) == _SCAN_ROWS:

@@ -45,7 +45,7 @@ from celeriac.adapters.base.priorities import LEVELS, validate_message
 from celeriac.adapters.sql import failures
 from celeriac.adapters.sql.bounds import ScanBounds
 from celeriac.adapters.sql.by_key import delete_rows, lock_rows
-from celeriac.adapters.sql.cancellations import claim_columns, encode_owners, revocation_times
+from celeriac.adapters.sql.cancellations import claim_columns, encode_ancestors, revocation_times
 from celeriac.adapters.sql.database import BATCH_ROWS, Database, Row
 from celeriac.adapters.sql.dialects import NOW, POSTGRESQL, SECONDS
 from celeriac.adapters.sql.lanes import LaneClaims
@@ -138,7 +138,7 @@ def _row_of(new: Message, now: float) -> Row:
         "due_at": None,
         "task_id": new.id,
         "task": new.task,
-        "runs_for": encode_owners(new),
+        "runs_for": encode_ancestors(new),
         "data": data,
     }
 

@@ -16,7 +16,7 @@ from celeriac._core.model.errors import CeleriacError, TaskRevokedError
 from celeriac._core.model.ports import Backend, Broker
 from celeriac._core.model.states import READY_STATES, REVOKED
 from celeriac._core.wire.records import encode_failure
-from celeriac._features.durable.journals.index import unfinished_owners
+from celeriac._features.durable.journals.index import unfinished_ancestors
 from celeriac._features.durable.journals.store import journals_of
 from celeriac.result.backend import make_record_head
 
@@ -79,7 +79,7 @@ def _busy_ids(app: AppLike, broker: Broker, ids: Sequence[str]) -> set[str]:
     """Return the calls whose work shows no claim: a durable task that cleans up, or a running at-most-once task."""
     busy_ids = set[str]()
     with suppress(CeleriacError):  # a revocation goes on without the journals, and warns of that
-        busy_ids |= unfinished_owners(app, ids)
+        busy_ids |= unfinished_ancestors(app, ids)
 
     # A program that is written for Celery expects REVOKED at once, even for a running task.
     if not follows_celery() and acknowledges_early(app):

@@ -145,7 +145,7 @@ class ExecutionSlot:
         "log",
         "may_stay",
         "on_loop",
-        "revoked_owners",
+        "revoked_ancestors",
         "run",
         "run_coroutine",
         "waiting",
@@ -171,7 +171,7 @@ class ExecutionSlot:
         """Whether the current job's outcome also needs a text summary, for task events."""
         self.is_cancelled = False
         """Whether the current job's task is revoked. A durable task still runs then, so that it can undo its steps."""
-        self.revoked_owners: tuple[str, ...] = ()
+        self.revoked_ancestors: tuple[str, ...] = ()
         """The ids of the revoked calls that the current job is part of, such as its workflow."""
         self.may_stay = False
         """Whether a step of a durable task may wait briefly for its rate limit inside this run."""

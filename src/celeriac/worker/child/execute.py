@@ -459,7 +459,7 @@ class JobSlot(ExecutionSlot):
         self.job = job
         self.wants_summary = job.wants_summary
         self.is_cancelled = job.is_cancelled
-        self.revoked_owners = job.revoked_owners
+        self.revoked_ancestors = job.revoked_ancestors
         self.may_stay = job.may_stay
         self.is_store_down = job.is_store_down
         self.log.seq = job.seq
@@ -602,7 +602,7 @@ class JobSlot(ExecutionSlot):
         """Run one job of a coroutine task. Await it in its own `asyncio.Task`."""
         self.wants_summary = job.wants_summary
         self.is_cancelled = job.is_cancelled
-        self.revoked_owners = job.revoked_owners
+        self.revoked_ancestors = job.revoked_ancestors
         self.may_stay = job.may_stay
         self.is_store_down = job.is_store_down
         self.log.seq = job.seq
@@ -679,7 +679,7 @@ def _begin(
     except DecodeError as error:
         return _unreadable(tasks, message, env, error, final_state)
 
-    if fields.task == UNLOCK_TASK and slot.revoked_owners:
+    if fields.task == UNLOCK_TASK and slot.revoked_ancestors:
         fields = _as_step_before_body(fields)
 
     task = tasks.get(fields.task)
@@ -694,7 +694,7 @@ def _begin(
         return JobResult(states.REJECTED, Bury(f"task {fields.task!r} is not registered here", parked=True))
     if hides_all(fields):
         env = env.encrypting()
-    return _fail_unknown(tasks, message, env, fields, final_state, slot.revoked_owners)
+    return _fail_unknown(tasks, message, env, fields, final_state, slot.revoked_ancestors)
 
 
 def _as_step_before_body(fields: RequestFields) -> RequestFields:
@@ -776,7 +776,7 @@ def _prepare_run(delivery: DeliveredCall, final_state: FinalState | None) -> _Ad
 
     if final_state is not None:
         if builder.workflow is not None:
-            builder.workflow.revoked_owners = delivery.slot.revoked_owners
+            builder.workflow.revoked_ancestors = delivery.slot.revoked_ancestors
         return _run_failure_path(builder, guards, final_state)
 
     _report_start(builder, delivery.history)
@@ -976,7 +976,7 @@ def _fail_unknown(
     env: ProcessEnv,
     fields: RequestFields,
     final: FinalState,
-    revoked_owners: Sequence[str],
+    revoked_ancestors: Sequence[str],
 ) -> JobResult:
     """Build the record and workflow outcome of an unregistered task, using any other task of the app to send."""
     records = _bare_records(message, env, exception_of(final), final.state)
@@ -989,7 +989,7 @@ def _fail_unknown(
         workflow = read_workflow(env, tasks, run, fields)
     except (DecodeError, BackendError, NotImplementedError):
         workflow = fallback_workflow(env, tasks, run, fields)
-    workflow.revoked_owners = revoked_owners
+    workflow.revoked_ancestors = revoked_ancestors
 
     outcome = _outcome_of(final)
     try:

@@ -552,8 +552,8 @@ class Node:
             if frame.header_result is not None and self._consumer.chords is not None:
                 self._consumer.chords.add(job.receipt, frame.header_result)
             # The job was part of a revoked call, such as a workflow, whose state is stored when all its work has ended.
-            if revoked_owners := job.arrival.delivery.revoked_owners:
-                self._services.revoked_calls.add(revoked_owners)
+            if revoked_ancestors := job.arrival.delivery.revoked_ancestors:
+                self._services.revoked_calls.add(revoked_ancestors)
 
             if self._observers.watching:
                 self._observers.finished(child, job, frame)
@@ -707,7 +707,7 @@ class Node:
             wants_summary=self._observers.needs_summary,
             group=deferred_group,
             is_cancelled=delivery.cancelled,
-            revoked_owners=delivery.revoked_owners,
+            revoked_ancestors=delivery.revoked_ancestors,
             is_store_down=self._consumer.is_store_down,
             may_stay=may_stay,
         )

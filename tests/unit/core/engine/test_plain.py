@@ -16,7 +16,7 @@ UNUSUAL = {
 }
 NEED_NO_DECISION = {
     Head: "id task shadow retries time_limit_s soft_time_limit_s ignore_result root_id parent_id group argsrepr kwargsrepr",
-    Delivery: "message receipt stored_at head revoked_owners reuses_revoked_id",  # the last two come with `cancelled`
+    Delivery: "message receipt stored_at head revoked_ancestors reuses_revoked_id",  # the last two come with `cancelled`
 }
 
 

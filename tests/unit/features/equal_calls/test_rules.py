@@ -5,7 +5,14 @@ from msgspec.structs import replace
 
 from celeriac._core.model.calls.policy import Debounce, Uniqueness
 from celeriac._core.model.marks.equal_calls import SendStamp
-from celeriac._features.equal_calls.rules import Burst, ComparedCall, KeyHistory, owners_for, with_debounced, with_owner
+from celeriac._features.equal_calls.rules import (
+    Burst,
+    ComparedCall,
+    KeyHistory,
+    leaders_for,
+    with_debounced,
+    with_leader,
+)
 
 DEBOUNCE = Debounce(wait_s=10, max_s=25)
 UNIQUE = Uniqueness(for_s=10)
@@ -42,8 +49,8 @@ def test_an_overdue_call_waits_for_later_calls_in_the_same_backlog(arrived_at, d
 
 def test_a_start_replaces_only_lost_owners_and_an_earlier_start_of_the_same_call():
     lost, redelivered, other = map(call_at, (1, 2, 3))
-    history = with_owner(KeyHistory((lost, redelivered, other)), redelivered, [lost], now=50)
-    assert history.owners == (other, replace(redelivered, started_at=50))
+    history = with_leader(KeyHistory((lost, redelivered, other)), redelivered, [lost], now=50)
+    assert history.leaders == (other, replace(redelivered, started_at=50))
 
 
 @pytest.mark.parametrize(
@@ -62,9 +69,9 @@ def test_a_start_replaces_only_lost_owners_and_an_earlier_start_of_the_same_call
     ids=str,
 )
 def test_a_call_in_the_period_is_a_duplicate_unless_it_is_the_next_tick_or_a_replacement(sent_at, fields, is_duplicate):
-    owner = replace(call_at(100), periodic_entry="nightly", root_id="root")
+    leader = replace(call_at(100), periodic_entry="nightly", root_id="root")
     call = replace(call_at(sent_at), **fields)
-    assert bool(owners_for(KeyHistory((owner,)), call, UNIQUE)) == is_duplicate
+    assert bool(leaders_for(KeyHistory((leader,)), call, UNIQUE)) == is_duplicate
 
 
 @pytest.mark.parametrize(
@@ -79,11 +86,11 @@ def test_a_call_in_the_period_is_a_duplicate_unless_it_is_the_next_tick_or_a_rep
     ],
 )
 def test_a_debounced_call_gives_way_only_to_a_later_one_that_saw_its_changes(call, is_superseded):
-    owner = replace(call_at(100), started_at=110)
-    assert bool(owners_for(KeyHistory((owner,)), call, DEBOUNCE)) == is_superseded
+    leader = replace(call_at(100), started_at=110)
+    assert bool(leaders_for(KeyHistory((leader,)), call, DEBOUNCE)) == is_superseded
 
 
 def test_a_call_joins_no_burst_that_gives_way_to_a_run_from_before_its_commit():
-    history = KeyHistory(owners=(replace(call_at(120), started_at=130),), bursts=(Burst(101, call_at(101)),))
+    history = KeyHistory(leaders=(replace(call_at(120), started_at=130),), bursts=(Burst(101, call_at(101)),))
     call = call_at(100, is_transactional=True, arrived_at=131)
     assert with_debounced(history, call, DEBOUNCE)[1].last == call

@@ -51,7 +51,7 @@ class CancelScope(Struct, frozen=True, gc=False):
 
     sent_at: float | None = None
     """When the outermost call was made or, for a periodic run, when it became due. In POSIX seconds."""
-    owners: tuple[str, ...] = ()
+    ancestors: tuple[str, ...] = ()
     """The ids of the calls in whose name the message runs, the outermost first."""
     is_periodic: bool = False
     is_interruptible: bool = False
@@ -66,7 +66,7 @@ class CancelScope(Struct, frozen=True, gc=False):
     def encode(self) -> str:
         """Return the text of the header."""
         time = _UNKNOWN_TIME if self.sent_at is None else str(int(self.sent_at * 1000))
-        words = [quote(owner, safe="", errors="replace") for owner in self.owners]
+        words = [quote(owner, safe="", errors="replace") for owner in self.ancestors]
         if self.is_interruptible:
             words.append(_INTERRUPTS)
         words += [_WATCHED + quote(task_id, safe="", errors="replace") for task_id in self.watched]
@@ -74,7 +74,7 @@ class CancelScope(Struct, frozen=True, gc=False):
 
     def within(self, owner: str) -> CancelScope:
         """Return the scope of work that also runs in the name of `owner`."""
-        return self if self.owners[-1:] == (owner,) else replace(self, owners=(*self.owners, owner))
+        return self if self.ancestors[-1:] == (owner,) else replace(self, ancestors=(*self.ancestors, owner))
 
     def is_covered_by(self, revoked_at: float) -> bool:
         """Return whether a revocation at this POSIX time is meant for this call, and not only for an earlier one."""
@@ -102,7 +102,7 @@ def decode_scope(text: str | None) -> CancelScope:
     time = first.removeprefix(_DUE)
     return CancelScope(
         sent_at=int(time) / 1000 if _is_time(time) else None,
-        owners=tuple([unquote(word) for word in words if not word.startswith((_INTERRUPTS, _WATCHED))]),
+        ancestors=tuple([unquote(word) for word in words if not word.startswith((_INTERRUPTS, _WATCHED))]),
         is_periodic=time != first,
         is_interruptible=_INTERRUPTS in words,
         watched=tuple([unquote(word[1:]) for word in words if word.startswith(_WATCHED)]),
@@ -133,8 +133,8 @@ def scope_of_next_step(fields: RequestFields) -> str | None:
     text = fields.cancel_scope
     if text and fields.replaced_task_nesting:
         scope = decode_scope(text)
-        if scope.owners[-1:] == (fields.id,):
-            scope = replace(scope, owners=scope.owners[:-1])
+        if scope.ancestors[-1:] == (fields.id,):
+            scope = replace(scope, ancestors=scope.ancestors[:-1])
             text = scope.encode()
         if scope.watched[-1:] == (fields.id,):
             text = replace(scope, watched=scope.watched[:-1]).encode()
@@ -152,7 +152,7 @@ def revocable_ids(*messages: Message) -> Sequence[str]:
         Their task ids, followed by the ids of the workflows and the tasks in whose name they run.
     """
     scopes = [scope_of(message) for message in messages if message.headers.find(_HEADER_BYTES) >= 0]
-    return [*[message.id for message in messages], *{owner for scope in scopes for owner in scope.owners}]
+    return [*[message.id for message in messages], *{owner for scope in scopes for owner in scope.ancestors}]
 
 
 def revoked_among(messages: Sequence[Message], revoked_at: Mapping[str, float]) -> frozenset[str]:
@@ -163,7 +163,7 @@ def revoked_among(messages: Sequence[Message], revoked_at: Mapping[str, float]) 
 def _revocations_of(own_id: str, scope: CancelScope, revoked_at: Mapping[str, float]) -> dict[str, float]:
     return {
         task_id: revoked_at[task_id]
-        for task_id in (own_id, *scope.owners)
+        for task_id in (own_id, *scope.ancestors)
         if task_id in revoked_at and scope.is_covered_by(revoked_at[task_id])
     }
 
@@ -183,6 +183,6 @@ def with_revocations(delivery: Delivery, revoked_at: Mapping[str, float]) -> Del
     return replace(
         delivery,
         cancelled=True,
-        revoked_owners=tuple(owner for owner in scope.owners if owner in times),
+        revoked_ancestors=tuple(owner for owner in scope.ancestors if owner in times),
         reuses_revoked_id=scope.sent_at is not None and scope.sent_at > max(times.values()),
     )

@@ -133,15 +133,15 @@ def _unfinished_journals(
     return {key: stored for key, stored in journals_by_key.items() if key in keys}
 
 
-def revoke_owned_tasks(app: AppLike, owners: Sequence[str], *, terminate: bool) -> None:
+def revoke_owned_tasks(app: AppLike, ancestors: Sequence[str], *, terminate: bool) -> None:
     """Revoke and wake the tasks of `owned_journals`. Raises BackendUnavailable or BrokerUnavailable."""
     revocation: Revocation = "terminate" if terminate else "cancel"
-    for stored in owned_journals(app, owners):
+    for stored in owned_journals(app, ancestors):
         if stored.journal.revocation not in (revocation, "terminate"):  # every worker looks, and one wakeup is enough
             revoke_journal(stored, revocation)
 
 
-def owned_journals(app: AppLike, owners: Sequence[str]) -> Iterator[StoredJournal]:
+def owned_journals(app: AppLike, ancestors: Sequence[str]) -> Iterator[StoredJournal]:
     """Yield the unfinished tasks that run in the name of these calls and were ever suspended. Raises BackendUnavailable."""
     try:
         index = app._celeriac.state_store.backend("a durable task").sorted
@@ -153,7 +153,7 @@ def owned_journals(app: AppLike, owners: Sequence[str]) -> Iterator[StoredJourna
     if index is None:
         return
 
-    wanted = set(owners)
+    wanted = set(ancestors)
     for keys in _scan_prefixes(index, sorted(map(_owner_prefix, wanted))):
         names = (msgspec.msgpack.decode(value, type=tuple[str, str]) for value in index.read_sorted(keys) if value)
         for stored in journals_of(app, sorted({task_id for task_id, _ in names})):
@@ -161,10 +161,10 @@ def owned_journals(app: AppLike, owners: Sequence[str]) -> Iterator[StoredJourna
                 yield stored
 
 
-def unfinished_owners(app: AppLike, owners: Sequence[str]) -> set[str]:
-    """Return the `owners` in whose name one of the `owned_journals` runs. Raises BackendUnavailable."""
-    found = {owner for stored in owned_journals(app, owners) for owner in stored.journal.revoked_with}
-    return found.intersection(owners)
+def unfinished_ancestors(app: AppLike, ancestors: Sequence[str]) -> set[str]:
+    """Return the `ancestors` in whose name one of the `owned_journals` runs. Raises BackendUnavailable."""
+    found = {owner for stored in owned_journals(app, ancestors) for owner in stored.journal.revoked_with}
+    return found.intersection(ancestors)
 
 
 def _scan_prefixes(index: SortedStore, prefixes: Sequence[bytes]) -> Iterator[list[bytes]]:
