@@ -19,7 +19,7 @@ from celeriac._core.model.ports import AtomicKvStore, Broker
 from celeriac._core.model.ports.markers import ScopeCheck
 from celeriac._core.model.stores.state_keys import SEALED_FAMILIES
 from celeriac._core.runtime.throttle import LogThrottle
-from celeriac._core.wire.sealing import Place, Sealing, seal, unseal
+from celeriac._core.wire.sealing import Purpose, Sealing, seal, unseal
 
 log = logging.getLogger("celeriac.client")
 
@@ -46,13 +46,13 @@ class SealedKv(AtomicKvStore):
         self._sealing = sealing
 
     def _sealed(self, key: str, value: bytes) -> bytes:
-        return seal(self._sealing, _place(key), value) if key.startswith(SEALED_FAMILIES) else value
+        return seal(self._sealing, _purpose(key), value) if key.startswith(SEALED_FAMILIES) else value
 
     def _opened(self, key: str, stored: bytes | None) -> bytes | None:
         if stored is None or not key.startswith(SEALED_FAMILIES):
             return stored
         try:
-            return unseal(self._sealing, _place(key), stored)
+            return unseal(self._sealing, _purpose(key), stored)
         except DecodeError as error:
             warn_of_refusal(key, error)
             return None
@@ -128,6 +128,6 @@ class SealedKv(AtomicKvStore):
         return self._kv.check_scope(broker)
 
 
-def _place(key: str) -> Place:
+def _purpose(key: str) -> Purpose:
     """Return what a sealed value is bound to: a name for its purpose, and its key."""
     return "stored value", key

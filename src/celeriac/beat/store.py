@@ -40,7 +40,7 @@ from celeriac._core.model.ids import new_id
 from celeriac._core.model.ports import AtomicKvStore, StateBackend
 from celeriac._core.model.stores.state_keys import entries_prefix, schedule_prefix
 from celeriac._core.rules.schedule.cron import as_bits
-from celeriac._core.wire.sealing import Place, Sealing, seal, unseal
+from celeriac._core.wire.sealing import Purpose, Sealing, seal, unseal
 from celeriac._core.wire.serialization import json
 from celeriac._core.wire.serialization.signing import current_signer
 from celeriac._settings.serializers import sealing_of
@@ -283,7 +283,7 @@ class ScheduleStore:
         # `ring` is set only if the app has encryption keys.
         if sealing.keys.ring and self._has_encrypted_task(name, row):
             sealing = replace(sealing, encrypts=True)
-        return replace(row, fields=seal(sealing, self._place(name, row), row.fields))
+        return replace(row, fields=seal(sealing, self._purpose(name, row), row.fields))
 
     def verify(self, name: str, row: StoredEntry | None) -> tuple[StoredEntry | None, str | None]:
         """Return the row that applies, and the reason if that is not `row`. Pass every row through this before use.
@@ -295,7 +295,7 @@ class ScheduleStore:
         if row is None or row.changes_nothing:
             return row, None
         try:
-            return replace(row, fields=unseal(self._sealing(), self._place(name, row), row.fields)), None
+            return replace(row, fields=unseal(self._sealing(), self._purpose(name, row), row.fields)), None
         except DecodeError as exc:
             # A genuine row may hold a pause. If it counted as absent, the entry in the code would apply again, and the
             # pause would end just because a key has been retired.
@@ -308,7 +308,7 @@ class ScheduleStore:
         """Return a row with plain fields that anyone may have written, or None if no key decrypts them."""
         sealing = Sealing(keys=sealing_of(self.app.conf).keys)
         try:
-            return replace(row, fields=unseal(sealing, self._place(name, row), row.fields))
+            return replace(row, fields=unseal(sealing, self._purpose(name, row), row.fields))
         except DecodeError:
             return None
 
@@ -320,7 +320,7 @@ class ScheduleStore:
         hidden = hidden_of(self.app, str(fields.get("task")))
         return hidden is not None and hidden.is_all
 
-    def _place(self, name: str, row: StoredEntry) -> Place:
+    def _purpose(self, name: str, row: StoredEntry) -> Purpose:
         return "periodic task", self.namespace, name, row.is_override, float(row.since)
 
     def _sealing(self) -> Sealing:

@@ -11,8 +11,8 @@ from celeriac._core.model.calls.call import RequestFields
 from celeriac._core.model.errors import CeleriacError, InvalidArgument
 from celeriac._core.model.message import Head, Message, Priority
 from celeriac._core.model.workflows.derived_ids import is_derived
-from celeriac._core.monitoring.history.steps import place_of
-from celeriac._core.monitoring.history.workflows import WorkflowPlace
+from celeriac._core.monitoring.history.steps import workflow_position_of
+from celeriac._core.monitoring.history.workflows import WorkflowPosition
 from celeriac._core.wire.protocol2 import decode_head, decode_request
 from celeriac.result.diagnosis import DATA_FORMATS, data_formats
 
@@ -77,11 +77,11 @@ def request_of(message: Message, formats: frozenset[str]) -> RequestFields | Non
         return None
 
 
-def canvas_place_of(app: AppLike, message: Message) -> WorkflowPlace | None:
+def canvas_position_of(app: AppLike, message: Message) -> WorkflowPosition | None:
     """Return the place of a message in its chain, group or chord, or None if it is in none."""
     head = head_of(message)
     may_be_step = head.linked or head.group or head.parent_id or is_derived(head.id)
-    return place_of(head, request_of(message, data_formats(app))) if may_be_step else None
+    return workflow_position_of(head, request_of(message, data_formats(app))) if may_be_step else None
 
 
 def describe_message(app: AppLike, message: Message) -> TaskMessage:

@@ -22,7 +22,7 @@ from celeriac._features.durable.journals.messages import is_continuation, is_tim
 from celeriac._features.durable.journals.store import journals_of
 from celeriac._features.durable.rules import Journal
 from celeriac.operations.connections import Connections
-from celeriac.operations.messages import canvas_place_of
+from celeriac.operations.messages import canvas_position_of
 from celeriac.operations.state_words import DEAD, MESSAGE_STATES, PARKED, RUNNING
 
 FINAL_STATES = frozenset({*READY_STATES, IGNORED})
@@ -177,7 +177,7 @@ def cancelled_steps(connections: Connections, messages: Iterable[Message]) -> se
     an operator has to see.
     """
     store = connections.broker().failures
-    steps = [message for message in messages if canvas_place_of(connections.app, message) is not None]
+    steps = [message for message in messages if canvas_position_of(connections.app, message) is not None]
     if store is None or not steps:
         return set()
 

@@ -65,7 +65,7 @@ from celeriac.worker.child.main import make_env
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.control.revoked import RevokedTasks, StampsRevoked
 from celeriac.worker.embedded import LivePolicies
-from celeriac.worker.node import kept_places
+from celeriac.worker.node import kept_permits
 from celeriac.worker.node.committer import Committer
 from celeriac.worker.node.keys import configure_limits
 from celeriac.worker.node.permits import PermitStore
@@ -519,8 +519,8 @@ class SandboxNode:
                 self._permits.flush()
             elif isinstance(effect, fx.ReturnTurns):
                 self._permits.return_turns(effect)
-            elif isinstance(effect, kept_places.PlacesEffect):
-                self._events += kept_places.carry_out(LimitTable(self._backend.kv), effect)
+            elif isinstance(effect, kept_permits.KeptPermitsEffect):
+                self._events += kept_permits.carry_out(LimitTable(self._backend.kv), effect)
             elif isinstance(effect, fx.SpawnChild):
                 self._spawn(effect.child, effect.pool, is_alone=effect.alone)
             elif isinstance(effect, fx.RecallJobs):

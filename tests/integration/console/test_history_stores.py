@@ -12,7 +12,7 @@ import pytest
 from celeriac import Celeriac
 from celeriac._core.model.ids import new_id
 from celeriac._core.monitoring.history import Activity, TaskRun, search
-from celeriac._core.monitoring.history.workflows import StepEvent, WorkflowPlace
+from celeriac._core.monitoring.history.workflows import StepEvent, WorkflowPosition
 from celeriac._core.monitoring.history.writer import HistoryWriter
 from celeriac.exceptions import ImproperlyConfigured
 from support.databases import new_url
@@ -153,7 +153,7 @@ def test_the_events_of_a_workflow_give_the_same_record_in_any_order(app):
             end = f"end-{length}-{number}"
             steps = [("step", state, "step") for state in states] + [(end, "SUCCESS", "last")]
             events = [
-                StepEvent(NOW + at, task_id, "add", state, WorkflowPlace(end, "add", role), is_repeated=at > 1)
+                StepEvent(NOW + at, task_id, "add", state, WorkflowPosition(end, "add", role), is_repeated=at > 1)
                 for at, (task_id, state, role) in enumerate(steps[:length])
             ]
             for event in choose.sample(events, length):
@@ -165,7 +165,7 @@ def test_the_events_of_a_workflow_give_the_same_record_in_any_order(app):
 def test_workflows_are_limited_by_age_and_number(app):
     index = app.history.workflow_index()
     writer = HistoryWriter(app._celeriac.state_store.backend("the task history"))
-    index.add([StepEvent(NOW + at, f"s{at}", "add", "FAILURE", WorkflowPlace(f"end{at}")) for at in range(10)])
+    index.add([StepEvent(NOW + at, f"s{at}", "add", "FAILURE", WorkflowPosition(f"end{at}")) for at in range(10)])
     for now, expires_s, count_max, left in ((NOW + 10, 8.5, None, 8), (NOW, None, 3, 3), (NOW + 99, 1, None, 0)):
         writer.trim(now, expires_s, count_max)
         assert [each.end_id for each in index.newest("failed", None, 100)] == [f"end{9 - n}" for n in range(left)]

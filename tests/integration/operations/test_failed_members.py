@@ -16,7 +16,7 @@ import pytest
 
 from celeriac import chord
 from celeriac._core.monitoring.history import TaskRun
-from celeriac._core.monitoring.history.workflows import StepEvent, WorkflowPlace
+from celeriac._core.monitoring.history.workflows import StepEvent, WorkflowPosition
 from celeriac._core.monitoring.history.writer import HistoryWriter
 from celeriac.cli import main
 from celeriac.console import console_app
@@ -78,7 +78,7 @@ def test_the_graph_has_a_failed_member_that_the_history_lacks(shop, shape):
     writer = HistoryWriter(shop.app._celeriac.state_store.backend("the history"))
     writer.add_runs([TaskRun(time.time(), recorded_id, "step", "FAILURE", "celery")])
     writer.flush()
-    writer.workflows.add([StepEvent(time.time(), recorded_id, "step", "FAILURE", WorkflowPlace(failed.id, "step"))])
+    writer.workflows.add([StepEvent(time.time(), recorded_id, "step", "FAILURE", WorkflowPosition(failed.id, "step"))])
 
     for task_id in (failed.id, *failed.member_ids):
         steps = shop.app.operations.workflows.graph(task_id).failed

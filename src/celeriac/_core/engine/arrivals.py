@@ -21,7 +21,7 @@ If a task ends here and its hooks or other tasks depend on that, the engine queu
 child records the state without running the body (`celeriac._core.engine.settle`). A job with a rate limit or a
 concurrency limit goes to `celeriac._core.engine.admission` instead of the backlog, unless its durable task has *kept
 its places*, which means that it still has its share of the concurrency limits from an earlier run
-(`celeriac._core.engine.kept_places`). A node that is stopping returns all messages to the broker.
+(`celeriac._core.engine.kept_permits`). A node that is stopping returns all messages to the broker.
 
 This module also tracks which share of the recent jobs must wait for an idle slot, as at-most-once jobs do.
 `celeriac._core.engine.demand` requests fewer messages if that share is large.
@@ -37,8 +37,8 @@ from celeriac._core.engine.admission import admit, note_claim
 from celeriac._core.engine.blocked_queues import note_streak
 from celeriac._core.engine.deferral import learn_lanes
 from celeriac._core.engine.effects import FinalState, LogMessage, SettleItem
-from celeriac._core.engine.events import Arrival, Delivered, Now, PlacesFound
-from celeriac._core.engine.kept_places import UNANSWERED, look_for_places, may_have_places, note_holder
+from celeriac._core.engine.events import Arrival, Delivered, KeptPermitsFound, Now
+from celeriac._core.engine.kept_permits import UNANSWERED, look_for_kept_permits, may_have_kept_permits, note_holder
 from celeriac._core.engine.plain import DeliveryBatch, split_claim
 from celeriac._core.engine.pool_use import note_use
 from celeriac._core.engine.settle import ACK, BACK, move_to_lane, revocation_of, schedule_failure_path, settle_arrival
@@ -101,7 +101,7 @@ def on_delivered(state: EngineState, event: Delivered, now: Now, out: EngineOutp
             continue
 
         if _is_resuming(state, job):
-            look_for_places(state, job, now, out)
+            look_for_kept_permits(state, job, now, out)
         elif _is_limited(job):
             limited.append(job)
         elif part.delivery.crashes:
@@ -133,10 +133,10 @@ def _is_limited(job: InFlightJob) -> bool:
 
 def _is_resuming(state: EngineState, job: InFlightJob) -> bool:
     """Return whether the state store must first be asked if the job's durable task has kept its places."""
-    return may_have_places(job) and not job.is_only_compared and job.task.name not in state.limits.paused
+    return may_have_kept_permits(job) and not job.is_only_compared and job.task.name not in state.limits.paused
 
 
-def on_places_found(state: EngineState, event: PlacesFound, now: Now, out: EngineOutput) -> None:
+def on_kept_permits_found(state: EngineState, event: KeptPermitsFound, now: Now, out: EngineOutput) -> None:
     """Queue a durable job for a slot if its task has kept its places, and otherwise for its limits."""
     job = next((job for job in state.resuming if job.seq == event.seq), None)
     # The node also renews the places of jobs that are no longer in `resuming`. The answer to that finds no job here.

@@ -19,7 +19,7 @@ from math import inf
 from celeriac._core.engine.children import respawn_delay_s
 from celeriac._core.engine.effects import FinalState, LogMessage, OutcomeDropped, SettleItem
 from celeriac._core.engine.events import ChildDied, Now
-from celeriac._core.engine.kept_places import keep_if_repeated
+from celeriac._core.engine.kept_permits import keep_if_repeated
 from celeriac._core.engine.pool_size import adjust_children, count_missing
 from celeriac._core.engine.settle import (
     ACK,

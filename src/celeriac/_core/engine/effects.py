@@ -24,7 +24,7 @@ from msgspec import Struct
 
 from celeriac._core.engine.events import Arrival
 from celeriac._core.limits.buckets import Turn
-from celeriac._core.limits.kept_places import KeptPlaces
+from celeriac._core.limits.kept_permits import KeptPermits
 from celeriac._core.limits.keys import Key
 from celeriac._core.model.calls.policy import InterruptKind, SharedLimit, TaskPolicy
 from celeriac._core.model.message import Head, Message, Receipt, Settlement
@@ -163,17 +163,17 @@ class ReturnTurns(Struct, frozen=True, gc=False):
     turns: tuple[Turn, ...]
 
 
-class KeepPlaces(Struct, frozen=True, gc=False):
+class KeepPermits(Struct, frozen=True, gc=False):
     """Keep places under concurrency limits for a durable task, before any later effect is carried out."""
 
     holder: str
-    places: KeptPlaces
+    places: KeptPermits
     is_new: bool
     """True if the places pass from the node to the task now, and False if the task had already kept them."""
 
 
-class FindPlaces(Struct, frozen=True, gc=False):
-    """Look for the places that the task of a job has kept, and renew them. `PlacesFound` follows.
+class FindKeptPermits(Struct, frozen=True, gc=False):
+    """Look for the places that the task of a job has kept, and renew them. `KeptPermitsFound` follows.
 
     `lane` is the lane of the job's message if other calls may wait in front of it there, and otherwise empty. If the
     places are not renewed again by the POSIX time `due_at`, other nodes assume that the message is back in that lane.
@@ -185,7 +185,7 @@ class FindPlaces(Struct, frozen=True, gc=False):
     due_at: float
 
 
-class FreePlaces(Struct, frozen=True, gc=False):
+class FreeKeptPermits(Struct, frozen=True, gc=False):
     """Free the places that a durable task has kept, if any, before any later effect is carried out."""
 
     holder: str
@@ -289,9 +289,9 @@ Effect = Union[
     RequestPermits,
     ReleasePermits,
     ReturnTurns,
-    KeepPlaces,
-    FindPlaces,
-    FreePlaces,
+    KeepPermits,
+    FindKeptPermits,
+    FreeKeptPermits,
     SpawnChild,
     RunJobs,
     RecallJobs,

@@ -271,8 +271,8 @@ class PermitsAnswered(Struct, frozen=True, gc=False):
     """The turns of the last permit that close their buckets for long. They are given back if no job uses the permit."""
 
 
-class PlacesFound(Struct, frozen=True, gc=False):
-    """The state store has answered a `FindPlaces`."""
+class KeptPermitsFound(Struct, frozen=True, gc=False):
+    """The state store has answered a `FindKeptPermits`."""
 
     seq: int
     buckets: tuple[str, ...] | None
@@ -333,7 +333,7 @@ Event = Union[
     PausesChanged,
     PrefetchChanged,
     PermitsAnswered,
-    PlacesFound,
+    KeptPermitsFound,
     OverridesChanged,
     ResizeRequested,
     StopRequested,

@@ -29,7 +29,7 @@ from collections.abc import Callable, Mapping, Sequence
 from math import inf
 from typing import Any
 
-from celeriac._core.engine.arrivals import on_delivered, on_places_found
+from celeriac._core.engine.arrivals import on_delivered, on_kept_permits_found
 from celeriac._core.engine.children import on_child_up, spawn, spawn_due
 from celeriac._core.engine.crashes import on_died
 from celeriac._core.engine.deferral import release_overdue
@@ -49,13 +49,13 @@ from celeriac._core.engine.events import (
     JobsSucceeded,
     JobStarted,
     JobWaiting,
+    KeptPermitsFound,
     LeaseLost,
     Now,
     OutcomeRefused,
     OverridesChanged,
     PausesChanged,
     PermitsAnswered,
-    PlacesFound,
     PrefetchChanged,
     RateLimitChanged,
     ResizeRequested,
@@ -114,7 +114,7 @@ _HANDLERS: dict[type[Event], Callable[[EngineState, Any, Now, EngineOutput], Non
     PausesChanged: on_pauses,
     PrefetchChanged: on_prefetch,
     PermitsAnswered: on_permits,
-    PlacesFound: on_places_found,
+    KeptPermitsFound: on_kept_permits_found,
     OverridesChanged: on_overrides,
     ResizeRequested: on_resize,
     StopRequested: on_stop,

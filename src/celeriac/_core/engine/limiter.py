@@ -90,7 +90,7 @@ class Reopening(NamedTuple):
 class PermitHolder(Struct):
     """A job that needs no permit, because its durable task has kept its places from an earlier run.
 
-    The node renews the places at `renew_at` (`celeriac._core.engine.kept_places`).
+    The node renews the places at `renew_at` (`celeriac._core.engine.kept_permits`).
     """
 
     message: Message

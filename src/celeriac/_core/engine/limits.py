@@ -54,7 +54,7 @@ from celeriac._core.engine.events import (
     PermitsAnswered,
     RateLimitChanged,
 )
-from celeriac._core.engine.kept_places import follow_holders, follow_resuming
+from celeriac._core.engine.kept_permits import follow_holders, follow_resuming
 from celeriac._core.engine.limiter import Bucket, Limiter
 from celeriac._core.engine.pool_size import start_dormant_pool
 from celeriac._core.engine.reserve import child_for_reserve, expected_reserve, reserve_max
@@ -493,7 +493,7 @@ def on_permits(state: EngineState, event: PermitsAnswered, now: Now, out: Engine
             state.limits.permits[job.seq] = tuple(counting_buckets)
 
     if len(event.starts) > len(permits):
-        _release_places(counting_buckets, len(event.starts) - len(permits), out)
+        _release_in_buckets(counting_buckets, len(event.starts) - len(permits), out)
 
     # The rare turns belong to the last permit. They go back at once if no job has got that permit, and otherwise if
     # its job does not start with it.
@@ -565,10 +565,10 @@ def _return_unused_turns(state: EngineState, out: EngineOutput) -> None:
 def _release_permits(state: EngineState, seqs: Iterable[int], out: EngineOutput) -> None:
     counts = Counter(state.limits.permits.pop(seq, ()) for seq in seqs)
     for buckets, count in counts.items():
-        _release_places(buckets, count, out)
+        _release_in_buckets(buckets, count, out)
 
 
-def _release_places(buckets: Sequence[Bucket], count: int, out: EngineOutput) -> None:
+def _release_in_buckets(buckets: Sequence[Bucket], count: int, out: EngineOutput) -> None:
     for bucket in buckets:
         bucket.note_release()
         out.effects.append(ReleasePermits(bucket.id, count))

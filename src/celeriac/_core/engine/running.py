@@ -56,7 +56,7 @@ from celeriac._core.engine.interrupts import (
     stop_revoked,
     terminate,
 )
-from celeriac._core.engine.kept_places import keep_if_repeated, keep_or_free
+from celeriac._core.engine.kept_permits import keep_if_repeated, keep_or_free
 from celeriac._core.engine.pool_size import retire_spare, swap_with_spare
 from celeriac._core.engine.prefetch import least_time_s
 from celeriac._core.engine.settle import (

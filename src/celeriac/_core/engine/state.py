@@ -608,7 +608,7 @@ class EngineState:
         self.limited: deque[InFlightJob] = deque()
         """The jobs that wait for their rate limit or concurrency limit."""
         self.resuming: deque[InFlightJob] = deque()
-        """The durable jobs that wait to learn whether they have kept places (`celeriac._core.engine.kept_places`)."""
+        """The durable jobs that wait to learn whether they have kept places (`celeriac._core.engine.kept_permits`)."""
         self.first_calls: dict[Limiter, InFlightJob] = {}
         """The limited jobs that are prefetched like ordinary ones, until they are known to have started or left.
 

@@ -25,8 +25,8 @@ decides what a bucket allows, and `table.py` stores it.
 For short jobs under a concurrency limit, the requests for each permit would cost more than the job. The node therefore
 takes the places of several jobs at once, and prefetches those jobs (`_core/engine/reserve.py`).
 
-A durable task keeps its places from one run to the next, unless it waits in between (`kept_places.py`,
-`_core/engine/kept_places.py` and `worker/node/kept_places.py`).
+A durable task keeps its places from one run to the next, unless it waits in between (`kept_permits.py`,
+`_core/engine/kept_permits.py` and `worker/node/kept_permits.py`).
 
 Three other parties use a bucket:
 

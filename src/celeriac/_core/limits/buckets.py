@@ -73,7 +73,7 @@ class BucketRecord(Struct, frozen=True, omit_defaults=True):
     line: str = ""
     """The `Asker.line` that the latest start was granted to."""
     running: dict[str, int] = {}
-    """The number of places that each node holds, or each durable task that has kept one (`kept_places.py`).
+    """The number of places that each node holds, or each durable task that has kept one (`kept_permits.py`).
 
     Runs count only while the bucket has a concurrency limit.
     """
@@ -198,15 +198,15 @@ def at_interval(record: BucketRecord, interval_s: float) -> BucketRecord:
 def allowed(limit: SharedLimit, record: BucketRecord, asker: Asker) -> float:
     """Return how many starts a bucket allows now, which may be infinite."""
     before = waiters_before(record, asker)
-    return max(0, min(free_places(limit, record) - len(before), _due_turns(limit, record, asker, cost_of(before))))
+    return max(0, min(free_permits(limit, record) - len(before), _due_turns(limit, record, asker, cost_of(before))))
 
 
-def free_places(limit: SharedLimit, record: BucketRecord) -> float:
+def free_permits(limit: SharedLimit, record: BucketRecord) -> float:
     """Return how many more runs the concurrency allows, which may be negative or infinite."""
     return limit.concurrency_max - sum(record.running.values()) if limit.concurrency_max else inf
 
 
-def spare_places(limit: SharedLimit, record: BucketRecord, now: float) -> float:
+def spare_permits(limit: SharedLimit, record: BucketRecord, now: float) -> float:
     """Return how many places a request may get if some are a reserve, which may be negative or infinite."""
     if limit.interval_s or any(waiter.until > now for waiter in record.waiters):
         return 0
@@ -253,7 +253,7 @@ def granted(limit: SharedLimit, record: BucketRecord, asker: Asker, count: int) 
     minute = floor(asker.now / _MINUTE_S)
     counts = {record.minute - 1: record.starts_before, record.minute: record.starts}
     if limit.concurrency_max:
-        record = with_places(record, asker.node, record.running.get(asker.node, 0) + count)
+        record = with_permits(record, asker.node, record.running.get(asker.node, 0) + count)
 
     return replace(
         without_waiter(record, asker),
@@ -311,7 +311,7 @@ def reopened(record: BucketRecord, now: float) -> BucketRecord:
     return replace(record, cost=min(1.0, record.cost), cooldown_until=0.0, cooldown_s=0.0, waiters=())
 
 
-def with_places(record: BucketRecord, node: str, count: int) -> BucketRecord:
+def with_permits(record: BucketRecord, node: str, count: int) -> BucketRecord:
     """Return the record in which a node holds `count` places."""
     running = {**record.running, node: count}
     return replace(record, running={name: held for name, held in running.items() if held})
@@ -325,7 +325,7 @@ def without_waiter(record: BucketRecord, asker: Asker) -> BucketRecord:
 
 def with_waiter(limit: SharedLimit, record: BucketRecord, asker: Asker, waited_s: float) -> BucketRecord:
     """Return the record with the asker queued up, if that is worth it. Only this bucket has refused the asker."""
-    is_full = free_places(limit, record) <= len(waiters_before(record, asker))
+    is_full = free_permits(limit, record) <= len(waiters_before(record, asker))
     # Queueing up for a place keeps it unused until the asker comes back. That is not worth it after a short wait, or if
     # the latest start went to the asker's own line, because the place would then only pass between jobs of one line.
     if is_full and (waited_s < _OVERDUE_S or record.line == asker.line):
@@ -358,7 +358,7 @@ def retry_at(limit: SharedLimit, record: BucketRecord, asker: Asker, waited_s: f
     before = waiters_before(record, asker)
     own_turn_at = due_at(limit, record, asker) + cost_of(before) * limit.interval_s
     at = min([own_turn_at, *(waiter.until for waiter in before)])
-    is_full = free_places(limit, record) <= len(before)
+    is_full = free_permits(limit, record) <= len(before)
     poll_s = min(_POLL_MAX_S, waited_s * _POLL_SHARE) if is_full else 0.0
     return max(at, asker.now + max(POLL_MIN_S, poll_s))
 
@@ -366,7 +366,7 @@ def retry_at(limit: SharedLimit, record: BucketRecord, asker: Asker, waited_s: f
 def is_used_up(limit: SharedLimit, record: BucketRecord, now: float) -> bool:
     """Return whether a bucket holds tasks up now, as an observer sees it between two requests of the workers."""
     has_no_turn = record.next_turn_at(limit.interval_s) > now - _LATE_S
-    return has_no_turn or free_places(limit, record) <= 0
+    return has_no_turn or free_permits(limit, record) <= 0
 
 
 def starts_in_last_minute(record: BucketRecord, now: float) -> int:

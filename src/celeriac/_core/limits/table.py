@@ -9,7 +9,7 @@ is a change that an operator has made to a limit, for all its keys or for one.
 |---|---|
 | ``limit:bucket:NAME:DIGEST`` | The `BucketRecord` of a limit, or of one of its keys. |
 | ``limit:node:ID`` | Exists while the node's lease lasts. Its places count only that long. |
-| ``limit:node:task:DIGEST`` | The same for a durable task that has kept its places. The value is a `KeptPlaces`. |
+| ``limit:node:task:DIGEST`` | The same for a durable task that has kept its places. The value is a `KeptPermits`. |
 | ``limit:overrides:SHARD:NAME`` | The overrides by digest. The shard is the digest's first two digits. |
 | ``limit:overrides::NAME`` | The override for all keys of the limit, under the empty digest. |
 | ``limit:changes`` | The latest buckets whose override changed or whose next start moved up. Waiting nodes read it. |
@@ -30,9 +30,9 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac._core.limits.buckets import BucketRecord, at_interval, bucket_id, with_places
+from celeriac._core.limits.buckets import BucketRecord, at_interval, bucket_id, with_permits
 from celeriac._core.limits.definitions import LIMIT_KEYS_HEADER, LimitKeys, limit_keys, rate_interval_s
-from celeriac._core.limits.kept_places import HOLDER_START, KEPT_S, KeptPlaces
+from celeriac._core.limits.kept_permits import HOLDER_START, KEPT_S, KeptPermits
 from celeriac._core.limits.keys import Key
 from celeriac._core.model.calls.policy import KeyArgument, SharedLimit, TaskLimits, key_label
 from celeriac._core.model.errors import BackendError, BackendUnavailable, ImproperlyConfigured
@@ -106,7 +106,7 @@ class StoredBucket(Struct, frozen=True):
     """Whether it has an override of its own."""
     data: bytes | None
     """The stored form of the record, which a write must find unchanged."""
-    kept: tuple[KeptPlaces, ...] = ()
+    kept: tuple[KeptPermits, ...] = ()
     """The leases of the durable tasks that have kept a place in it. `read_buckets` does not read them."""
 
 
@@ -241,37 +241,37 @@ class LimitTable:
         """End a node's lease, which frees all its places."""
         self._kv.delete_many([_lease_key(node)])
 
-    def live_nodes(self, nodes: Iterable[str]) -> dict[str, KeptPlaces | None]:
+    def live_nodes(self, nodes: Iterable[str]) -> dict[str, KeptPermits | None]:
         """Return those nodes and holders that have a lease, each holder with its places."""
         names = list(nodes)
         leases = self._kv.get_many([_lease_key(node) for node in names]) if names else ()
         return {
-            node: _decode_places(lease) if node.startswith(HOLDER_START) else None
+            node: _decode_permits(lease) if node.startswith(HOLDER_START) else None
             for node, lease in zip(names, leases, strict=True)
             if lease
         }
 
     # Kept places
 
-    def keep_places(self, holder: str, places: KeptPlaces, *, is_new: bool) -> None:
+    def keep_permits(self, holder: str, places: KeptPermits, *, is_new: bool) -> None:
         """Write a holder's lease for `KEPT_S`. With `is_new`, also enter the holder in the buckets of `places`.
 
         That does not check the limits. The calling node must therefore still have these places, and release them later.
         """
         self._kv.set(_lease_key(holder), _encode(places), KEPT_S)  # first, because a place without a lease is removed
         if is_new:
-            self._set_places(holder, places.buckets, count=1)
+            self._set_permits(holder, places.buckets, count=1)
 
-    def renew_places(self, holder: str, lane: str, due_at: float) -> tuple[str, ...]:
-        """Renew a holder's lease with these fields of `KeptPlaces`. Return the ids of its buckets, if it has any."""
+    def renew_permits(self, holder: str, lane: str, due_at: float) -> tuple[str, ...]:
+        """Renew a holder's lease with these fields of `KeptPermits`. Return the ids of its buckets, if it has any."""
         (lease,) = self._kv.get_many([_lease_key(holder)])
         if lease is None:
             return ()
 
-        places = _decode_places(lease)
+        places = _decode_permits(lease)
         records = self._kv.get_many([_bucket_key(name) for name in places.buckets])
         if not all(holder in _decode_record(data).running for data in records):  # a write of them was cut short
-            self.free_places([holder])
+            self.free_permits([holder])
             return ()
 
         # A conflict means that another message of the task has just renewed or freed them.
@@ -279,19 +279,19 @@ class LimitTable:
         self._kv.compare_and_set(_lease_key(holder), lease, _encode(renewed), KEPT_S)
         return places.buckets
 
-    def free_places(self, holders: Iterable[str], only_of: str | None = None) -> None:
+    def free_permits(self, holders: Iterable[str], only_of: str | None = None) -> None:
         """Free the places that these holders have.
 
         `only_of` identifies one message of a durable task. With it, places are freed only if they were kept because the
-        run of that message was interrupted (`KeptPlaces.interrupted`).
+        run of that message was interrupted (`KeptPermits.interrupted`).
         """
         for holder, places in self.live_nodes(holders).items():
             if places is not None and only_of in (None, places.interrupted):
                 self.end_lease(holder)
-                self._set_places(holder, places.buckets, count=0)
+                self._set_permits(holder, places.buckets, count=0)
 
-    def _set_places(self, holder: str, buckets: Iterable[str], count: int) -> None:
-        change = partial(with_places, node=holder, count=count)
+    def _set_permits(self, holder: str, buckets: Iterable[str], count: int) -> None:
+        change = partial(with_permits, node=holder, count=count)
         for name in buckets:
             if not any(self.change_bucket(name, change) for _ in range(_CONFLICTS_MAX)):
                 raise BackendUnavailable(f"the bucket {name!r} changes too often to be written")
@@ -399,8 +399,8 @@ def _decode_record(data: bytes | None) -> BucketRecord:
     return _decode(data, BucketRecord, BucketRecord())
 
 
-def _decode_places(data: bytes) -> KeptPlaces:
-    return msgspec.json.decode(data, type=KeptPlaces)
+def _decode_permits(data: bytes) -> KeptPermits:
+    return msgspec.json.decode(data, type=KeptPermits)
 
 
 def _override_keys(name: str, digest: str) -> dict[str, str]:

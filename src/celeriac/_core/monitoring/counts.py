@@ -24,9 +24,9 @@ from typing import NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac._core.limits.buckets import bucket_id, free_places, is_used_up
+from celeriac._core.limits.buckets import bucket_id, free_permits, is_used_up
 from celeriac._core.limits.definitions import NO_KEY
-from celeriac._core.limits.kept_places import lanes_of_holders
+from celeriac._core.limits.kept_permits import lanes_of_holders
 from celeriac._core.limits.lanes import FAIR, LIMIT, is_kept_lane, pause_lane
 from celeriac._core.limits.table import LimitTable, StoredBucket, keys_of_message, known_pauses
 from celeriac._core.model.calls.policy import SharedLimit, TaskLimits, TaskPolicy, key_label
@@ -439,7 +439,7 @@ def _starts_allowed(bucket: StoredBucket, now: float) -> float:
     if is_used_up(limit, bucket.record, now):
         return 0
     turns = max(1, _RATE_AHEAD_S // limit.interval_s) if limit.interval_s else inf
-    return min(turns, free_places(limit, bucket.record))
+    return min(turns, free_permits(limit, bucket.record))
 
 
 def _is_open(lane: str, split: _LaneSplit) -> bool:

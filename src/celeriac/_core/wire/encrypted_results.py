@@ -12,7 +12,7 @@ from typing import Any
 
 from celeriac._core.model.ports import Serializer
 from celeriac._core.model.states import EXCEPTION_STATES
-from celeriac._core.wire.sealing import ENCRYPTED_PREFIX, Place, Sealing, not_encrypted, seal, unseal
+from celeriac._core.wire.sealing import ENCRYPTED_PREFIX, Purpose, Sealing, not_encrypted, seal, unseal
 from celeriac._core.wire.serialization.encryption import EncryptedSerializer, key_ring_in, load_decrypted
 from celeriac._core.wire.serialization.serializers import JSON
 
@@ -32,7 +32,7 @@ def encrypt_result(
     `group_id` is that of the chord which stores the result, or empty for the task's own record.
     """
     assert isinstance(serializer, EncryptedSerializer)
-    sealed = seal(Sealing(encrypts=True, keys=serializer), _place(task_id, state, group_id), JSON.dumps(private))
+    sealed = seal(Sealing(encrypts=True, keys=serializer), _purpose(task_id, state, group_id), JSON.dumps(private))
     token = f"{_MARK}{task_id}:" + sealed.removeprefix(ENCRYPTED_PREFIX).decode("ascii")
     error = private["result"] if state in EXCEPTION_STATES else None
     if not isinstance(error, dict):
@@ -62,10 +62,10 @@ def check_clear_result(accept: Collection[str]) -> None:
 def decrypt_result(token: str, task_id: str, state: str, accept: Collection[str], group_id: str = "") -> dict[str, Any]:
     """Return the private fields. Raises DecodeError, also for a token that was made for another task, state or chord."""
     sealed = ENCRYPTED_PREFIX + token.encode("ascii", "replace")
-    data = unseal(Sealing(keys=key_ring_in(accept)), _place(task_id, state, group_id), sealed)
+    data = unseal(Sealing(keys=key_ring_in(accept)), _purpose(task_id, state, group_id), sealed)
     private: dict[str, Any] = load_decrypted(data)
     return private
 
 
-def _place(task_id: str, state: str, group_id: str) -> Place:
+def _purpose(task_id: str, state: str, group_id: str) -> Purpose:
     return "result", task_id, state, group_id

@@ -27,7 +27,7 @@ from celeriac._core.wire.serialization.signing import current_signer
 ENCRYPTED_PREFIX = b"\xc1encrypted "
 _SIGNED_PREFIX = b"\xc1signed "
 
-Place = tuple[str | int | float, ...]
+Purpose = tuple[str | int | float, ...]
 """The purpose of a value, followed by what tells it from the others of that purpose, such as a task's id and a name."""
 
 
@@ -41,23 +41,23 @@ class Sealing(Struct, frozen=True, kw_only=True):
     keys: EncryptedSerializer = WITHOUT_KEYS
 
 
-def seal(sealing: Sealing, place: Place, data: bytes) -> bytes:
+def seal(sealing: Sealing, purpose: Purpose, data: bytes) -> bytes:
     """Return the bytes to store. If they are signed or encrypted, the same data gives different bytes each time.
 
     Raises:
         ImproperlyConfigured: The value has to be signed, and this process has no key.
     """
     if sealing.encrypts:
-        data = ENCRYPTED_PREFIX + sealing.keys.encrypt(_encode_place(place) + data)
+        data = ENCRYPTED_PREFIX + sealing.keys.encrypt(_encode_purpose(purpose) + data)
     if not sealing.signs:
         return data
     signer = current_signer()
     if signer is None:
-        raise _no_signing_key(place)
-    return b"%b%b\n%b" % (_SIGNED_PREFIX, signer.sign_stored(_encode_place(place) + data), data)
+        raise _no_signing_key(purpose)
+    return b"%b%b\n%b" % (_SIGNED_PREFIX, signer.sign_stored(_encode_purpose(purpose) + data), data)
 
 
-def unseal(sealing: Sealing, place: Place, stored: bytes) -> bytes:
+def unseal(sealing: Sealing, purpose: Purpose, stored: bytes) -> bytes:
     """Return the data of a stored value.
 
     A process without a signing key reads a signed value unverified. It can show it, but it cannot sign anything.
@@ -68,16 +68,16 @@ def unseal(sealing: Sealing, place: Place, stored: bytes) -> bytes:
     """
     signature, data = _split_signature(stored)
     if sealing.signs and (signer := current_signer()) is not None:
-        signer.verify_stored(signature, _encode_place(place) + data)
+        signer.verify_stored(signature, _encode_purpose(purpose) + data)
     if not data.startswith(ENCRYPTED_PREFIX):
         if sealing.requires_encryption:
-            raise not_encrypted(place)
+            raise not_encrypted(purpose)
         return data
     data = sealing.keys.decrypt(data.removeprefix(ENCRYPTED_PREFIX))
-    encoded_place = _encode_place(place)
-    if not data.startswith(encoded_place):
-        raise DecodeError(f"the encrypted {place[0]} belongs to another task, name or state")
-    return data.removeprefix(encoded_place)
+    encoded_purpose = _encode_purpose(purpose)
+    if not data.startswith(encoded_purpose):
+        raise DecodeError(f"the encrypted {purpose[0]} belongs to another task, name or state")
+    return data.removeprefix(encoded_purpose)
 
 
 def is_encrypted(stored: bytes) -> bool:
@@ -86,25 +86,27 @@ def is_encrypted(stored: bytes) -> bool:
     return data.startswith(ENCRYPTED_PREFIX)
 
 
-def require_key(sealing: Sealing, place: Place, stored: bytes) -> None:
+def require_key(sealing: Sealing, purpose: Purpose, stored: bytes) -> None:
     """Raise ImproperlyConfigured unless this process could seal a value as a stored one is sealed.
 
     Call it before you replace or extend the stored value. A process without the key would write an unsealed value, and
     the processes that have the key would refuse that from then on.
     """
     if stored.startswith(_SIGNED_PREFIX) and not (sealing.signs and current_signer()):
-        raise _no_signing_key(place)
+        raise _no_signing_key(purpose)
     if sealing.keys is WITHOUT_KEYS and is_encrypted(stored):
-        raise ImproperlyConfigured(f"the {place[0]} is encrypted; give this process the setting encryption_keys")
+        raise ImproperlyConfigured(f"the {purpose[0]} is encrypted; give this process the setting encryption_keys")
 
 
-def not_encrypted(place: Place) -> DecodeError:
+def not_encrypted(purpose: Purpose) -> DecodeError:
     """Return the error for a value that lacks the required encryption."""
-    return DecodeError(f"the {place[0]} is not encrypted, which the setting result_require_encryption refuses")
+    return DecodeError(f"the {purpose[0]} is not encrypted, which the setting result_require_encryption refuses")
 
 
-def _no_signing_key(place: Place) -> ImproperlyConfigured:
-    return ImproperlyConfigured(f"the {place[0]} has to be signed; call app.setup_security() with a trusted key first")
+def _no_signing_key(purpose: Purpose) -> ImproperlyConfigured:
+    return ImproperlyConfigured(
+        f"the {purpose[0]} has to be signed; call app.setup_security() with a trusted key first"
+    )
 
 
 def _split_signature(stored: bytes) -> tuple[bytes, bytes]:
@@ -114,9 +116,9 @@ def _split_signature(stored: bytes) -> tuple[bytes, bytes]:
     return signature, data
 
 
-def _encode_place(place: Place) -> bytes:
+def _encode_purpose(purpose: Purpose) -> bytes:
     """Return a place as a JSON array, such as ``["result", "order-17", "SUCCESS", ""]``.
 
     No such array is the beginning of another, so the data can follow it without a separator.
     """
-    return json.dumps(place).encode("ascii")
+    return json.dumps(purpose).encode("ascii")

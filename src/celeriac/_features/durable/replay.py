@@ -3,7 +3,7 @@
 Every run of a durable task starts the body from its first line. A step or wait (a *durable call*) that already has an
 *entry* in the task's journal returns the recorded outcome, which is the *replay*. An entry is a *record* if its call
 has ended, and an *open step* if the call has only begun. A *branch* is a further thread or asyncio task that makes
-calls. The `Place` of a call says who has made it: the ``body``, a ``branch``, or either while the other was in a call
+calls. The `CallSite` of a call says who has made it: the ``body``, a ``branch``, or either while the other was in a call
 too (``overlap``).
 
 The code of a task may be changed while the task waits. Durable calls find their entries by name, so a replay may skip
@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from celeriac._features.durable import rules
 from celeriac._features.durable.branches import Branches
-from celeriac._features.durable.rules import GUARD_PREFIX, OpenStep, Place, RecordedStep
+from celeriac._features.durable.rules import GUARD_PREFIX, CallSite, OpenStep, RecordedStep
 from celeriac._features.durable.withdrawals import Withdrawals
 from celeriac._features.durable.writer import JournalWriter
 
@@ -55,7 +55,7 @@ class Replay:
         # Records of the kind "done" are no calls, but the answers of `durable.done` and `durable.changed`. An abandoned
         # call is one that the body has cancelled itself, so it has given the body no outcome.
         calls = {key: step for key, step in records.items() if step.kind != "done" and step.outcome != "abandoned"}
-        self._last_keys: dict[Place, str] = {}
+        self._last_keys: dict[CallSite, str] = {}
         """For a new call of the ``body`` and for one of a ``branch``, the key of the record to reach before it."""
         for key, step in calls.items():
             if step.place != "overlap":
@@ -81,7 +81,7 @@ class Replay:
         self.is_concurrent = any(step.place != "body" for step in calls.values())
         """Whether the earlier runs had branches, which may reach their entries later in this run."""
 
-    def key_ahead(self, place: Place = "body") -> str | None:
+    def key_ahead(self, place: CallSite = "body") -> str | None:
         """Return the key of an entry that a new call would come before, if there is one."""
         keys = (*self._open_keys, self._last_keys.get(place))
         return next((key for key in keys if key and not self._branches.has_used(key)), None)
@@ -94,7 +94,7 @@ class Replay:
             if step.place != "body" and step.raised is None and not self._branches.has_used(key)
         }
 
-    def skipped_cleanup(self, place: Place = "body") -> str | None:
+    def skipped_cleanup(self, place: CallSite = "body") -> str | None:
         """Describe the recorded clean-up that has not been reached, if there is any."""
         for key, step in self._cleanups.items():
             is_in_sequence = "body" in (step.place, place)
@@ -102,7 +102,7 @@ class Replay:
                 return f"the replay has passed over the recorded clean-up {key!r}; {_CLEANUP_ADVICE}"
         return None
 
-    def problem_of_work(self, place: Place = "body") -> str | None:
+    def problem_of_work(self, place: CallSite = "body") -> str | None:
         """Return why no new work may be done here, or None."""
         problem = self.skipped_cleanup(place) or _problem_of_new_call(self.key_ahead(place))
         return problem or self._missing_use()

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from celeriac._core.model.marks.durable import Caller, OutputPlace
+from celeriac._core.model.marks.durable import Caller, OutputPosition
 from celeriac._core.model.runs.context import Run
 from celeriac._features.durable.journals.store import JournalCopy, StoredJournal
 
@@ -36,7 +36,7 @@ class Withdrawals:
         if caller.attempt:
             self._withdraw(f"{caller.key}[{caller.member}]", lambda output: [output.attempt_of_member(caller)])
 
-    def leave_place(self, place: OutputPlace | None) -> None:
+    def leave_position(self, place: OutputPosition | None) -> None:
         """Withdraw the values that an earlier run of the body has emitted at this place, and this run has not."""
         if place is not None and not place.is_replayed and not place.is_abandoned:
             key = place.key

@@ -61,7 +61,7 @@ Outside this folder
   through `_features/results.py`.
 - `canvas/eager.py` and `result/eager.py` keep the pages of an eager run in memory.
 - `_features/durable/writer.py` flushes the output before it writes the journal, because a replay does not emit it
-  again. `_features/durable/run.py` says in which step a value is emitted (`OutputPlace` in `_core/model/marks/durable.py`),
+  again. `_features/durable/run.py` says in which step a value is emitted (`OutputPosition` in `_core/model/marks/durable.py`),
   and `_features/durable/output_lifetimes.py` renews the output of a waiting task.
   `_features/durable/withdrawals.py` withdraws that of repeated and dropped steps.
 - `worker/child/execute.py` and `worker/child/outcome.py` keep the start of a run from losing the custom state of a

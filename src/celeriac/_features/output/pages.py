@@ -28,7 +28,7 @@ from celeriac._client.sealed_kv import warn_of_refusal
 from celeriac._core.model.errors import DecodeError
 from celeriac._core.model.ports import AtomicKvStore
 from celeriac._core.runtime.batches import batched
-from celeriac._core.wire.sealing import Place, require_key, seal, unseal
+from celeriac._core.wire.sealing import Purpose, require_key, seal, unseal
 from celeriac._features.output.lifetimes import open_lifetime_s
 from celeriac._features.output.rules import Page, ScopeAttempt, Section, ValueOrigin
 from celeriac._settings.serializers import sealing_of
@@ -168,19 +168,19 @@ class StoredPages(Pages):
             return None
         self._last_read = stored
         try:
-            return unseal(sealing_of(self._app.conf), self._place(number), stored)
+            return unseal(sealing_of(self._app.conf), self._purpose(number), stored)
         except DecodeError as error:
             warn_of_refusal(self._page_key(number), error)
             return msgspec.msgpack.encode(_UNREADABLE)
 
-    def _place(self, number: int) -> Place:
+    def _purpose(self, number: int) -> Purpose:
         return "output stream", self._key, self._page_key(number)
 
     def _add(self, data: bytes, ttl_s: float | None, *, is_encrypted: bool) -> bool:
         while self._read_name() is None:
             self._store.add_if_absent(self._key, os.urandom(_NAME_BYTES), ttl_s)
         sealing = sealing_of(self._app.conf, is_encrypted)
-        place = self._place(self._count)
+        place = self._purpose(self._count)
         require_key(sealing, place, self._last_read)
         return self._store.add_if_absent(self._page_key(self._count), seal(sealing, place, data), ttl_s)
 

@@ -174,7 +174,7 @@ class RunOutput:
         if run.durable is None:
             return ValueOrigin(label, self._plain_attempts)
 
-        place = run.durable.output_place()
+        place = run.durable.output_position()
         # Outside the body of a durable task, as in a hook, a value has no scope, so it is never discarded.
         if place is None:
             return ValueOrigin(label, ())

@@ -102,7 +102,7 @@ def _write_in_run(task: TaskLike, run: Run, state: CustomState, own_request: Con
         record = encode_custom_state(app, state.task_id, state.name, state.meta, own_request, state.traceback)
         write = partial(_write_progress, app, run, record)
 
-    place = None if run.durable is None else run.durable.output_place()
+    place = None if run.durable is None else run.durable.output_position()
     # `is_abandoned` means that a retry or a suspension is decided. The task goes on, so a final state would be wrong.
     if place is not None and place.is_abandoned and state.name in READY_STATES:
         return

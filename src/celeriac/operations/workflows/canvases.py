@@ -25,14 +25,14 @@ from celeriac._core.monitoring.history import WorkflowStep
 from celeriac._core.monitoring.history.workflows import (
     EXPIRED_ERROR,
     StepEvent,
-    WorkflowPlace,
+    WorkflowPosition,
     WorkflowRecord,
     WorkflowState,
 )
 from celeriac._core.runtime.batches import batched
 from celeriac._core.wire.saferepr import saferepr
 from celeriac.operations.connections import Connections
-from celeriac.operations.messages import canvas_place_of, head_of
+from celeriac.operations.messages import canvas_position_of, head_of
 from celeriac.operations.monitoring.workers import WorkerOperations
 from celeriac.operations.state_words import RUNNING, count_states
 from celeriac.operations.task_state import cancelled_steps
@@ -239,13 +239,13 @@ class Canvases:
             found = letters.get(step.id) or in_broker.get(step.id)
             if found is not None:
                 app = self._connections.app
-                place = canvas_place_of(app, found.message)
+                position = canvas_position_of(app, found.message)
                 yield (
                     step,
                     _Links(
                         steps_after(app, found.message),
                         head_of(found.message).group,
-                        None if place is None else place.end_id,
+                        None if position is None else position.end_id,
                     ),
                 )
             elif step.id in runs:
@@ -321,10 +321,10 @@ class Canvases:
         is_last = self._is_group_done(record) if ends_in_group else task_id == record.end_id
         if not is_last and task_id not in record.steps:
             return None
-        place = WorkflowPlace(record.end_id, role="last" if is_last else "step")
+        position = WorkflowPosition(record.end_id, role="last" if is_last else "step")
         # The event gets the time of the record and not the current time, so that a later failure of a task with the
         # same id still replaces it.
-        return StepEvent(at=record.updated_at, id=task_id, name="", state=SUCCESS, place=place)
+        return StepEvent(at=record.updated_at, id=task_id, name="", state=SUCCESS, position=position)
 
     def _concluded_revocation(self, record: WorkflowRecord, result: Record) -> StepEvent | None:
         """Return the event for a stored revocation or expiry, if it ends the workflow."""
@@ -359,9 +359,9 @@ def record_retries(connections: Connections, messages: Iterable[Message], at: fl
     """Make the workflows of these failed steps open again. `at` is a POSIX time before they were retried."""
     events: list[StepEvent] = []
     for message in messages:
-        if place := canvas_place_of(connections.app, message):
+        if position := canvas_position_of(connections.app, message):
             head = head_of(message)
-            events.append(StepEvent(at, head.id, head.shadow or head.task, PENDING, place, is_repeated=True))
+            events.append(StepEvent(at, head.id, head.shadow or head.task, PENDING, position, is_repeated=True))
     with suppress(CeleriacError):  # the history is optional, and the worker that receives the step records that too
         if events and connections.has_history():
             connections.history().workflow_index().add(events)
@@ -382,8 +382,8 @@ def _concluded_end(record: WorkflowRecord, task_id: str, state: str, error: str)
         return None
     if any(event.state in {PENDING, RECEIVED} for event in record.steps.values()):
         return None  # a step that was retried may have left its old failure in the later ones
-    place = WorkflowPlace(task_id)
-    return StepEvent(at=record.updated_at, id=task_id, name="", state=state, place=place, error=error)
+    position = WorkflowPosition(task_id)
+    return StepEvent(at=record.updated_at, id=task_id, name="", state=state, position=position, error=error)
 
 
 def _awaited_ids(record: WorkflowRecord) -> list[str]:

@@ -23,10 +23,10 @@ from celeriac._core.model.message import DeadLetter, Message
 from celeriac._core.model.states import FAILURE
 from celeriac._core.model.stores.failures import PAGE_MAX
 from celeriac._core.model.workflows.derived_ids import block_of, in_same_block, is_derived
-from celeriac._core.monitoring.history.steps import following_steps, place_of
+from celeriac._core.monitoring.history.steps import following_steps, workflow_position_of
 from celeriac.operations.connections import Connections
 from celeriac.operations.failed.uncommitted import await_commits
-from celeriac.operations.messages import canvas_place_of, head_of, request_of
+from celeriac.operations.messages import canvas_position_of, head_of, request_of
 from celeriac.operations.workflows.graph import FailedStep, letter_step
 from celeriac.result.diagnosis import data_formats
 
@@ -115,7 +115,7 @@ def failed_steps_of(connections: Connections, end_ids: Collection[str]) -> dict[
     sent_at = min(created_at(end_id) or 0.0 for end_id in wanted_ids)
     found: dict[str, list[DeadLetter]] = {}
     for letter in newest_failures(connections, sent_at or None):
-        place = canvas_place_of(connections.app, letter.message)
+        place = canvas_position_of(connections.app, letter.message)
         if place is not None and place.end_id in wanted_ids:
             found.setdefault(place.end_id, []).append(letter)
     return found
@@ -141,7 +141,7 @@ class _Membership:
         # If the end is not known, the task's own kept message may name it.
         own = None if end_id else connections.letters([task_id]).get(task_id)
         if own is not None:
-            place = place_of(head_of(own.message), request_of(own.message, self._formats))
+            place = workflow_position_of(head_of(own.message), request_of(own.message, self._formats))
             end_id = "" if place is None else place.end_id
         self._blocks = {block_of(task_id), block_of(end_id or task_id)}
         """The blocks of the task's id and of its workflow's end. An id that is not sequential is its own block."""
@@ -156,7 +156,7 @@ class _Membership:
         request = request_of(message, self._formats)
         if request is None:
             return False
-        place = place_of(head, request)
+        place = workflow_position_of(head, request)
         if place is not None and block_of(place.end_id) in self._blocks:
             return True
         with suppress(DecodeError):  # its signatures are malformed

@@ -17,12 +17,12 @@ from celeriac._core.model.ports import FailureStore
 from celeriac._core.model.runs.progress import Progress
 from celeriac._core.model.states import FAILURE
 from celeriac._core.model.stores.failures import PAGE_MAX
-from celeriac._core.monitoring.history.workflows import WorkflowPlace, WorkflowRecord
+from celeriac._core.monitoring.history.workflows import WorkflowPosition, WorkflowRecord
 from celeriac._core.monitoring.search import Match
 from celeriac._core.monitoring.shown_calls import ShownCall
 from celeriac.operations.bulk import decode_cursor, encode_cursor
 from celeriac.operations.connections import Connections
-from celeriac.operations.messages import canvas_place_of, head_of
+from celeriac.operations.messages import canvas_position_of, head_of
 from celeriac.operations.task_state import FAILED_STATES, Evidence, begun_journals, evidence_of_letters, state_of
 from celeriac.operations.workflows.canvases import name_of_canvas, name_of_record
 from celeriac.operations.workflows.graph import letter_step
@@ -62,7 +62,7 @@ class FailedWorkflows:
         unreadable_ids: set[str] = set()
         journals = begun_journals(app, [letter.message.id for letter in letters], unreadable_ids)
         durable_ids = journals.keys() | unreadable_ids
-        places = {each.message.id: place for each in letters if (place := canvas_place_of(app, each.message))}
+        places = {each.message.id: place for each in letters if (place := canvas_position_of(app, each.message))}
 
         in_workflows = [each for each in letters if each.message.id in durable_ids or each.message.id in places]
         evidence = dict(zip(map(id, in_workflows), evidence_of_letters(self._connections, in_workflows), strict=True))
@@ -114,7 +114,7 @@ class FailedWorkflows:
         )
 
     def _canvas_row(
-        self, letter: DeadLetter, place: WorkflowPlace, end_records: Mapping[str, Record | None], other_count: int
+        self, letter: DeadLetter, place: WorkflowPosition, end_records: Mapping[str, Record | None], other_count: int
     ) -> WorkflowSummary:
         message = letter.message
         workflow_id = place.end_id or message.id

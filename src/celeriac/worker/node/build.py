@@ -40,7 +40,7 @@ from celeriac.worker.node.committer import Committer
 from celeriac.worker.node.consumer import BrokerConsumer
 from celeriac.worker.node.context import NodeContext
 from celeriac.worker.node.failures import FailureTrimmer
-from celeriac.worker.node.kept_places import KeptPlaceService
+from celeriac.worker.node.kept_permits import KeptPermitService
 from celeriac.worker.node.keys import configure_limits
 from celeriac.worker.node.lookahead import Lookahead
 from celeriac.worker.node.loop import Node, NodeServices
@@ -266,20 +266,20 @@ def _assemble(
         observers.append(observer)
 
     # The background work of the loop. `permits` asks the state store whether cluster-wide limits let a job start, and
-    # `kept_places` lets a durable task keep its share of a concurrency limit between two runs. `overlaps` renews the
+    # `kept_permits` lets a durable task keep its share of a concurrency limit between two runs. `overlaps` renews the
     # locks of periodic tasks, `reporter` tells the broker which jobs are running, and `revoked_calls` stores REVOKED
     # for a revoked call once the last of its work has ended.
     permits = PermitService(
         app._celeriac.make_state_store, config.lease_s, context.clock, post, is_stopping=lambda: context.state.stopping
     )
-    kept_places = KeptPlaceService(app._celeriac.make_state_store, post)
+    kept_permits = KeptPermitService(app._celeriac.make_state_store, post)
     overlaps = OverlapRenewer(context.state, app._celeriac.make_state_store)
     reporter = _make_reporter(context)
     renewer = _make_renewer(context, host, trimmer, reporter)
     revoked_calls = RevokedCallFinisher(app._celeriac.finish_revoked)
 
     services = NodeServices(
-        consumer, refusals, renewer, reporter, permits, kept_places, overlaps, revoked_calls, control, pauses
+        consumer, refusals, renewer, reporter, permits, kept_permits, overlaps, revoked_calls, control, pauses
     )
     node = Node(context, services, observers, host.on_pools_ready)
 

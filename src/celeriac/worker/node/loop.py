@@ -80,7 +80,7 @@ from celeriac.worker.node.consumer import Arrived, BrokerConsumer, Committed
 from celeriac.worker.node.context import NodeContext
 from celeriac.worker.node.deferred import is_likely_to_need_store
 from celeriac.worker.node.gathering import Gathering
-from celeriac.worker.node.kept_places import KeptPlaceService, PlacesEffect
+from celeriac.worker.node.kept_permits import KeptPermitsEffect, KeptPermitService
 from celeriac.worker.node.overlaps import OverlapRenewer
 from celeriac.worker.node.pauses import PauseWatch
 from celeriac.worker.node.permits import PermitService
@@ -110,7 +110,7 @@ class NodeServices(Struct, frozen=True):
     reporter: RunReporter | None
     """None if the broker needs no reports of running tasks."""
     permits: PermitService
-    kept_places: KeptPlaceService
+    kept_permits: KeptPermitService
     overlaps: OverlapRenewer
     revoked_calls: RevokedCallFinisher
     control: ControlService | None
@@ -229,7 +229,7 @@ class Node:
             services.control.close()
 
         services.revoked_calls.close()
-        services.kept_places.close()
+        services.kept_permits.close()
         services.permits.close()
         self._consumer.close()
         self._pool.close()
@@ -726,8 +726,8 @@ class Node:
             self._consumer.record_start(effect.receipt)
         elif isinstance(effect, (fx.RequestPermits, fx.ReleasePermits, fx.ReturnTurns)):
             self._services.permits.submit(effect)
-        elif isinstance(effect, PlacesEffect):
-            self._services.kept_places.submit(effect)
+        elif isinstance(effect, KeptPermitsEffect):
+            self._services.kept_permits.submit(effect)
         elif isinstance(effect, fx.SkipLanes):
             assert self._context.broker.lanes is not None, "the engine skips lanes only on a broker that has them"
             self._context.broker.lanes.skip_lanes(effect.skipped)

@@ -35,7 +35,7 @@ from celeriac._core.engine.events import BucketAnswer, OverridesChanged, Permits
 from celeriac._core.limits import buckets as rules
 from celeriac._core.limits.buckets import Asker, BucketRecord, Turn, bucket_id
 from celeriac._core.limits.definitions import check_same_definitions
-from celeriac._core.limits.kept_places import lanes_of_holders
+from celeriac._core.limits.kept_permits import lanes_of_holders
 from celeriac._core.limits.table import RECENT_KEYS_MAX, LimitTable, StoredBucket, shown_key
 from celeriac._core.logs.errors import log_server_error
 from celeriac._core.model.calls.policy import TaskLimits, TaskPolicy
@@ -162,7 +162,7 @@ class PermitStore:
         )
 
         # The reserve is granted only from the places that every bucket can spare beyond the requested count.
-        spare = min(rules.spare_places(limit, record, asker.now) for limit, record in zip(limits, before, strict=True))
+        spare = min(rules.spare_permits(limit, record, asker.now) for limit, record in zip(limits, before, strict=True))
         reserve = int(max(0, min(request.reserve, spare - request.count)))
         decision = rules.decide(
             limits,
@@ -209,9 +209,9 @@ class PermitStore:
         A durable task can keep places between two of its runs. It is then listed in `running` as a node is, and has a
         lease of its own. If the leases are read, `kept` has the places of such tasks.
         """
-        record = rules.with_places(bucket.record, self._node, self._places[bucket.id])
+        record = rules.with_permits(bucket.record, self._node, self._places[bucket.id])
         other_nodes = record.running.keys() - {self._node}
-        is_short = rules.free_places(bucket.limit, record) < request.count + len(record.waiters)
+        is_short = rules.free_permits(bucket.limit, record) < request.count + len(record.waiters)
 
         if other_nodes and (is_short or self._should_check_nodes(bucket.id, request)):
             live = self._table.live_nodes(other_nodes)
@@ -219,7 +219,7 @@ class PermitStore:
             dead = other_nodes - live.keys()
             if self._leases_may_end():
                 for node in dead:
-                    record = rules.with_places(record, node, 0)
+                    record = rules.with_permits(record, node, 0)
         return replace(bucket, record=record)
 
     def _should_check_nodes(self, bucket: str, request: RequestPermits) -> bool:
@@ -260,7 +260,7 @@ class PermitStore:
         self._gather_until = {name: until for name, until in self._gather_until.items() if until > now}
         for name in self._unwritten.difference(self._gather_until):
             # The count is absolute, so a write with an unknown outcome can be repeated.
-            if self._table.change_bucket(name, partial(rules.with_places, node=self._node, count=self._places[name])):
+            if self._table.change_bucket(name, partial(rules.with_permits, node=self._node, count=self._places[name])):
                 self._unwritten.discard(name)
 
         now = self._clock.monotonic()

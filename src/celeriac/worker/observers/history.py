@@ -37,8 +37,8 @@ from celeriac._core.model.states import FAILURE, RECEIVED, SUCCESS
 from celeriac._core.model.workflows.derived_ids import is_derived
 from celeriac._core.monitoring.history.runs import CAUSE_TEXTS, INTERRUPTED, TaskRun, WorkflowStep
 from celeriac._core.monitoring.history.search import as_history_store
-from celeriac._core.monitoring.history.steps import KnownPlaces, following_steps, place_of
-from celeriac._core.monitoring.history.workflows import EXPIRED_ERROR, MergeResult, StepEvent, WorkflowPlace
+from celeriac._core.monitoring.history.steps import KnownPositions, following_steps, workflow_position_of
+from celeriac._core.monitoring.history.workflows import EXPIRED_ERROR, MergeResult, StepEvent, WorkflowPosition
 from celeriac._core.monitoring.history.writer import HistoryWriter
 from celeriac._core.monitoring.queue_age import wait_of
 from celeriac._core.runtime.throttle import LogOnce
@@ -106,7 +106,7 @@ class HistoryRecorder(NodeObserver):
         Each gets a step event at the next write. Otherwise a workflow would not be listed until its first step ended.
         """
         self._events: deque[StepEvent] = deque(maxlen=_WAITING_MAX)
-        self._places = KnownPlaces()
+        self._positions = KnownPositions()
         """The places of recent runs, from which those of their neighbours follow without decoding a message."""
         self._has_unmerged = False
         """Whether the store may have step events that are not yet merged into their workflows."""
@@ -291,32 +291,32 @@ class HistoryRecorder(NodeObserver):
     def _read_workflows(self) -> None:
         """Find the places in their workflows of the tasks in `_held` and the runs in `_linked`, and queue their events.
 
-        That needs the decoded message, unless a successful run has a place that `_places` already knows.
+        That needs the decoded message, unless a successful run has a place that `_positions` already knows.
         """
         for task_id in list(self._held):
             held = self._held.pop(task_id, None)
             if held is not None:
                 at, head, unacked_message = held
-                if place := place_of(head, self._decode(unacked_message)):
-                    self._events.append(StepEvent(at, head.id, head.shadow or head.task, RECEIVED, place))
+                if position := workflow_position_of(head, self._decode(unacked_message)):
+                    self._events.append(StepEvent(at, head.id, head.shadow or head.task, RECEIVED, position))
 
         for _ in range(len(self._linked)):
             run, head, message, sent = self._linked.popleft()
             request = None
             planned = _NO_STEPS
-            place = self._places.get(head, sent) if run.state == SUCCESS else None
-            if place is None:
+            position = self._positions.get(head, sent) if run.state == SUCCESS else None
+            if position is None:
                 request = self._decode(message)
                 planned = self._planned(run, request)
-                place = place_of(head, request, sent)
-                if request is not None and place is not None:
-                    self._places.add(head, request, place)
+                position = workflow_position_of(head, request, sent)
+                if request is not None and position is not None:
+                    self._positions.add(head, request, position)
 
             if sent or planned:
                 run = replace(run, steps=_steps(run, request, sent, planned))
             self._runs.append(run)
-            if place is not None:
-                self._events.append(_event(run, place))
+            if position is not None:
+                self._events.append(_event(run, position))
 
     def _decode(self, message: Message | None) -> RequestFields | None:
         try:
@@ -399,7 +399,7 @@ def _steps(
     return tuple(dict.fromkeys([*steps, *planned[:_STEPS_MAX]]))
 
 
-def _event(run: TaskRun, place: WorkflowPlace) -> StepEvent:
+def _event(run: TaskRun, position: WorkflowPosition) -> StepEvent:
     error = "" if run.state == SUCCESS else (run.outcome or "")[:_ERROR_CHARS_MAX]
     is_repeated = bool(run.retries or run.starts)
     return StepEvent(
@@ -407,7 +407,7 @@ def _event(run: TaskRun, place: WorkflowPlace) -> StepEvent:
         id=run.id,
         name=run.name,
         state=run.state,
-        place=place,
+        position=position,
         runtime_s=run.runtime_s or 0.0,
         error=error,
         is_repeated=is_repeated,

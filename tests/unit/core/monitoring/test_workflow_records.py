@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from itertools import permutations
 
-from celeriac._core.monitoring.history.workflows import StepEvent, WorkflowPlace, WorkflowRecord
+from celeriac._core.monitoring.history.workflows import StepEvent, WorkflowPosition, WorkflowRecord
 
 
 def test_a_retried_step_counts_once_if_a_reader_sees_its_result_before_the_worker_has_recorded_it():
-    place = WorkflowPlace("ship", total=2)
+    position = WorkflowPosition("ship", total=2)
     events = [
-        StepEvent(at=1.0, id="pay", name="shop.pay", state="FAILURE", place=place),
-        StepEvent(at=2.0, id="pay", name="", state="SUCCESS", place=place),
-        StepEvent(at=3.0, id="pay", name="shop.pay", state="SUCCESS", place=place, is_repeated=True),
+        StepEvent(at=1.0, id="pay", name="shop.pay", state="FAILURE", position=position),
+        StepEvent(at=2.0, id="pay", name="", state="SUCCESS", position=position),
+        StepEvent(at=3.0, id="pay", name="shop.pay", state="SUCCESS", position=position, is_repeated=True),
     ]
 
     for order in permutations(events):

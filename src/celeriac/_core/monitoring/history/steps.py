@@ -1,7 +1,7 @@
 """The tasks that a message names as following its own, and its place in its workflow.
 
 A workflow has no record of its own, so both are read from the signatures and the ids in a message. A workflow is known
-by its *end*: the task or the group that runs last, whose id the sender gets. A task's *place* (`WorkflowPlace`) names
+by its *end*: the task or the group that runs last, whose id the sender gets. A task's *place* (`WorkflowPosition`) names
 that end, and says whether the task is the end, is a member of it, or comes before it.
 
 The ids that Celeriac generates for a workflow are *sequential*, or *derived*. They share a prefix, their *block*, and
@@ -24,7 +24,7 @@ from celeriac._core.model.message import Head, Message
 from celeriac._core.model.workflows.canvas import Chain, Chord, Group, Leaf, Node, is_empty, parts_of
 from celeriac._core.model.workflows.derived_ids import SEED_PROPERTY, block_of, in_same_block, is_derived, position_of
 from celeriac._core.monitoring.history.runs import WorkflowStep
-from celeriac._core.monitoring.history.workflows import WorkflowPlace
+from celeriac._core.monitoring.history.workflows import WorkflowPosition
 from celeriac._core.wire.signatures import iter_task_ids, node_of
 
 _NESTING_MAX = 200
@@ -66,7 +66,9 @@ def _walk_from(request: RequestFields) -> _Walk:
     return walk
 
 
-def place_of(head: Head, request: RequestFields | None, sent: Sequence[Message] = ()) -> WorkflowPlace | None:
+def workflow_position_of(
+    head: Head, request: RequestFields | None, sent: Sequence[Message] = ()
+) -> WorkflowPosition | None:
     """Return the place of a task in its workflow, or None if it is in none.
 
     A workflow that a durable task has sent with `durable.call` does not count as one. It is a part of that task, which
@@ -81,17 +83,17 @@ def place_of(head: Head, request: RequestFields | None, sent: Sequence[Message] 
         return None
     if request is not None:
         with suppress(DecodeError, TypeError, LookupError):  # its signatures are malformed
-            place = _place_in(request)
+            position = _position_in(request)
             seed = _seed_in(request.properties)
-            return replace(place, seed=seed) if place is not None and seed else place
+            return replace(position, seed=seed) if position is not None and seed else position
     if not is_derived(head.id):
         return None
     # The message is unreadable, so the end is unknown. The task is the last unless it has sent one of the same block.
     has_next = any(in_same_block(each.id, head.id) for each in sent if each.task != NOTIFY_TASK)
-    return WorkflowPlace("", role="step" if has_next else "last", group_ids=(head.group,) if head.group else ())
+    return WorkflowPosition("", role="step" if has_next else "last", group_ids=(head.group,) if head.group else ())
 
 
-class KnownPlaces:
+class KnownPositions:
     """A cache of the places of recent runs.
 
     Finding a place requires decoding a message. But all header tasks of a chord have the same place, and the steps of a
@@ -100,31 +102,31 @@ class KnownPlaces:
     """
 
     def __init__(self) -> None:
-        self._places: dict[str, WorkflowPlace] = {}
+        self._positions: dict[str, WorkflowPosition] = {}
         """By the group id for the header tasks of a chord, and by the block of sequential ids for a chain."""
 
-    def add(self, head: Head, request: RequestFields, place: WorkflowPlace) -> None:
+    def add(self, head: Head, request: RequestFields, position: WorkflowPosition) -> None:
         """Remember the place that a message has given."""
-        if len(self._places) >= _KNOWN_MAX:
-            self._places.clear()
+        if len(self._positions) >= _KNOWN_MAX:
+            self._positions.clear()
         if head.group and request.chord is not None and head.id < head.group:
-            self._places[head.group] = place
-        elif request.chain and not place.group_ids and in_same_block(head.id, place.end_id):
-            self._places[block_of(head.id)] = WorkflowPlace(place.end_id, place.end_name)
+            self._positions[head.group] = position
+        elif request.chain and not position.group_ids and in_same_block(head.id, position.end_id):
+            self._positions[block_of(head.id)] = WorkflowPosition(position.end_id, position.end_name)
 
-    def get(self, head: Head, sent: Sequence[Message]) -> WorkflowPlace | None:
+    def get(self, head: Head, sent: Sequence[Message]) -> WorkflowPosition | None:
         """Return the place of a successful run, or None if its message has to be decoded."""
         if head.group:
             # The id of a member comes before that of its group, and the id of the body after it.
             is_member = not sent and head.id < head.group and in_same_block(head.id, head.group)
-            return self._places.get(head.group) if is_member else None
-        place = self._places.get(block_of(head.id))
-        if place is not None and head.id == place.end_id:
-            return WorkflowPlace(head.id, head.task, "last")
-        return place if sent and head.parent_id else None
+            return self._positions.get(head.group) if is_member else None
+        position = self._positions.get(block_of(head.id))
+        if position is not None and head.id == position.end_id:
+            return WorkflowPosition(head.id, head.task, "last")
+        return position if sent and head.parent_id else None
 
 
-def _place_in(request: RequestFields) -> WorkflowPlace | None:
+def _position_in(request: RequestFields) -> WorkflowPosition | None:
     """Return the place that a decoded message gives its task, or None if the task is in no workflow."""
     following = request.chord or (request.chain[0] if request.chain else None)  # a chain is in reverse order
     groups: tuple[str, ...] = (request.group,) if request.group else ()
@@ -134,25 +136,25 @@ def _place_in(request: RequestFields) -> WorkflowPlace | None:
             return None
         if end.is_group:
             groups = (*groups, end.id)
-        return WorkflowPlace(
+        return WorkflowPosition(
             end.id, end.name, group_ids=groups, total=None if groups else _total(request), seed=end.seed
         )
 
     if not (groups or request.chain is not None or (request.parent_id and is_derived(request.id))):
         return None
-    return _place_at_end(request, groups)
+    return _position_at_end(request, groups)
 
 
-def _place_at_end(request: RequestFields, groups: tuple[str, ...]) -> WorkflowPlace:
+def _position_at_end(request: RequestFields, groups: tuple[str, ...]) -> WorkflowPosition:
     """Return the place of a task that no other follows."""
     group_id = _final_group({"task_id": request.id, "group_id": request.group, "group_index": request.group_index})
     if group_id is None or not in_same_block(request.id, group_id):
-        return WorkflowPlace(group_id or request.id, request.task, "last", group_ids=groups)
+        return WorkflowPosition(group_id or request.id, request.task, "last", group_ids=groups)
     # The task is a member of the final group, whose size no message has. But the id of a group directly follows that of
     # its last member, so that member can tell the size from its own index.
     is_last = position_of(request.id) + 1 == position_of(group_id)
     group_size = (request.group_index or 0) + 1 if is_last else None
-    return WorkflowPlace(group_id, request.task, "member", group_size=group_size, group_ids=groups)
+    return WorkflowPosition(group_id, request.task, "member", group_size=group_size, group_ids=groups)
 
 
 def _total(request: RequestFields) -> int | None:

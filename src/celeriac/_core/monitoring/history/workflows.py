@@ -56,7 +56,7 @@ def is_failure(state: str, error: str | None) -> bool:
     return state == FAILURE or (state == REVOKED and error == EXPIRED_ERROR)
 
 
-class WorkflowPlace(Struct, frozen=True, gc=False, array_like=True):
+class WorkflowPosition(Struct, frozen=True, gc=False, array_like=True):
     """Where a task stands in its workflow."""
 
     end_id: str
@@ -87,7 +87,7 @@ class StepEvent(Struct, frozen=True, gc=False, array_like=True):
     """Empty if the event was not seen by a worker, but concluded from the stored result of the last task."""
     state: str
     """The state of a run, RECEIVED, or PENDING after an operator has retried it."""
-    place: WorkflowPlace
+    position: WorkflowPosition
     runtime_s: float = 0.0
     error: str = ""
     is_repeated: bool = False
@@ -149,7 +149,7 @@ class WorkflowRecord(Struct, array_like=True):
             return "failed"
         # A cancelled step keeps the later ones from running, so the workflow is over. The exception is a member of the
         # final group, because the other members go on without it.
-        if any(each.is_cancelled and each.place.role != "member" for each in self.steps.values()):
+        if any(each.is_cancelled and each.position.role != "member" for each in self.steps.values()):
             return "closed"
         states = {each.state for each in self.steps.values() if not each.is_cancelled}
         return "closed" if self.is_ended and states <= _ENDED_STATES else "open"
@@ -169,12 +169,12 @@ class WorkflowRecord(Struct, array_like=True):
     def add(self, event: StepEvent) -> None:
         """Merge an event into the record."""
         self._add_times(event)
-        self._add_place(event)
+        self._add_position(event)
         # A reader may conclude a success before the worker has written its own event, which would count it twice.
         if event.state == SUCCESS and not event.is_concluded:
             self.succeeded += 1
         if event.state in _ENDED_STATES or event.is_cancelled:
-            self._add_end(event.place)
+            self._add_end(event.position)
         self._add_step(event)
 
     def _add_times(self, event: StepEvent) -> None:
@@ -186,28 +186,28 @@ class WorkflowRecord(Struct, array_like=True):
             self.updated_at = event.at
             self.last_id = event.id
 
-    def _add_place(self, event: StepEvent) -> None:
-        place = event.place
+    def _add_position(self, event: StepEvent) -> None:
+        position = event.position
         # The greater of two ends wins, so that the order of the events does not matter.
-        self.end_id, self.end_name = max((self.end_id, self.end_name), (place.end_id, place.end_name))
-        self.known_total = self.known_total or place.total
-        if not self.seed and is_from_seed(self.end_id, place.seed):
-            self.seed = place.seed
+        self.end_id, self.end_name = max((self.end_id, self.end_name), (position.end_id, position.end_name))
+        self.known_total = self.known_total or position.total
+        if not self.seed and is_from_seed(self.end_id, position.seed):
+            self.seed = position.seed
         block = block_of(self.end_id or event.id)
-        for group_id in place.group_ids:
+        for group_id in position.group_ids:
             if group_id.startswith(block) and len(self.group_ids) < _GROUPS_MAX:
                 self.group_ids.add(group_id)
         if not event.id.startswith(block):
             self.is_sequential = False
 
-    def _add_end(self, place: WorkflowPlace) -> None:
+    def _add_end(self, position: WorkflowPosition) -> None:
         """Count a task that has ended without a failure towards the end of the workflow."""
-        if place.role == "last":
+        if position.role == "last":
             self.is_ended = True
-        elif place.role == "member":
+        elif position.role == "member":
             self.members_left -= 1
-            if place.group_size is not None and not self.has_size:
-                self.members_left += place.group_size
+            if position.group_size is not None and not self.has_size:
+                self.members_left += position.group_size
                 self.has_size = True
             if self.has_size and self.members_left <= 0:
                 self.is_ended = True
@@ -333,7 +333,7 @@ class WorkflowIndex:
             for value in self._store.read_sorted(keys):
                 with suppress(msgspec.DecodeError):  # merged meanwhile, or damaged
                     for event in _decode_events(value or b""):
-                        events.setdefault(_key(event.place.end_id or event.id), []).append(event)
+                        events.setdefault(_key(event.position.end_id or event.id), []).append(event)
             self._update(events, keys)
         finally:
             self._kv.compare_and_set(_LOCK_KEY, owner, None, None)

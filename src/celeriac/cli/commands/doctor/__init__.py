@@ -125,7 +125,7 @@ def doctor(
         found = list(dict.fromkeys(_check(invocation, source, servers)))
 
     levels = get_args(Level)
-    found.sort(key=lambda one: (levels.index(one.level), one.place is not None, one.place or ()))
+    found.sort(key=lambda one: (levels.index(one.level), one.location is not None, one.location or ()))
     counts = {level: sum(one.level == level for one in found) for level in levels}
     is_ok = not (counts["error"] or (strict and counts["warning"]))
 
@@ -143,8 +143,8 @@ def doctor(
 
 
 def _as_data(one: Finding) -> dict[str, Any]:
-    file = one.place and one.place.file.removeprefix(f"{Path.cwd()}{os.sep}")
-    line = one.place and one.place.line
+    file = one.location and one.location.file.removeprefix(f"{Path.cwd()}{os.sep}")
+    line = one.location and one.location.line
     return {"level": one.level, "check": one.check, "file": file, "line": line, "message": one.message}
 
 
@@ -200,8 +200,8 @@ def _check(invocation: Invocation, source: Source, servers: _ServerChecks) -> It
 
     # A name or a setting that is refused in `found` also makes the import or the connection fail. That second error is
     # left out. It is recognized by quoting the message of the first, or by having the same file and line.
-    causes = [one for one in found if one.level == "error" and one.place]
-    yield from (one for one in later if not any(c.message in one.message or c.place == one.place for c in causes))
+    causes = [one for one in found if one.level == "error" and one.location]
+    yield from (one for one in later if not any(c.message in one.message or c.location == one.location for c in causes))
 
 
 def _can_read_work(loaded: Loaded, findings: Sequence[Finding]) -> bool:
@@ -264,12 +264,12 @@ def _check_names(source: Source, loaded: Loaded) -> Iterator[Finding]:
 
     # The names reported so far, by file. A name is reported once in a file, and covers its attributes and parameters.
     seen: defaultdict[str, list[str]] = defaultdict(list)
-    for name, place, is_own in source.names:
+    for name, location, is_own in source.names:
         instead = advice(name)
-        if instead and not any(name == one or name.startswith((f"{one}.", f"{one}(")) for one in seen[place.file]):
-            seen[place.file].append(name)
+        if instead and not any(name == one or name.startswith((f"{one}.", f"{one}(")) for one in seen[location.file]):
+            seen[location.file].append(name)
             # In an installed package this is only a warning, because the project may never import that module.
-            yield Finding("error" if is_own else "warning", "name", f"{name} is not available: {instead}", place)
+            yield Finding("error" if is_own else "warning", "name", f"{name} is not available: {instead}", location)
 
     yield from _check_optional_names(source)
     yield from _check_mocks(source, advice)
@@ -277,26 +277,26 @@ def _check_names(source: Source, loaded: Loaded) -> Iterator[Finding]:
 
 def _check_optional_names(source: Source) -> Iterator[Finding]:
     """Report the imports that are prepared to fail, but that succeed with a placeholder, which raises when it is used."""
-    for name, place in source.optional_names:
+    for name, location in source.optional_names:
         if instead := importlib.import_module("celery._refused").advice_of_placeholder(name):
             text = f"{name} is not available, but its import succeeds, so the fallback does not run"
-            yield Finding("warning", "name", f"{text}: {instead}", place)
+            yield Finding("warning", "name", f"{text}: {instead}", location)
 
 
 def _check_mocks(source: Source, advice: Callable[[str], str | None]) -> Iterator[Finding]:
     """Report the mocks of names that the compatibility package has, but that Celeriac does not read."""
     # Some names are only imported by a module of Celery, such as `timedelta` in `celery.schedules`. The *home* of such
     # a name is where that module gets it from. Celeriac's code does not use the imported copy, so a mock of it is lost.
-    for name, place in source.patched_names:
+    for name, location in source.patched_names:
         if advice(name) is not None:  # this also imports the module, which may define the name itself
             continue
 
         if importlib.import_module("celery._defined").is_listed(name):
             text = f"a mock of {name} has no effect, because only Celery's own code used that name"
-            yield Finding("warning", "name", f"{text}; patch the name where your code uses it", place)
+            yield Finding("warning", "name", f"{text}; patch the name where your code uses it", location)
         elif home := importlib.import_module("celery._imported").home_of(name):
             text = f"a mock of {name} has no effect, because only Celery's own code used that copy of {home}"
-            yield Finding("warning", "name", f"{text}; patch the name where your code uses it", place)
+            yield Finding("warning", "name", f"{text}; patch the name where your code uses it", location)
 
 
 def _is_damaged(package: metadata.Distribution, others: Sequence[metadata.Distribution]) -> bool:

@@ -10,7 +10,7 @@ from pathlib import Path
 from celeriac._core.model.errors import CeleriacError
 from celeriac._settings import Settings
 from celeriac._settings.adapters import configured_store_names
-from celeriac.cli.commands.doctor.source_checks import Finding, Level, Place
+from celeriac.cli.commands.doctor.source_checks import Finding, Level, Location
 
 _OUR_FILTER = re.compile(rb"^[^#\n]*celeriac\.contrib(\.| import )alembic", re.MULTILINE)
 _ANY_FILTER = re.compile(rb"""^[^#\n]*\binclude_(name|object)["'\] ]*[=:]""", re.MULTILINE)
@@ -33,4 +33,4 @@ def check_alembic(conf: Settings, files: Iterable[Path]) -> Iterator[Finding]:
             if call and not (has_filter and _OUR_FILTER.search(text)):
                 # The project's own filter may suffice, and a SQLite store rarely shares its file.
                 level: Level = "warning" if "sql" in stores and not has_filter else "note"
-                yield Finding(level, "habit", _ADVICE, Place(str(file), before.count(b"\n") + 1))
+                yield Finding(level, "habit", _ADVICE, Location(str(file), before.count(b"\n") + 1))

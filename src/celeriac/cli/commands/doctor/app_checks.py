@@ -32,7 +32,7 @@ from celeriac.cli.commands.doctor.source_checks import (
     Assignment,
     Finding,
     Level,
-    Place,
+    Location,
     Source,
     setting_name,
 )
@@ -118,8 +118,8 @@ def _import_failure(error: BaseException) -> Finding:
         error = error.__cause__
 
     library = sysconfig.get_path("stdlib")
-    places = [
-        Place(frame.f_code.co_filename, line)
+    locations = [
+        Location(frame.f_code.co_filename, line)
         for frame, line in traceback.walk_tb(error.__traceback__)
         if frame.f_globals.get("__name__", "").partition(".")[0] not in {"celery", "celeriac"}
         and (not frame.f_code.co_filename.startswith(("<", library)) or "-packages" in frame.f_code.co_filename)
@@ -128,32 +128,32 @@ def _import_failure(error: BaseException) -> Finding:
     text = f"the app cannot be loaded: {type(error).__name__}: {' '.join(str(error).split())}"
     if isinstance(error, ImportError) and (error.name or "").partition(".")[0] == "celeriac":
         text += ". If Celery has this name, import it from celery, and install the compatibility package"
-    return Finding("error", "app", text, places[-1] if places else None)
+    return Finding("error", "app", text, locations[-1] if locations else None)
 
 
 def check_settings(loaded: Loaded, source: Source) -> Iterator[Finding]:
     """Review the app's settings or, if it cannot be loaded, the literal values in the project's files."""
     written = [one for one in source.assignments if one.is_setting]
     for one in written:
-        yield from _misspelled(one.name, one.place)
+        yield from _misspelled(one.name, one.location)
 
     if loaded.settings is None:
-        for _, in_file in groupby(written, key=lambda one: one.place.file):
+        for _, in_file in groupby(written, key=lambda one: one.location.file):
             literal = {one.name: one for one in in_file if one.value is not NOT_LITERAL and not _names_class(one)}
-            places = {name: one.place for name, one in literal.items()}
-            yield from _review({name: one.value for name, one in literal.items()}, places.get)
+            locations = {name: one.location for name, one in literal.items()}
+            yield from _review({name: one.value for name, one in literal.items()}, locations.get)
         return
 
     # `URL_PARTS` are settings such as `broker_host`, which the review reports as having no effect. They do have one in
     # an app that names its broker only through them, so they are not reviewed in that case.
     used_parts = {name for name in URL_PARTS if loaded.app is not None and is_used_part(loaded.app.conf, name)}
     reviewed = {name: value for name, value in loaded.settings.items() if name not in used_parts}
-    yield from _review(reviewed, source.place_of)
+    yield from _review(reviewed, source.location_of)
 
     # Look for misspelled names among the app's settings too, except those that `_misspelled` has reported above.
     reported = {one.name for one in written if nearest(one.name, SETTINGS)}
     for name, advice in find_near_misses(sorted(loaded.settings.keys() - reported), loaded.settings):
-        yield Finding("warning", "setting", f"{name} is {advice}", source.place_of(name))
+        yield Finding("warning", "setting", f"{name} is {advice}", source.location_of(name))
 
     if loaded.app is not None and _comes_from_celery(loaded, source):
         yield from _differing_defaults(loaded.app.conf, loaded.settings)
@@ -170,17 +170,17 @@ def _names_class(one: Assignment) -> bool:
     return one.name == "result_backend" and "." in str(one.value).partition("://")[0]
 
 
-def _misspelled(name: str, place: Place | None) -> Iterator[Finding]:
+def _misspelled(name: str, location: Location | None) -> Iterator[Finding]:
     if name not in SETTINGS and (meant := nearest(name, SETTINGS)):
-        yield Finding("warning", "setting", f"{name} is not a setting; did you mean {meant}?", place)
+        yield Finding("warning", "setting", f"{name} is not a setting; did you mean {meant}?", location)
 
 
-def _review(given: Mapping[str, Any], place_of: Callable[[str], Place | None]) -> Iterator[Finding]:
+def _review(given: Mapping[str, Any], location_of: Callable[[str], Location | None]) -> Iterator[Finding]:
     for one in review({name: value for name, value in given.items() if name in SETTINGS}).findings:
         if one.verdict in _VERDICTS and one.value != SETTINGS[one.name].default:
             is_note = one.verdict == "moot" and is_harmless(one.name)
             level, text = _VERDICTS["harmless" if is_note else one.verdict]
-            yield Finding(level, "setting", text.format(one.name, one.explanation), place_of(one.name))
+            yield Finding(level, "setting", text.format(one.name, one.explanation), location_of(one.name))
 
 
 def _differing_defaults(conf: Mapping[str, Any], given: Mapping[str, Any]) -> Iterator[Finding]:
@@ -248,7 +248,7 @@ def _check_backend(app: Celeriac) -> Iterator[Finding]:
 
 def _check_broker(app: Celeriac, tasks: Mapping[str, Any], source: Source, timeout_s: float) -> Iterator[Finding]:
     """Check the broker, the calls that it does not support, and that each queue in use is valid and has a worker."""
-    queues: dict[str, Place | None] = {}
+    queues: dict[str, Location | None] = {}
     yield from _find_queues(app, tasks, source, queues)
 
     with closing(app._celeriac.operations) as operations:
@@ -258,21 +258,21 @@ def _check_broker(app: Celeriac, tasks: Mapping[str, Any], source: Source, timeo
 
         if not operations.servers.has_transactions():
             text = "this broker refuses transaction=; use PostgreSQL or MySQL, or send the task after the commit"
-            yield from (Finding("warning", "server", text, place) for place in source.transactions)
+            yield from (Finding("warning", "server", text, location) for location in source.transactions)
         if not operations.servers.broker_facts().admin_sees_all:
             text = (
                 "this broker cannot list delayed tasks, so scheduled() returns none; to send a task only once, use "
                 "unique_for, and to cancel it later, store its id"
             )
-            yield from (Finding("warning", "server", text, place) for place in source.delayed_listings)
+            yield from (Finding("warning", "server", text, location) for location in source.delayed_listings)
 
-        for queue, place in list(queues.items()):
+        for queue, location in list(queues.items()):
             try:
                 operations.queues.check_name(queue)
                 operations.queues.check_rights(queue)
             except BrokerRejected as exc:
                 use = "used" if isinstance(exc, AccessDenied) else "consumed"
-                yield Finding("error", "queue", f"the queue {queue} cannot be {use}: {exc}", place)
+                yield Finding("error", "queue", f"the queue {queue} cannot be {use}: {exc}", location)
                 del queues[queue]
         if operations.servers.can_administer() and queues:
             operations.queues.list(list(queues))  # called only to raise if the right to read the queues is missing
@@ -313,33 +313,33 @@ def _check_foreign_state(app: Celeriac) -> Iterator[Finding]:
 
 
 def _find_queues(
-    app: Celeriac, tasks: Mapping[str, Any], source: Source, queues: dict[str, Place | None]
+    app: Celeriac, tasks: Mapping[str, Any], source: Source, queues: dict[str, Location | None]
 ) -> Iterator[Finding]:
     """Add the queues that tasks, calls and the schedule use to `queues`, and yield the routes that are invalid."""
     router = app._celeriac.router()
     # Each use is a task's name, the options that address it, and its place. The name is empty for a call or a periodic
     # task, so that no route is looked up for those.
-    uses: list[tuple[str, Mapping[str, Any], Place | None]] = [
-        (name, {key: getattr(task, key) for key in ADDRESS if getattr(task, key, None)}, place_of_task(task))
+    uses: list[tuple[str, Mapping[str, Any], Location | None]] = [
+        (name, {key: getattr(task, key) for key in ADDRESS if getattr(task, key, None)}, location_of_task(task))
         for name, task in tasks.items()
         if not name.startswith(("celery.", "celeriac."))
     ]
-    uses += [("", {"queue": queue}, place) for queue, place in source.queues.items()]
+    uses += [("", {"queue": queue}, location) for queue, location in source.queues.items()]
     for entry in (app.conf["beat_schedule"] or {}).values():
         if isinstance(entry, Mapping) and (entry.get("options") or {}).get("queue"):
-            uses.append(("", entry["options"], source.place_of("beat_schedule")))
+            uses.append(("", entry["options"], source.location_of("beat_schedule")))
 
-    for name, own, place in uses:
+    for name, own, location in uses:
         try:
             # A router that is a function needs the arguments of a call.
             options = override_route(router.route(name) if name and router.is_static else {}, own)
             if options.get("queue") or (router.is_static and not options.get("exchange")):
-                queues.setdefault(router.queue_of(options), place)
+                queues.setdefault(router.queue_of(options), location)
         except (CeleriacError, TypeError, ValueError, NotImplementedError) as exc:
-            yield Finding("error", "queue", str(exc), place)
+            yield Finding("error", "queue", str(exc), location)
 
 
-def place_of_task(task: Task[Any, Any]) -> Place | None:
+def location_of_task(task: Task[Any, Any]) -> Location | None:
     """Return where a task's function is defined, if that is in a file."""
     code = getattr(inspect.unwrap(task.run), "__code__", None)
-    return Place(code.co_filename, code.co_firstlineno) if code and Path(code.co_filename).exists() else None
+    return Location(code.co_filename, code.co_firstlineno) if code and Path(code.co_filename).exists() else None

@@ -13,7 +13,7 @@ from celeriac._core.model.stores.urls import mask_url
 from celeriac._settings.adapters import broker_url
 from celeriac.app.base import Celeriac
 from celeriac.app.review import review_app
-from celeriac.cli.commands.doctor.app_checks import place_of_task
+from celeriac.cli.commands.doctor.app_checks import location_of_task
 from celeriac.cli.commands.doctor.source_checks import Finding, Source
 from celeriac.worker.bootsteps.notifier import request_classes
 from celeriac.worker.node.startup import make_broker_for
@@ -45,8 +45,8 @@ def check_definitions(app: Celeriac, tasks: Mapping[str, Any], source: Source) -
     except CeleriacError:  # a wrong setting, which its own check reports
         return
     for remark in remarks:
-        place = place_of_task(tasks[remark.task]) if remark.task else source.place_of(remark.setting)
-        yield Finding("warning", "setting", remark.text, place)
+        location = location_of_task(tasks[remark.task]) if remark.task else source.location_of(remark.setting)
+        yield Finding("warning", "setting", remark.text, location)
 
 
 def check_start(app: Celeriac, tasks: Mapping[str, Any]) -> Iterator[Finding]:
@@ -80,4 +80,4 @@ def check_sender(app: Celeriac, source: Source) -> Iterator[Finding]:
             f"the site's web process sends tasks to {found}, but workers read {expected}. Import the app in the "
             "project's __init__.py: `from .celery import app as celery_app`"
         )
-        yield Finding("error", "app", text, source.place_of("broker_url"))
+        yield Finding("error", "app", text, source.location_of("broker_url"))

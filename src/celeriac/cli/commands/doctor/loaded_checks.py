@@ -14,8 +14,8 @@ from celeriac._core.wire.serialization.serializers import BY_CONTENT_TYPE, SERIA
 from celeriac._settings.adapters import backend_url, result_formats
 from celeriac._settings.serializers import accepted_content, app_serializer
 from celeriac.app.base import Celeriac
-from celeriac.cli.commands.doctor.app_checks import place_of_task
-from celeriac.cli.commands.doctor.source_checks import Finding, Place, Source
+from celeriac.cli.commands.doctor.app_checks import location_of_task
+from celeriac.cli.commands.doctor.source_checks import Finding, Location, Source
 
 # A sample message body and a sample result, with which the serializers are tested.
 _BODY = ([1, "ä"], {"key": [None, 1.5]}, {"callbacks": None, "errbacks": None, "chain": None, "chord": None})
@@ -38,39 +38,39 @@ def check_loaded(app: Celeriac, tasks: Mapping[str, Any], source: Source, has_sh
     yield from _check_loggers(has_shim)
 
 
-def _place_of_code(code: Any) -> Place | None:
-    return Place(code.co_filename, code.co_firstlineno) if code and Path(code.co_filename).exists() else None
+def _location_of_code(code: Any) -> Location | None:
+    return Location(code.co_filename, code.co_firstlineno) if code and Path(code.co_filename).exists() else None
 
 
 def _check_overrides(app: Celeriac) -> Iterator[Finding]:
     """Report the methods of Celery that the project has overridden or replaced, but that Celeriac does not call."""
     check = importlib.import_module("celery._overrides.check")
     for one in check.find_overrides(app, [app.conf["worker_pool"], app.conf["worker_autoscaler"]]):
-        place = _place_of_code(one.code)
+        location = _location_of_code(one.code)
         if one.is_allowed(app):
-            yield Finding("warning", "override", str(one), place)
+            yield Finding("warning", "override", str(one), location)
         else:
             text = f"{one}. A worker does not start unless worker_allowed_overrides has {one.name!r}"
-            yield Finding("error", "override", text, place)
+            yield Finding("error", "override", text, location)
 
 
 def _check_round_trips(app: Celeriac, tasks: Mapping[str, Any], source: Source) -> Iterator[Finding]:
     """Encode and decode a message with each serializer that a task uses, and a result."""
     conf = app.conf
-    places = {conf["task_serializer"]: source.place_of("task_serializer")}
+    locations = {conf["task_serializer"]: source.location_of("task_serializer")}
     for task in tasks.values():
         if task.serializer:
-            places.setdefault(task.serializer, place_of_task(task))
-    for name, place in places.items():
+            locations.setdefault(task.serializer, location_of_task(task))
+    for name, location in locations.items():
         if fault := _round_trip(app, name, _BODY, accepted_content(conf)):
-            yield Finding("error", "serializer", f"a task that is sent with {name!r} cannot run: {fault}", place)
+            yield Finding("error", "serializer", f"a task that is sent with {name!r} cannot run: {fault}", location)
 
     formats = result_formats(conf)
     if backend_url(conf) == "disabled":
         return
     if fault := _round_trip(app, formats.written, _RECORD, formats.accepted):
         text = f"a result that is stored with {formats.written!r} cannot be read: {fault}"
-        yield Finding("error", "serializer", text, source.place_of("result_serializer"))
+        yield Finding("error", "serializer", text, source.location_of("result_serializer"))
 
 
 def _round_trip(app: Celeriac, name: str, value: Any, accept: Collection[str]) -> str | None:
@@ -109,18 +109,18 @@ def _check_kombu_registry(has_shim: bool) -> Iterator[Finding]:
         if name in _KOMBU_NAMES and (is_kombus or not is_last):
             continue
 
-        place = None if is_kombus else _place_of_code(getattr(decoder, "__code__", None))
+        location = None if is_kombus else _location_of_code(getattr(decoder, "__code__", None))
         # `reader` is the serializer with which Celeriac decodes this content type. If it is not a built-in one, the
         # program has registered it with Celeriac too, either directly or through the compatibility package.
         reader = BY_CONTENT_TYPE.get(content_type)
         is_applied = reader is not None and not is_built_in(reader)
         if has_shim and is_applied and content_type in built_in_types:
             text = f"the decoder of {name!r} reads all {content_type}, also what other serializers have written"
-            yield Finding("note", "serializer", text, place)
+            yield Finding("note", "serializer", text, location)
         elif not has_shim and not is_applied:
             text = f"the serializer {name!r} is registered with kombu, which has no effect on tasks"
             fix = "use celeriac.serialization, or the compatibility package"
-            yield Finding("warning", "serializer", f"{text}; {fix}", place)
+            yield Finding("warning", "serializer", f"{text}; {fix}", location)
 
 
 def _check_loggers(has_shim: bool) -> Iterator[Finding]:

@@ -21,7 +21,7 @@ from celeriac._settings.harmless import is_harmless
 from celeriac.app.base import Celeriac
 from celeriac.app.task_options import find_ineffective_task_options
 from celeriac.app.unused_options import attribute_owners, reads_attribute
-from celeriac.cli.commands.doctor.app_checks import place_of_task
+from celeriac.cli.commands.doctor.app_checks import location_of_task
 from celeriac.cli.commands.doctor.source_checks import Finding, Level, Source
 
 _PRIORITY_MAX = 9
@@ -34,13 +34,15 @@ def check_options(app: Celeriac, tasks: Mapping[str, Any], source: Source) -> It
         # `what` is the name of a setting, or a phrase that ends with one, such as "locale in broker_url".
         for what, advice in (*app._celeriac.settings_outside_namespace(), *find_ineffective_options(app.conf)):
             level: Level = "note" if is_harmless(what) else "warning"
-            yield Finding(level, "setting", f"{what} has no effect: {advice}", source.place_of(what.split()[-1]))
+            yield Finding(level, "setting", f"{what} has no effect: {advice}", source.location_of(what.split()[-1]))
     for task in tasks.values():
         cls = task.__class__
         # Only the decorator's options are known to be meant as options.
         options = vars(cls).get("__task_options__", {})
         for name, advice in find_ineffective_task_options(cls.__base__, task.run, options):
-            yield Finding("warning", "habit", f"task {task.name}: {name} has no effect: {advice}", place_of_task(task))
+            yield Finding(
+                "warning", "habit", f"task {task.name}: {name} has no effect: {advice}", location_of_task(task)
+            )
     yield from check_attributes(tasks)
 
 
@@ -50,7 +52,7 @@ def check_values(app: Celeriac, tasks: Mapping[str, Any], source: Source) -> Ite
     converter = get_converter()
     if converter is not None:
         for text, name in tuple(converter.warnings.items()):
-            yield Finding("warning", "setting", text, source.place_of(name))
+            yield Finding("warning", "setting", text, source.location_of(name))
     for task in tasks.values():
         # A plain `getattr` would compute the attribute's default, and that would load the result backend.
         priority = inspect.getattr_static(task, "priority", None)
@@ -61,7 +63,7 @@ def check_values(app: Celeriac, tasks: Mapping[str, Any], source: Source) -> Ite
             highest = _highest_priority(app, task._celeriac.usual_queue())
             if priority > highest:
                 text = f"task {task.name}: priority={priority} is out of range for its queue; use 0 to {highest}"
-                yield Finding("warning", "habit", text, place_of_task(task))
+                yield Finding("warning", "habit", text, location_of_task(task))
 
 
 def _highest_priority(app: Celeriac, queue: str | None) -> int:
@@ -91,7 +93,9 @@ def check_attributes(tasks: Mapping[str, Any]) -> Iterator[Finding]:
         advice = _attribute_advice(name, sharing_tasks)
         if advice and not any(reads_attribute(task, name) for task in sharing_tasks):
             task = sharing_tasks[0]
-            yield Finding("warning", "habit", f"task {task.name}: {name} has no effect: {advice}", place_of_task(task))
+            yield Finding(
+                "warning", "habit", f"task {task.name}: {name} has no effect: {advice}", location_of_task(task)
+            )
 
 
 def _attribute_advice(name: str, tasks: Sequence[Any]) -> str:

@@ -44,7 +44,7 @@ _OPTIONS_OF_PROCESS_POOLS = frozenset({"func", "kwds", "callback", "error_callba
 _SENDS = frozenset({"apply_async", "apply_async_on_commit", "send_task"})
 
 
-class Place(Struct, frozen=True, order=True):
+class Location(Struct, frozen=True, order=True):
     """A line of a file."""
 
     file: str
@@ -70,7 +70,7 @@ class Finding(Struct, frozen=True):
         "state",
     ]
     message: str
-    place: Place | None = None
+    location: Location | None = None
 
 
 class Assignment(Struct, frozen=True):
@@ -79,12 +79,12 @@ class Assignment(Struct, frozen=True):
     name: str
     value: Any
     """The value, or `NOT_LITERAL`."""
-    place: Place
+    location: Location
     is_setting: bool
     """Whether the project itself assigns a setting here.
 
     It is False for any other variable, and in installed packages. Such an assignment is not reviewed, and only lets
-    `Source.place_of` find the line of a name that turns up among the app's settings, such as a misspelled one.
+    `Source.location_of` find the line of a name that turns up among the app's settings, such as a misspelled one.
     """
 
 
@@ -93,9 +93,9 @@ class Source:
 
     def __init__(self) -> None:
         self.findings: list[Finding] = []
-        self.names: list[tuple[str, Place, bool]] = []
+        self.names: list[tuple[str, Location, bool]] = []
         """Each use of a dotted name under ``celery``, and whether the file belongs to the project."""
-        self.optional_names: list[tuple[str, Place]] = []
+        self.optional_names: list[tuple[str, Location]] = []
         """The dotted names under ``celery`` that are imported under ``except ImportError``."""
         self.own_files: list[Path] = []
         self.names_celery_class = False
@@ -104,25 +104,25 @@ class Source:
         That shows that the project was written for Celery.
         """
         self.assignments: list[Assignment] = []
-        self.queues: dict[str, Place] = {}
+        self.queues: dict[str, Location] = {}
         """The queues that the project's calls name."""
         self.computes_queues = False
         """Whether one of those calls has a queue that is no literal."""
-        self.transactions: list[Place] = []
+        self.transactions: list[Location] = []
         """The project's calls with ``transaction=``."""
-        self.delayed_listings: list[Place] = []
+        self.delayed_listings: list[Location] = []
         """The calls that ask the workers for their delayed tasks, as ``inspect().scheduled()`` does."""
-        self.patched_names: list[tuple[str, Place]] = []
+        self.patched_names: list[tuple[str, Location]] = []
         """The dotted names under ``celery`` that the project replaces with ``mock.patch``."""
 
-    def place_of(self, setting: str) -> Place | None:
+    def location_of(self, setting: str) -> Location | None:
         """Return the last assignment to a setting, in a module that was imported if there is one."""
-        places = [one.place for one in self.assignments if one.name == setting]
+        locations = [one.location for one in self.assignments if one.name == setting]
         # Only plain modules are examined. Any other object in `sys.modules` may import something when it is accessed.
         imported = {
             vars(module).get("__file__") for module in tuple(sys.modules.values()) if type(module) is ModuleType
         }
-        return max(reversed(places), key=lambda place: place.file in imported, default=None)
+        return max(reversed(locations), key=lambda location: location.file in imported, default=None)
 
     def read(self, path: Path, *, is_own: bool) -> None:
         """Add the facts of a file, which belongs to the project or to an installed package."""
@@ -136,8 +136,8 @@ class Source:
                 warnings.simplefilter("ignore")  # of invalid escape sequences
                 _Reader(self, str(path), is_own, mentions_inspect=b"inspect(" in text.lower()).visit(ast.parse(text))
         except (OSError, SyntaxError, ValueError, RecursionError) as exc:
-            place = Place(str(path), getattr(exc, "lineno", None) or 1)
-            self.findings.append(Finding("note", "name", f"this file was not checked: {exc}", place))
+            location = Location(str(path), getattr(exc, "lineno", None) or 1)
+            self.findings.append(Finding("note", "name", f"this file was not checked: {exc}", location))
 
 
 def setting_name(written: str) -> str:
@@ -176,10 +176,10 @@ class _Reader(ast.NodeVisitor):
         if self._is_own and name.endswith(".Celery"):
             self._source.names_celery_class = True
         if name.partition(".")[0] == "celery" and not self._is_guarded:
-            self._source.names.append((name, Place(self._file, node.lineno), self._is_own))
+            self._source.names.append((name, Location(self._file, node.lineno), self._is_own))
 
     def _report_pattern(self, node: ast.expr | ast.keyword, message: str) -> None:
-        self._source.findings.append(Finding("warning", "habit", message, Place(self._file, node.lineno)))
+        self._source.findings.append(Finding("warning", "habit", message, Location(self._file, node.lineno)))
 
     def _visit_guarded(self, node: ast.AST, is_guard: bool) -> None:
         """Skip the names in code that is prepared for their absence."""
@@ -200,7 +200,7 @@ class _Reader(ast.NodeVisitor):
         for alias in node.names:
             name = f"{node.module}.{alias.name}"
             if name.startswith("celery."):
-                self._source.optional_names.append((name, Place(self._file, alias.lineno)))
+                self._source.optional_names.append((name, Location(self._file, alias.lineno)))
 
     def visit_If(self, node: ast.If) -> None:
         self._visit_guarded(node, bool(_GUARDS.search(ast.unparse(node.test))))
@@ -285,9 +285,9 @@ class _Reader(ast.NodeVisitor):
     def _note_setting(
         self, written: str, value: ast.expr | None, node: ast.expr | ast.keyword, is_setting: bool = True
     ) -> None:
-        place = Place(self._file, node.lineno)
+        location = Location(self._file, node.lineno)
         self._source.assignments.append(
-            Assignment(setting_name(written), _literal(value), place, is_setting and self._is_own)
+            Assignment(setting_name(written), _literal(value), location, is_setting and self._is_own)
         )
 
     def visit_Call(self, node: ast.Call) -> None:
@@ -301,7 +301,7 @@ class _Reader(ast.NodeVisitor):
             self._note_patch(_literal(node.args[0]), node)
 
         if name == "scheduled" and owner is not None and self._mentions_inspect:
-            self._source.delayed_listings.append(Place(self._file, node.lineno))
+            self._source.delayed_listings.append(Location(self._file, node.lineno))
         if name == "update" and _last_name(owner) == "conf":
             for keyword in node.keywords:
                 self._note_setting(keyword.arg or "", keyword.value, keyword)
@@ -319,7 +319,7 @@ class _Reader(ast.NodeVisitor):
 
         self._use(target, call)
         if self._is_own and target.startswith("celery."):
-            self._source.patched_names.append((target, Place(self._file, call.lineno)))
+            self._source.patched_names.append((target, Location(self._file, call.lineno)))
 
     def _check_options(self, call: ast.Call, known: frozenset[str]) -> None:
         given = {keyword.arg: _literal(keyword.value) for keyword in call.keywords}
@@ -338,15 +338,15 @@ class _Reader(ast.NodeVisitor):
             elif name == "countdown" and isinstance(value, (int, float)) and given.get("eta") is not None:
                 self._report_pattern(keyword, "eta and countdown are both given; give one of them")
             elif self._is_own and known is CALL_OPTIONS:
-                self._note_call_option(name, value, Place(self._file, keyword.lineno))
+                self._note_call_option(name, value, Location(self._file, keyword.lineno))
 
-    def _note_call_option(self, name: str, value: object, place: Place) -> None:
+    def _note_call_option(self, name: str, value: object, location: Location) -> None:
         if name == "queue" and isinstance(value, str):
-            self._source.queues.setdefault(value, place)
+            self._source.queues.setdefault(value, location)
         elif name == "queue" and value is NOT_LITERAL:
             self._source.computes_queues = True
         elif name == "transaction" and value is not None:
-            self._source.transactions.append(place)
+            self._source.transactions.append(location)
 
     def _patterns(self, call: ast.Call, name: str, owner: ast.expr | None) -> Iterator[str]:
         """Describe a call that has another effect than in Celery."""

@@ -110,22 +110,22 @@ def check_topology(app: Celeriac, source: Source) -> Iterator[Finding]:
         return
 
     yield Finding("note", "queue", _POLICIES)
-    place = source.place_of("task_queues")
+    location = source.location_of("task_queues")
     for name in entities.names():
         arguments = entities.queue(name).arguments
         for difference in _DIFFERENCES:
             if difference.applies_to(arguments):
                 text = f"the queue {name} has {difference.argument}: {difference.text}"
-                yield Finding(difference.level, "queue", text, place)
+                yield Finding(difference.level, "queue", text, location)
 
     for name in _copying_exchanges(entities):
         text = (
             f"the exchange {name} may copy a task to several queues: a retry goes only to the queue that it came from"
         )
-        yield Finding("note", "queue", text, place)
+        yield Finding("note", "queue", text, location)
 
     if is_revoked_late:
-        yield Finding("note", "queue", _REVOKED_LATE, source.place_of("result_backend"))
+        yield Finding("note", "queue", _REVOKED_LATE, source.location_of("result_backend"))
 
 
 def _copying_exchanges(entities: Entities) -> list[str]:

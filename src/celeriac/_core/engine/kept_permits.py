@@ -6,7 +6,7 @@ rely on such a limit as a lock, however, and a durable task can consist of sever
 
 A durable task therefore gives up its places only where it waits or ends. Its run may *pause*, which means that it ends
 by itself, to go on at once in a new message, the *continuation*. A run may also be interrupted, and then be repeated.
-In both cases the places pass from the node to the task (`celeriac._core.limits.kept_places`). That is written before
+In both cases the places pass from the node to the task (`celeriac._core.limits.kept_permits`). That is written before
 the message returns to the broker.
 
 When such a message arrives, its job waits in `EngineState.resuming` while the node looks for the places. If they are
@@ -28,11 +28,11 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from celeriac._core.engine.effects import FindPlaces, FreePlaces, KeepPlaces, SettleItem
+from celeriac._core.engine.effects import FindKeptPermits, FreeKeptPermits, KeepPermits, SettleItem
 from celeriac._core.engine.events import JobFinished, Now
 from celeriac._core.engine.limiter import PermitHolder
 from celeriac._core.engine.state import EPSILON_S, EngineOutput, EngineState, InFlightJob
-from celeriac._core.limits.kept_places import KEPT_S, KeptPlaces, holder_of, stamp_of
+from celeriac._core.limits.kept_permits import KEPT_S, KeptPermits, holder_of, stamp_of
 from celeriac._core.limits.lanes import LIMIT, is_kept_lane, kept_lane
 from celeriac._core.model.marks.attempts import Cause
 from celeriac._core.model.marks.durable import PAUSE_BYTES
@@ -52,20 +52,20 @@ After twice this time without a renewal, other nodes assume that the message is 
 """
 
 
-def may_have_places(job: InFlightJob) -> bool:
+def may_have_kept_permits(job: InFlightJob) -> bool:
     """Return whether a job follows a pause or an interruption, at which its task may have kept places."""
     delivery = job.arrival.delivery
     if PAUSE_BYTES in delivery.message.properties:
         return True
-    return _can_keep_places(job) and bool(delivery.crashes or history_of(delivery))
+    return _can_keep_permits(job) and bool(delivery.crashes or history_of(delivery))
 
 
-def _can_keep_places(job: InFlightJob) -> bool:
+def _can_keep_permits(job: InFlightJob) -> bool:
     limits = job.task.limits
     return job.task.is_durable and limits is not None and bool(limits.shared)
 
 
-def look_for_places(state: EngineState, job: InFlightJob, now: Now, out: EngineOutput) -> None:
+def look_for_kept_permits(state: EngineState, job: InFlightJob, now: Now, out: EngineOutput) -> None:
     """Hold a job until the state store has said whether its task has kept places."""
     job.held_at = now.monotonic
     job.release_at = now.monotonic + _ANSWER_WAIT_S
@@ -124,7 +124,7 @@ def keep_or_free(state: EngineState, job: InFlightJob, event: JobFinished, out: 
 
     pause = next((each for each in event.follow_ups if each.id == job.head.id and PAUSE_BYTES in each.properties), None)
     if pause is not None:
-        out.effects.append(KeepPlaces(holder_of(pause), KeptPlaces(buckets), is_new=job.seq in state.limits.permits))
+        out.effects.append(KeepPermits(holder_of(pause), KeptPermits(buckets), is_new=job.seq in state.limits.permits))
         moved = replace(pause, lane=kept_lane(pause.task)) if state.limits.has_lanes else pause
         return tuple(moved if each is pause else each for each in event.follow_ups)
 
@@ -154,24 +154,24 @@ def keep_if_repeated(state: EngineState, interrupted: Sequence[InFlightJob], now
 
         job = jobs[item.receipt]
         message = job.arrival.delivery.message
-        places = KeptPlaces(
+        places = KeptPermits(
             _buckets_of(state, job),
             lane=_lane_with_waiters(message),
             due_at=now.wall + item.verdict.after_s,
             interrupted=stamp_of(message),
         )
-        out.effects.append(KeepPlaces(holder_of(message), places, is_new=job.seq in state.limits.permits))
+        out.effects.append(KeepPermits(holder_of(message), places, is_new=job.seq in state.limits.permits))
 
 
 def free_at_end(state: EngineState, job: InFlightJob, unsent: Sequence[Message], out: EngineOutput) -> None:
     """Free the places of a task that the node ends. `unsent` are its follow-ups that the broker has refused."""
-    has_places_to_free = may_have_places(job) or (unsent and _can_keep_places(job))
-    if has_places_to_free:
+    has_permits_to_free = may_have_kept_permits(job) or (unsent and _can_keep_permits(job))
+    if has_permits_to_free:
         _free(state, job, out, only_of=None)
 
 
 def _free(state: EngineState, job: InFlightJob, out: EngineOutput, only_of: str | None) -> None:
-    out.effects.append(FreePlaces(holder_of(job.arrival.delivery.message), only_of))
+    out.effects.append(FreeKeptPermits(holder_of(job.arrival.delivery.message), only_of))
     for name in _buckets_of(state, job):
         if bucket := state.limits.buckets.get(name):
             bucket.note_release()
@@ -181,13 +181,13 @@ def _buckets_of(state: EngineState, job: InFlightJob) -> tuple[str, ...]:
     """Return the ids of the buckets in which a durable job has a place, its own or the node's."""
     if holder := state.limits.holders.get(job.seq):
         return holder.buckets
-    if not _can_keep_places(job):
+    if not _can_keep_permits(job):
         return ()
     return tuple(bucket.id for bucket in state.limits.permits.get(job.seq, ()))
 
 
-def _find(seq: int, message: Message, now: Now) -> FindPlaces:
-    return FindPlaces(seq, holder_of(message), _lane_with_waiters(message), due_at=now.wall + 2 * _RENEW_IN_LANE_S)
+def _find(seq: int, message: Message, now: Now) -> FindKeptPermits:
+    return FindKeptPermits(seq, holder_of(message), _lane_with_waiters(message), due_at=now.wall + 2 * _RENEW_IN_LANE_S)
 
 
 def _renew_s(message: Message) -> float:

@@ -1,10 +1,10 @@
-"""A node's requests for the places that durable tasks keep between two runs (`_core/engine/kept_places.py`).
+"""A node's requests for the places that durable tasks keep between two runs (`_core/engine/kept_permits.py`).
 
 A *place* is the share of a cluster-wide concurrency limit that one run takes. It is normally given back when the run
 ends. A durable task, however, may end a run only to go on in another, as when its worker is stopping. Users rely on the
 limit as a lock, so the task then *keeps* its places in the state store, where it is listed as their *holder*. The
-engine has three effects for that: `KeepPlaces` stores the places, `FindPlaces` looks them up when the task's next
-message arrives, and `FreePlaces` gives them back.
+engine has three effects for that: `KeepPermits` stores the places, `FindKeptPermits` looks them up when the task's next
+message arrives, and `FreeKeptPermits` gives them back.
 
 The next run of a task may begin on another node as soon as its message is committed, and must find the places as this
 run has left them. The node's loop therefore waits for each change, though only for a bounded time. The requests have
@@ -19,8 +19,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple
 
-from celeriac._core.engine.effects import FindPlaces, FreePlaces, KeepPlaces
-from celeriac._core.engine.events import PlacesFound
+from celeriac._core.engine.effects import FindKeptPermits, FreeKeptPermits, KeepPermits
+from celeriac._core.engine.events import KeptPermitsFound
 from celeriac._core.limits.table import LimitTable
 from celeriac._core.logs.errors import log_server_error
 from celeriac._core.model.errors import ImproperlyConfigured
@@ -31,27 +31,27 @@ _WRITE_WAIT_S = 5.0
 _RETRY_S = 0.5
 _JOIN_S = 1.0
 
-PlacesEffect = FindPlaces | KeepPlaces | FreePlaces
+KeptPermitsEffect = FindKeptPermits | KeepPermits | FreeKeptPermits
 
 
-def carry_out(table: LimitTable, effect: PlacesEffect) -> list[PlacesFound]:
+def carry_out(table: LimitTable, effect: KeptPermitsEffect) -> list[KeptPermitsFound]:
     """Make the requests of an effect, and return the events that answer it. Raises the errors of `AtomicKvStore`."""
-    if isinstance(effect, FindPlaces):
-        return [PlacesFound(effect.seq, table.renew_places(effect.holder, effect.lane, effect.due_at))]
+    if isinstance(effect, FindKeptPermits):
+        return [KeptPermitsFound(effect.seq, table.renew_permits(effect.holder, effect.lane, effect.due_at))]
 
-    if isinstance(effect, FreePlaces):
-        table.free_places([effect.holder], effect.only_of)
+    if isinstance(effect, FreeKeptPermits):
+        table.free_permits([effect.holder], effect.only_of)
     else:
-        table.keep_places(effect.holder, effect.places, is_new=effect.is_new)
+        table.keep_permits(effect.holder, effect.places, is_new=effect.is_new)
     return []
 
 
 class _Request(NamedTuple):
-    effect: PlacesEffect
+    effect: KeptPermitsEffect
     done: threading.Event
 
 
-class KeptPlaceService:
+class KeptPermitService:
     """The thread that keeps, finds and frees the places of durable tasks. It starts with the first request.
 
     Args:
@@ -59,7 +59,7 @@ class KeptPlaceService:
         post: Passes an event to the node. It is called on the thread.
     """
 
-    def __init__(self, make_store: Callable[[str], StateBackend], post: Callable[[PlacesFound], object]) -> None:
+    def __init__(self, make_store: Callable[[str], StateBackend], post: Callable[[KeptPermitsFound], object]) -> None:
         self._make_store = make_store
         self._post = post
         self._report = LogOnce(log_server_error)
@@ -68,13 +68,13 @@ class KeptPlaceService:
         self._store: StateBackend | None = None
         self._overdue: _Request | None = None
         """The last request that did not finish in time. Until it has finished, the loop waits for no later request."""
-        self._unfreed: dict[str, FreePlaces] = {}
+        self._unfreed: dict[str, FreeKeptPermits] = {}
         """The places that could not be freed yet, by holder. Only the thread uses this."""
 
-    def submit(self, effect: PlacesEffect) -> None:
-        """Queue an effect, and wait for it if it is a change. Every `FindPlaces` is answered with `PlacesFound`."""
+    def submit(self, effect: KeptPermitsEffect) -> None:
+        """Queue an effect, and wait for it if it is a change. Every `FindKeptPermits` is answered with `KeptPermitsFound`."""
         request = self._queue(effect)
-        if isinstance(effect, FindPlaces):
+        if isinstance(effect, FindKeptPermits):
             return
 
         if self._overdue is None or self._overdue.done.is_set():
@@ -84,8 +84,8 @@ class KeptPlaceService:
         # If a request is overdue, the loop goes on without this write, and the task's next run may look for its places
         # before they are stored. That run would then wait for its own places like any other call. Places that pass to
         # the task only now (`is_new`) are therefore freed again right after the write.
-        if self._overdue is not None and isinstance(effect, KeepPlaces) and effect.is_new:
-            self._overdue = self._queue(FreePlaces(effect.holder))
+        if self._overdue is not None and isinstance(effect, KeepPermits) and effect.is_new:
+            self._overdue = self._queue(FreeKeptPermits(effect.holder))
 
     def close(self) -> None:
         """Stop the thread."""
@@ -93,7 +93,7 @@ class KeptPlaceService:
             self._requests.put(None)
             self._thread.join(_JOIN_S)
 
-    def _queue(self, effect: PlacesEffect) -> _Request:
+    def _queue(self, effect: KeptPermitsEffect) -> _Request:
         request = _Request(effect, threading.Event())
         self._requests.put(request)
         if self._thread is None:
@@ -120,7 +120,7 @@ class KeptPlaceService:
         if self._store is not None:
             self._store.close()
 
-    def _try(self, effect: PlacesEffect) -> bool:
+    def _try(self, effect: KeptPermitsEffect) -> bool:
         """Carry out an effect, and return whether the store has answered."""
         try:
             events = self._carry_out(effect)
@@ -128,25 +128,25 @@ class KeptPlaceService:
             self._report(
                 "places_unavailable", f"durable tasks may lose their places, because the state store fails: {exc}"
             )
-            if isinstance(effect, FindPlaces):
-                self._post(PlacesFound(effect.seq, buckets=None))  # None means unknown, and () means no places
-            elif isinstance(effect, FreePlaces):
+            if isinstance(effect, FindKeptPermits):
+                self._post(KeptPermitsFound(effect.seq, buckets=None))  # None means unknown, and () means no places
+            elif isinstance(effect, FreeKeptPermits):
                 self._unfreed[effect.holder] = effect
             return False
 
         self._report.clear("places_unavailable")
-        if not isinstance(effect, FindPlaces):
+        if not isinstance(effect, FindKeptPermits):
             self._unfreed.pop(effect.holder, None)
         for event in events:
             self._post(event)
         return True
 
-    def _carry_out(self, effect: PlacesEffect) -> list[PlacesFound]:
+    def _carry_out(self, effect: KeptPermitsEffect) -> list[KeptPermitsFound]:
         if self._store is None:
             try:
                 self._store = self._make_store("a cluster-wide limit")
             except ImproperlyConfigured:  # without a state store, no task has places
-                return [PlacesFound(effect.seq, buckets=())] if isinstance(effect, FindPlaces) else []
+                return [KeptPermitsFound(effect.seq, buckets=())] if isinstance(effect, FindKeptPermits) else []
 
         self._store.open()
         return carry_out(LimitTable(self._store.kv), effect)

@@ -5,8 +5,8 @@ not wait, for example because its worker is stopping. If another call took the p
 steps that rely on the limit as a lock.
 
 The task therefore becomes the *holder* of its places. It appears in `BucketRecord.running` as a node does, and has a
-lease of its own, whose value is a `KeptPlaces`. Any message of the task may then run without a permit, because the
-journal lets only one of them call the body. `_core/engine/kept_places.py` decides when places are kept and freed.
+lease of its own, whose value is a `KeptPermits`. Any message of the task may then run without a permit, because the
+journal lets only one of them call the body. `_core/engine/kept_permits.py` decides when places are kept and freed.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ HOLDER_START = "task:"
 """Tells the name of a holder from that of a node."""
 
 
-class KeptPlaces(Struct, frozen=True, omit_defaults=True):
+class KeptPermits(Struct, frozen=True, omit_defaults=True):
     """The places of one holder, and what nodes need to know about its message."""
 
     buckets: tuple[str, ...]
@@ -40,7 +40,7 @@ class KeptPlaces(Struct, frozen=True, omit_defaults=True):
     """The `stamp_of` the message whose run was interrupted, or None if the task has paused."""
 
 
-def lanes_of_holders(leases: Iterable[KeptPlaces], now: float) -> frozenset[str]:
+def lanes_of_holders(leases: Iterable[KeptPermits], now: float) -> frozenset[str]:
     """Return the lanes in which the messages of these holders wait now, among calls that wait for a place."""
     return frozenset(places.lane for places in leases if places.lane and places.due_at <= now)
 

@@ -7,18 +7,18 @@ import threading
 
 import pytest
 
-from celeriac._core.engine.effects import FindPlaces, FreePlaces, KeepPlaces
-from celeriac._core.limits.kept_places import KeptPlaces
+from celeriac._core.engine.effects import FindKeptPermits, FreeKeptPermits, KeepPermits
+from celeriac._core.limits.kept_permits import KeptPermits
 from celeriac._core.limits.table import LimitTable
 from celeriac._core.model.errors import BackendUnavailable
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.memory.store import discard_memory_store
-from celeriac.worker.node import kept_places
+from celeriac.worker.node import kept_permits
 from support.waiting import WAIT_S, eventually
 
 HOLDER = "task:1"
-PLACES = KeptPlaces(("lock:", "bank:"))
-FIND = FindPlaces(1, HOLDER, lane="", due_at=0.0)
+PLACES = KeptPermits(("lock:", "bank:"))
+FIND = FindKeptPermits(1, HOLDER, lane="", due_at=0.0)
 
 
 def new_store():
@@ -43,14 +43,14 @@ def test_an_outage_gives_no_answer_and_places_are_freed_after_it(table, request)
         return new_store()
 
     answers = queue.SimpleQueue()
-    service = kept_places.KeptPlaceService(make_store, answers.put)
+    service = kept_permits.KeptPermitService(make_store, answers.put)
     request.addfinalizer(service.close)
-    table.keep_places(HOLDER, PLACES, is_new=True)
+    table.keep_permits(HOLDER, PLACES, is_new=True)
 
     service.submit(FIND)
     assert answers.get(timeout=WAIT_S).buckets is None
 
-    service.submit(FreePlaces(HOLDER))
+    service.submit(FreeKeptPermits(HOLDER))
     assert table.live_nodes([HOLDER])
     is_up.set()
     eventually(lambda: not table.live_nodes([HOLDER]), WAIT_S)
@@ -58,13 +58,13 @@ def test_an_outage_gives_no_answer_and_places_are_freed_after_it(table, request)
 
 @pytest.mark.usefixtures("table")
 def test_places_that_are_written_too_late_are_freed(monkeypatch, request):
-    monkeypatch.setattr(kept_places, "_WRITE_WAIT_S", 0.01)
+    monkeypatch.setattr(kept_permits, "_WRITE_WAIT_S", 0.01)
     is_up = threading.Event()
     answers = queue.SimpleQueue()
-    service = kept_places.KeptPlaceService(lambda _feature: is_up.wait(WAIT_S) and new_store(), answers.put)
+    service = kept_permits.KeptPermitService(lambda _feature: is_up.wait(WAIT_S) and new_store(), answers.put)
     request.addfinalizer(service.close)
 
-    service.submit(KeepPlaces(HOLDER, PLACES, is_new=True))
+    service.submit(KeepPermits(HOLDER, PLACES, is_new=True))
     is_up.set()
     service.submit(FIND)
 
@@ -72,8 +72,8 @@ def test_places_that_are_written_too_late_are_freed(monkeypatch, request):
 
 
 def test_a_task_with_only_some_of_its_places_has_none(table):
-    table.keep_places(HOLDER, KeptPlaces(("lock:",)), is_new=True)
-    table.keep_places(HOLDER, PLACES, is_new=False)
+    table.keep_permits(HOLDER, KeptPermits(("lock:",)), is_new=True)
+    table.keep_permits(HOLDER, PLACES, is_new=False)
 
-    assert table.renew_places(HOLDER, lane="", due_at=0.0) == ()
+    assert table.renew_permits(HOLDER, lane="", due_at=0.0) == ()
     assert not table.live_nodes([HOLDER])
