@@ -138,8 +138,8 @@ class Node:
                 self.answers.append((self.cluster.clock.monotonic() + self.answer_s, self.permits.request(effect)))
                 self.receive_answers()
                 self.flush()
-            elif isinstance(effect, fx.ReturnTurns):
-                self.permits.return_turns(effect)
+            elif isinstance(effect, fx.ReturnTokens):
+                self.permits.return_tokens(effect)
             elif isinstance(effect, fx.ReleasePermits):
                 self.permits.release(effect)
                 self.flush()

@@ -517,8 +517,8 @@ class SandboxNode:
             elif isinstance(effect, fx.ReleasePermits):
                 self._permits.release(effect)
                 self._permits.flush()
-            elif isinstance(effect, fx.ReturnTurns):
-                self._permits.return_turns(effect)
+            elif isinstance(effect, fx.ReturnTokens):
+                self._permits.return_tokens(effect)
             elif isinstance(effect, kept_permits.KeptPermitsEffect):
                 self._events += kept_permits.carry_out(LimitTable(self._backend.kv), effect)
             elif isinstance(effect, fx.SpawnChild):

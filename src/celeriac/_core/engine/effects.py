@@ -23,7 +23,7 @@ from typing import Any, Literal, Protocol, Union
 from msgspec import Struct
 
 from celeriac._core.engine.events import Arrival
-from celeriac._core.limits.buckets import Turn
+from celeriac._core.limits.buckets import RateToken
 from celeriac._core.limits.kept_permits import KeptPermits
 from celeriac._core.limits.keys import Key
 from celeriac._core.model.calls.policy import InterruptKind, SharedLimit, TaskPolicy
@@ -157,10 +157,10 @@ class ReleasePermits(Struct, frozen=True, gc=False):
     count: int
 
 
-class ReturnTurns(Struct, frozen=True, gc=False):
+class ReturnTokens(Struct, frozen=True, gc=False):
     """Give unused turns of rate limits back to the state store, so that the next start need not wait for an interval."""
 
-    turns: tuple[Turn, ...]
+    turns: tuple[RateToken, ...]
 
 
 class KeepPermits(Struct, frozen=True, gc=False):
@@ -288,7 +288,7 @@ Effect = Union[
     SkipLanes,
     RequestPermits,
     ReleasePermits,
-    ReturnTurns,
+    ReturnTokens,
     KeepPermits,
     FindKeptPermits,
     FreeKeptPermits,

@@ -23,7 +23,7 @@ from typing import Protocol, Union
 
 from msgspec import Struct
 
-from celeriac._core.limits.buckets import Turn
+from celeriac._core.limits.buckets import RateToken
 from celeriac._core.model.calls.policy import SharedLimit
 from celeriac._core.model.message import Delivery, Head, Message, Receipt, Record, Verdict
 
@@ -267,7 +267,7 @@ class PermitsAnswered(Struct, frozen=True, gc=False):
     buckets: tuple[BucketAnswer, ...]
     starts: tuple[float, ...] = ()
     """One start time, in POSIX seconds, for each permit that was granted."""
-    rare_turns: tuple[Turn, ...] = ()
+    rare_tokens: tuple[RateToken, ...] = ()
     """The turns of the last permit that close their buckets for long. They are given back if no job uses the permit."""
 
 

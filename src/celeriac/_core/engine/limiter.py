@@ -26,7 +26,7 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from celeriac._core.limits.buckets import Turn, bucket_id
+from celeriac._core.limits.buckets import RateToken, bucket_id
 from celeriac._core.limits.definitions import NO_KEY, LimitCosts, LimitKeys, joint_digest
 from celeriac._core.limits.keys import Key
 from celeriac._core.limits.lanes import limit_lane
@@ -328,7 +328,7 @@ class LimitState:
         "paused",
         "paused_arrivals",
         "permits",
-        "rare_turns",
+        "rare_tokens",
         "refilling",
         "reopenings",
         "resume_at",
@@ -361,7 +361,7 @@ class LimitState:
         that is less. `celeriac._core.engine.limits` adds a multiple of it to `Limiter.keeps_slots_until`, so that other
         tasks do not take the idle slot before each answer of a slow store.
         """
-        self.rare_turns: dict[int, tuple[Turn, ...]] = {}
+        self.rare_tokens: dict[int, tuple[RateToken, ...]] = {}
         """The granted turns that are too valuable to lose, by the sequence number of the job that has the permit.
 
         A turn is *rare* if ``cost * interval_s >= RARE_S``, which is 2 seconds. Under a rate of one start a minute, an

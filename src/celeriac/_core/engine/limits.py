@@ -43,7 +43,7 @@ from celeriac._core.engine.effects import (
     LogMessage,
     ReleasePermits,
     RequestPermits,
-    ReturnTurns,
+    ReturnTokens,
     RunJobs,
 )
 from celeriac._core.engine.events import (
@@ -103,8 +103,8 @@ def apply_limits(state: EngineState, now: Now, out: EngineOutput) -> None:
 
     if state.limits.permits:
         _release_permits(state, _not_held(state, set(state.limits.permits)), out)
-    if state.limits.rare_turns:
-        _return_unused_turns(state, out)
+    if state.limits.rare_tokens:
+        _return_unused_tokens(state, out)
 
     kept_slots: Counter[PoolState] = Counter()
     kept_prefetch: Counter[PoolState] = Counter()
@@ -325,7 +325,7 @@ def _try_start(state: EngineState, job: InFlightJob, limiter: Limiter, runs: Run
         _await_slot(state, pool, count=1, now=now, out=out)
         return False
 
-    state.limits.rare_turns.pop(job.seq, None)
+    state.limits.rare_tokens.pop(job.seq, None)
     _observe_pace(limiter, waited_s=now_s - max(limiter.started_at, job.held_at))
 
     # The next start is timed from when this one was due, unless this one is more than `_CATCH_UP_S` late.
@@ -497,12 +497,12 @@ def on_permits(state: EngineState, event: PermitsAnswered, now: Now, out: Engine
 
     # The rare turns belong to the last permit. They go back at once if no job has got that permit, and otherwise if
     # its job does not start with it.
-    if event.rare_turns:
+    if event.rare_tokens:
         last = len(event.starts) - 1
         if last < len(seqs) and seqs[last] in jobs:
-            state.limits.rare_turns[seqs[last]] = event.rare_turns
+            state.limits.rare_tokens[seqs[last]] = event.rare_tokens
         else:
-            out.effects.append(ReturnTurns(event.rare_turns))
+            out.effects.append(ReturnTokens(event.rare_tokens))
 
 
 def _end_futile_holds(state: EngineState, limiter: Limiter, now_s: float) -> None:
@@ -555,11 +555,11 @@ def _not_held(state: EngineState, seqs: set[int]) -> set[int]:
     return gone_seqs
 
 
-def _return_unused_turns(state: EngineState, out: EngineOutput) -> None:
+def _return_unused_tokens(state: EngineState, out: EngineOutput) -> None:
     """Give back the turns of the jobs that have lost their permit, or have left the line without starting."""
     permitted_seqs = {job.seq for job in state.limited if job.permit_at is not None}
-    for seq in state.limits.rare_turns.keys() - permitted_seqs:
-        out.effects.append(ReturnTurns(state.limits.rare_turns.pop(seq)))
+    for seq in state.limits.rare_tokens.keys() - permitted_seqs:
+        out.effects.append(ReturnTokens(state.limits.rare_tokens.pop(seq)))
 
 
 def _release_permits(state: EngineState, seqs: Iterable[int], out: EngineOutput) -> None:

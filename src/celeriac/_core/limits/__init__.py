@@ -33,7 +33,7 @@ Three other parties use a bucket:
 - An operator changes a limit through `operations/waiting/limits.py`.
 - A running call corrects its cost, or holds the bucket for a time, through `_client/named_limits.py`.
 - A step of a durable task asks for its own turn, in `_features/durable/step_rates.py` and
-  `_features/durable/step_turns.py`.
+  `_features/durable/step_tokens.py`.
 
 Lanes
 -----

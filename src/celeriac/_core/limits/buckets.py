@@ -51,7 +51,7 @@ class Waiter(Struct, frozen=True, array_like=True):
     """A position in the queue of a bucket.
 
     It belongs to a node that this bucket, and no other, has refused. With `is_step`, it belongs to a step of a durable
-    task, which asks for its own turn (`_features/durable/step_turns.py`).
+    task, which asks for its own turn (`_features/durable/step_tokens.py`).
     """
 
     node: str
@@ -90,7 +90,7 @@ class BucketRecord(Struct, frozen=True, omit_defaults=True):
     cooldown_s: float = 0.0
     """The length of a hold that no start has followed yet."""
 
-    def next_turn_at(self, interval_s: float) -> float:
+    def next_token_at(self, interval_s: float) -> float:
         """Return the earliest time of the next start, which may be long past."""
         if self.last_at is None or not interval_s:
             return self.cooldown_until or -inf
@@ -103,7 +103,7 @@ class BucketRecord(Struct, frozen=True, omit_defaults=True):
         return max(_RUNNING_KEEP_S if self.running else 0.0, min(_KEEP_MAX_S, _IDLE_KEEP_S + closed_s))
 
 
-class Turn(Struct, frozen=True):
+class RateToken(Struct, frozen=True):
     """The latest turn that a bucket has granted, with all that is needed to give it back."""
 
     limit: SharedLimit
@@ -179,7 +179,7 @@ def decide(
 
     count = int(min(wanted, *amounts))
     if count:
-        turns = [(first_turn_at(limit, record, asker), limit) for limit, record in buckets]
+        turns = [(first_token_at(limit, record, asker), limit) for limit, record in buckets]
         starts = tuple(max(at + asker.offset_s(limit, index) for at, limit in turns) for index in range(count))
         return Decision(starts, [granted(limit, record, asker, count) for limit, record in buckets], refusals)
 
@@ -198,7 +198,7 @@ def at_interval(record: BucketRecord, interval_s: float) -> BucketRecord:
 def allowed(limit: SharedLimit, record: BucketRecord, asker: Asker) -> float:
     """Return how many starts a bucket allows now, which may be infinite."""
     before = waiters_before(record, asker)
-    return max(0, min(free_permits(limit, record) - len(before), _due_turns(limit, record, asker, cost_of(before))))
+    return max(0, min(free_permits(limit, record) - len(before), _due_tokens(limit, record, asker, cost_of(before))))
 
 
 def free_permits(limit: SharedLimit, record: BucketRecord) -> float:
@@ -215,18 +215,18 @@ def spare_permits(limit: SharedLimit, record: BucketRecord, now: float) -> float
     return floor(limit.concurrency_max * RESERVE_SHARE) - sum(record.running.values())
 
 
-def first_turn_at(limit: SharedLimit, record: BucketRecord, asker: Asker) -> float:
+def first_token_at(limit: SharedLimit, record: BucketRecord, asker: Asker) -> float:
     """Return the time of the next turn of the rate."""
-    due_at = record.next_turn_at(limit.interval_s)
+    due_at = record.next_token_at(limit.interval_s)
     return due_at if due_at >= asker.now - asker.catch_up_s else asker.now
 
 
-def _due_turns(limit: SharedLimit, record: BucketRecord, asker: Asker, cost_before: float) -> float:
+def _due_tokens(limit: SharedLimit, record: BucketRecord, asker: Asker, cost_before: float) -> float:
     """Return how many of the asker's starts have a turn of the rate within `Asker.ahead_s`.
 
     The waiters ahead of the asker take the first `cost_before` turns. The result may be infinite.
     """
-    due_s = asker.now + asker.ahead_s - first_turn_at(limit, record, asker)
+    due_s = asker.now + asker.ahead_s - first_token_at(limit, record, asker)
     if not limit.interval_s:
         return inf if due_s >= 0 else 0
     # `turns` is the number of intervals from the asker's first turn to the end of that time, and is negative if that
@@ -257,7 +257,7 @@ def granted(limit: SharedLimit, record: BucketRecord, asker: Asker, count: int) 
 
     return replace(
         without_waiter(record, asker),
-        last_at=first_turn_at(limit, record, asker) + asker.offset_s(limit, count - 1),
+        last_at=first_token_at(limit, record, asker) + asker.offset_s(limit, count - 1),
         cost=asker.cost(limit, count - 1),
         cooldown_s=0.0,
         line=asker.line,
@@ -267,7 +267,7 @@ def granted(limit: SharedLimit, record: BucketRecord, asker: Asker, count: int) 
     )
 
 
-def without_turn(record: BucketRecord, _now: float, turn: Turn) -> BucketRecord:
+def without_token(record: BucketRecord, _now: float, turn: RateToken) -> BucketRecord:
     """Return the record after an unused turn was given back. That has no effect once a later one is granted.
 
     The nodes that wait lose their positions, because one that no longer has a job would keep its own for a whole interval.
@@ -305,7 +305,7 @@ def with_cooldown(record: BucketRecord, now: float, cooldown_s: float) -> Bucket
 
 def reopened(record: BucketRecord, now: float) -> BucketRecord:
     """Return the record without a hold, and without the wait that a cost has caused."""
-    is_charged = record.cost > 1 and record.next_turn_at(record.interval_s) > now
+    is_charged = record.cost > 1 and record.next_token_at(record.interval_s) > now
     if record.cooldown_until <= now and not is_charged:
         return record
     return replace(record, cost=min(1.0, record.cost), cooldown_until=0.0, cooldown_s=0.0, waiters=())
@@ -346,7 +346,7 @@ def queued(record: BucketRecord, waiter: Waiter, now: float) -> BucketRecord:
 
 def due_at(limit: SharedLimit, record: BucketRecord, asker: Asker) -> float:
     """Return the time from which it is worth asking for the next turn of the rate, which may be in the past."""
-    return first_turn_at(limit, record, asker) - asker.ahead_s / 2
+    return first_token_at(limit, record, asker) - asker.ahead_s / 2
 
 
 def retry_at(limit: SharedLimit, record: BucketRecord, asker: Asker, waited_s: float) -> float:
@@ -356,8 +356,8 @@ def retry_at(limit: SharedLimit, record: BucketRecord, asker: Asker, waited_s: f
     Nobody knows when a place will come free, so a full bucket is polled, less often the longer the asker has waited.
     """
     before = waiters_before(record, asker)
-    own_turn_at = due_at(limit, record, asker) + cost_of(before) * limit.interval_s
-    at = min([own_turn_at, *(waiter.until for waiter in before)])
+    own_token_at = due_at(limit, record, asker) + cost_of(before) * limit.interval_s
+    at = min([own_token_at, *(waiter.until for waiter in before)])
     is_full = free_permits(limit, record) <= len(before)
     poll_s = min(_POLL_MAX_S, waited_s * _POLL_SHARE) if is_full else 0.0
     return max(at, asker.now + max(POLL_MIN_S, poll_s))
@@ -365,8 +365,8 @@ def retry_at(limit: SharedLimit, record: BucketRecord, asker: Asker, waited_s: f
 
 def is_used_up(limit: SharedLimit, record: BucketRecord, now: float) -> bool:
     """Return whether a bucket holds tasks up now, as an observer sees it between two requests of the workers."""
-    has_no_turn = record.next_turn_at(limit.interval_s) > now - _LATE_S
-    return has_no_turn or free_permits(limit, record) <= 0
+    has_no_token = record.next_token_at(limit.interval_s) > now - _LATE_S
+    return has_no_token or free_permits(limit, record) <= 0
 
 
 def starts_in_last_minute(record: BucketRecord, now: float) -> int:

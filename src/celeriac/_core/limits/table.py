@@ -216,7 +216,7 @@ class LimitTable:
             before = at_interval(bucket.record, interval_s)
             after = change(before, now)
             if after == before or self.write_bucket(bucket, after) is not None:
-                if after.next_turn_at(interval_s) < before.next_turn_at(interval_s):
+                if after.next_token_at(interval_s) < before.next_token_at(interval_s):
                     self._announce(limit.name, digest)
                 return after != before
         raise BackendUnavailable(f"the limit {limit.name!r} changes too often to be written")

@@ -355,7 +355,7 @@ def _make_renewer(
 
     node = LeaseOwner(
         receipts=lambda: list(context.claimed_deliveries),
-        turn_started_at=lambda: context.turn_started_at,
+        iteration_started_at=lambda: context.iteration_started_at,
         unpark=partial(revive_known, context.broker, host.policies),
         give_up=host.give_up,
         trimmer=trimmer,

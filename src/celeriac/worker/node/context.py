@@ -68,7 +68,7 @@ class NodeContext:
         self.runs = RunCounter(self.totals)
         """The counts of recent runs, for this worker's entry in the list of workers."""
 
-        self.turn_started_at = clock.monotonic()
+        self.iteration_started_at = clock.monotonic()
         """The monotonic time at which the event loop last began a turn, which is when its wait ended."""
         self.is_running = False
         self.exit_code: int | None = None

@@ -178,7 +178,7 @@ class Node:
     def status(self) -> NodeStatus | None:
         """Return what the probes need, without waiting for the node's thread, or None if the node is not running."""
         # A healthy loop begins a turn at least once in `_WAIT_MAX_S`, so any time beyond that means it is blocked.
-        overdue_s = self._clock.monotonic() - self._context.turn_started_at - _WAIT_MAX_S
+        overdue_s = self._clock.monotonic() - self._context.iteration_started_at - _WAIT_MAX_S
         if not self._context.is_running:
             return None
         return NodeStatus(self._state, self._consumer.status(), overdue_s)
@@ -196,7 +196,7 @@ class Node:
         selector.register(self._pool.spawner.fileno(), selectors.EVENT_READ, ("spawner", 0))
         selector.register(context.mailbox.fileno(), selectors.EVENT_READ, ("mailbox", 0))
 
-        context.turn_started_at = self._clock.monotonic()  # bootsteps may have taken long to start
+        context.iteration_started_at = self._clock.monotonic()  # bootsteps may have taken long to start
         context.is_running = True
         self._observers.tell([observer.on_node_start for observer in self._observers.all])
         services.renewer.start()
@@ -205,7 +205,7 @@ class Node:
 
         try:
             self._apply(start(self._state, context.now()))
-            drive(self._turns())
+            drive(self._iterations())
             self._consumer.commit_last()
         finally:
             context.is_running = False
@@ -239,7 +239,7 @@ class Node:
         self._pool.selector.unregister(self._pool.spawner.fileno())
         mailbox.close()
 
-    def _turns(self) -> Iterator[bool]:
+    def _iterations(self) -> Iterator[bool]:
         """Run the event loop until the engine requests an exit, and yield True after each turn."""
         events: list[ev.Event] = []
         while True:
@@ -273,7 +273,7 @@ class Node:
         self._consumer.prepare_wait()
 
         # A busy node first lets outcomes accumulate, so that one commit serves many tasks.
-        busy_s = self._clock.monotonic() - context.turn_started_at
+        busy_s = self._clock.monotonic() - context.iteration_started_at
         pause_s = self._gathering.pause_s(self._gathered, self._pool.is_congested, busy_s)
         if pause_s:
             self._pool.is_congested = False
@@ -284,13 +284,13 @@ class Node:
         timeout_s = 0.0 if has_events else max(0.0, due_at - now)
         ready = self._pool.selector.select(timeout_s)
 
-        self._busy_s = now - context.turn_started_at
-        context.turn_started_at = self._clock.monotonic()
+        self._busy_s = now - context.iteration_started_at
+        context.iteration_started_at = self._clock.monotonic()
         return ready
 
     def _collect_events(self, ready: Sequence[tuple[selectors.SelectorKey, int]], events: list[ev.Event]) -> None:
         """Add the events of the ready descriptors, the engine's timer and an outage of the broker."""
-        now = self._context.turn_started_at
+        now = self._context.iteration_started_at
         # An observer may begin or cease to watch tasks at any time.
         watching = [observer for observer in self._observers.all if observer.watches_tasks]
         if watching != self._observers.watching:
@@ -317,7 +317,7 @@ class Node:
                 self._apply(handle_events(self._state, events, now))
 
             # New settlements and requests are due at once. A poll or retry that falls due later waits for the next turn.
-            is_consumer_due = self._consumer.due_at <= self._context.turn_started_at
+            is_consumer_due = self._consumer.due_at <= self._context.iteration_started_at
             if self._context.exit_code is not None or not is_consumer_due:
                 return []
 
@@ -724,7 +724,7 @@ class Node:
             self._pool.interrupt(effect.child, effect.seq, effect.how, effect.signal)
         elif isinstance(effect, fx.RecordStart):
             self._consumer.record_start(effect.receipt)
-        elif isinstance(effect, (fx.RequestPermits, fx.ReleasePermits, fx.ReturnTurns)):
+        elif isinstance(effect, (fx.RequestPermits, fx.ReleasePermits, fx.ReturnTokens)):
             self._services.permits.submit(effect)
         elif isinstance(effect, KeptPermitsEffect):
             self._services.kept_permits.submit(effect)

@@ -30,10 +30,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from celeriac._core.engine.effects import BucketRequest, ReleasePermits, RequestPermits, ReturnTurns
+from celeriac._core.engine.effects import BucketRequest, ReleasePermits, RequestPermits, ReturnTokens
 from celeriac._core.engine.events import BucketAnswer, OverridesChanged, PermitsAnswered
 from celeriac._core.limits import buckets as rules
-from celeriac._core.limits.buckets import Asker, BucketRecord, Turn, bucket_id
+from celeriac._core.limits.buckets import Asker, BucketRecord, RateToken, bucket_id
 from celeriac._core.limits.definitions import check_same_definitions
 from celeriac._core.limits.kept_permits import lanes_of_holders
 from celeriac._core.limits.table import RECENT_KEYS_MAX, LimitTable, StoredBucket, shown_key
@@ -64,7 +64,7 @@ _RENEWALS_PER_LEASE = 3
 _RETRY_S = 0.5
 _JOIN_S = 5.0
 
-_Effect = RequestPermits | ReleasePermits | ReturnTurns
+_Effect = RequestPermits | ReleasePermits | ReturnTokens
 
 
 class PermitStore:
@@ -200,8 +200,8 @@ class PermitStore:
                 answer = replace(answer, retry_at=rules.retry_at(bucket.limit, record, asker, waited_s))
             answers.append(answer)
 
-        rare_turns = _rare_turns(bucket_requests, decision.records) if decision.starts else ()
-        return PermitsAnswered(request.limiter, tuple(answers), decision.starts, rare_turns)
+        rare_tokens = _rare_tokens(bucket_requests, decision.records) if decision.starts else ()
+        return PermitsAnswered(request.limiter, tuple(answers), decision.starts, rare_tokens)
 
     def _current_bucket(self, bucket: StoredBucket, request: RequestPermits) -> StoredBucket:
         """Return a bucket with this node's places as they are now and, if places are short, without dead nodes.
@@ -245,10 +245,10 @@ class PermitStore:
             del self._places[release.bucket]
         self._unwritten.add(release.bucket)
 
-    def return_turns(self, effect: ReturnTurns) -> None:
+    def return_tokens(self, effect: ReturnTokens) -> None:
         """Give unused turns back. All nodes that wait for them, including this one, learn of it through `read_changes`."""
         for turn in effect.turns:
-            change = partial(rules.without_turn, turn=turn)
+            change = partial(rules.without_token, turn=turn)
             self._table.adjust_bucket(turn.limit, turn.digest, change, self._clock.wall())
 
     def flush(self) -> float | None:
@@ -325,10 +325,10 @@ class PermitStore:
         return now >= self._grace_until
 
 
-def _rare_turns(requests: Sequence[BucketRequest], records: Sequence[BucketRecord]) -> tuple[Turn, ...]:
+def _rare_tokens(requests: Sequence[BucketRequest], records: Sequence[BucketRecord]) -> tuple[RateToken, ...]:
     """Return the granted turns after which a bucket allows no start for long. `records` are those after the grant."""
     return tuple(
-        Turn(request.limit, request.key.digest, record.last_at, record.cost)
+        RateToken(request.limit, request.key.digest, record.last_at, record.cost)
         for request, record in zip(requests, records, strict=True)
         if record.last_at is not None and record.cost * record.interval_s >= rules.RARE_S
     )
@@ -439,18 +439,18 @@ class PermitService:
         if isinstance(effect, ReleasePermits):
             assert self._permits is not None, "a permit was released that was never granted"
             self._permits.release(effect)
-        elif isinstance(effect, ReturnTurns):
-            self._return_turns(effect)
+        elif isinstance(effect, ReturnTokens):
+            self._return_tokens(effect)
         elif self._is_stopping():
             self._post(refusal(effect, self._clock.wall() + _RETRY_S))
         else:
             self._request(effect)
 
-    def _return_turns(self, effect: ReturnTurns) -> None:
+    def _return_tokens(self, effect: ReturnTokens) -> None:
         assert self._permits is not None, "a turn was returned that was never granted"
         try:
             with best_effort_writes():
-                self._permits.return_turns(effect)
+                self._permits.return_tokens(effect)
         except Exception as exc:  # noqa: BLE001 - not repeated, because the write may have succeeded
             self._note_failure(exc)
 
@@ -468,9 +468,9 @@ class PermitService:
             answer = refusal(effect, self._clock.wall() + _RETRY_S)
 
         # A node that is stopping may exit before it reads the answer, so it must not be left with a turn.
-        if answer.rare_turns and self._is_stopping():
-            self._return_turns(ReturnTurns(answer.rare_turns))
-            answer = replace(answer, rare_turns=())
+        if answer.rare_tokens and self._is_stopping():
+            self._return_tokens(ReturnTokens(answer.rare_tokens))
+            answer = replace(answer, rare_tokens=())
         self._post(answer)
 
     def _note_failure(self, exc: Exception) -> None:

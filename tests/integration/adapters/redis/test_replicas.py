@@ -587,7 +587,7 @@ def test_a_task_keeps_its_output_and_its_hold_while_the_replica_is_absent(pair, 
         result.get(timeout=30 * SCALE)
         assert [event.value for event in result.stream()] == [0, 1, 2]
         (bucket,) = LimitTable(state_of(site.app)).read_buckets([(SharedLimit("provider", 0.01), "")])
-        assert bucket.record.next_turn_at(0.01) > time.time() + 600, site.logs()
+        assert bucket.record.next_token_at(0.01) > time.time() + 600, site.logs()
         assert "is lost" not in site.logs()
 
 

@@ -13,7 +13,7 @@ DAY_S = 86400
 def test_the_turns_of_one_request_follow_each_other_at_the_rate():
     decision = decide([SharedLimit("api", interval_s=0.5)], [BucketRecord()], ASKER, wanted=10, waited_s=[0])
     assert decision.starts == (NOW, NOW + 0.5, NOW + 1)
-    assert decision.records[0].next_turn_at(0.5) == NOW + 1.5
+    assert decision.records[0].next_token_at(0.5) == NOW + 1.5
 
 
 def test_the_place_of_an_earlier_waiter_is_not_granted():
@@ -27,7 +27,7 @@ def test_the_longer_of_two_holds_applies(holds_s):
     record = BucketRecord()
     for cooldown_s in holds_s:
         record = with_cooldown(record, NOW, cooldown_s)
-    assert record.next_turn_at(0) == NOW + 60
+    assert record.next_token_at(0) == NOW + 60
 
 
 @pytest.mark.parametrize(

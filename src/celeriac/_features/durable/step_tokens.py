@@ -60,7 +60,7 @@ _WAIT_MAX_S = 3600.0
 """A longer wait counts as this, so that a step notices when an operator ends a mistaken hold."""
 
 
-class StepTurn(NamedTuple):
+class StepToken(NamedTuple):
     """The outcome of a step's request, with one record for each bucket."""
 
     records: Sequence[BucketRecord]
@@ -70,7 +70,7 @@ class StepTurn(NamedTuple):
 
 def decide_step(
     limits: Sequence[SharedLimit], records: Sequence[BucketRecord], asker: Asker, waited_s: float
-) -> StepTurn:
+) -> StepToken:
     """Grant one start from all the buckets, or queue the step up in the one that it has to wait for longest.
 
     `records` has the stored record for each of `limits`. `waited_s` is how long the step has waited for this turn.
@@ -80,7 +80,7 @@ def decide_step(
         (limit, rules.at_interval(record, limit.interval_s)) for limit, record in zip(limits, records, strict=True)
     ]
     if all(_is_due(limit, record, asker) for limit, record in buckets):
-        return StepTurn([rules.granted(limit, record, asker, 1) for limit, record in buckets])
+        return StepToken([rules.granted(limit, record, asker, 1) for limit, record in buckets])
 
     # The step is refused. Its wait in a bucket depends on its position, so each working copy in whose queue the step is
     # new gets a placeholder with ``until=inf``, which shows where the step would wait.
@@ -97,7 +97,7 @@ def decide_step(
         # The queue has no room for this step. A fraction from 0 to 1 that depends on its task spreads the times at
         # which such steps ask again.
         scatter = crc32(asker.node.encode()) / 2**32
-        return StepTurn(changed, asker.now + wait_s * _RECHECK_SHARE + (wait_s + waited_s * _GROWTH_SHARE) * scatter)
+        return StepToken(changed, asker.now + wait_s * _RECHECK_SHARE + (wait_s + waited_s * _GROWTH_SHARE) * scatter)
 
     recheck_s = _RECHECK_MIN_S if limit.cost is None else _RECHECK_WITH_COST_MIN_S
     retry_at = asker.now + min(wait_s, max(recheck_s, wait_s * _RECHECK_SHARE))
@@ -106,7 +106,7 @@ def decide_step(
     waiter = Waiter(asker.node, until, asker.cost(limit), is_step=True, line=asker.line)
     # This is the only working copy that is stored. The real waiter replaces its placeholder, at the same position.
     changed[index] = rules.queued(record, waiter, asker.now)
-    return StepTurn(changed, retry_at)
+    return StepToken(changed, retry_at)
 
 
 def without_step(record: BucketRecord, node: str) -> BucketRecord:
@@ -152,4 +152,4 @@ def _is_due(limit: SharedLimit, record: BucketRecord, asker: Asker) -> bool:
 
 def _wait_s(limit: SharedLimit, record: BucketRecord, asker: Asker, before: Sequence[Waiter]) -> float:
     """Return the time until the asker's turn, if the waiters in `before` have theirs first. It may be negative."""
-    return rules.first_turn_at(limit, record, asker) + rules.cost_of(before) * limit.interval_s - asker.now
+    return rules.first_token_at(limit, record, asker) + rules.cost_of(before) * limit.interval_s - asker.now
