@@ -12,7 +12,7 @@ import pytest
 from adapters import harness
 from adapters.test_azure_blob import KEY
 from celeriac._core.model.errors import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
-from celeriac._core.model.message import Bury, Message, Release, Settlement
+from celeriac._core.model.message import Bury, Message, Requeue, Settlement
 from celeriac._core.wire.envelope import encode_envelope
 from celeriac_conformance.proxy import FaultyProxy
 from support.servers import catalog
@@ -109,7 +109,7 @@ def test_a_message_of_another_client_at_the_size_limit_can_be_released_and_burie
     with opened(SYSTEM.fresh(tmp_path)) as broker:
         broker._client("jobs").create_queue()
         broker._client("jobs").send_message(json.dumps(envelope | {"body": base64.b64encode(body).decode()}))
-        for verdict in (Release(), Bury("a long reason" * 30)):
+        for verdict in (Requeue(), Bury("a long reason" * 30)):
             (got,) = broker.take(["jobs"], 1, 5.0)
             assert not broker.settle([Settlement(got.receipt, verdict)]).stale
         assert [each.message.body for each in broker.admin.dead(None, 10)] == [body]

@@ -10,7 +10,7 @@ import pytest
 from adapters import harness
 from celeriac import Queue
 from celeriac._core.model.errors import BrokerMisconfigured, BrokerUnavailable
-from celeriac._core.model.message import Depth, Message, Release, Settlement
+from celeriac._core.model.message import Depth, Message, Requeue, Settlement
 from celeriac_conformance.proxy import FaultyProxy
 from support.servers import catalog
 
@@ -107,7 +107,7 @@ def test_counting_and_returning_a_message_use_up_no_delivery_of_a_dead_letter_po
         for _ in range(6):
             broker.admin.depth(["jobs"])
             (got,) = broker.take(["jobs"], 1, 0.0)
-            broker.settle([Settlement(got.receipt, Release())])
+            broker.settle([Settlement(got.receipt, Requeue())])
     assert "has a dead-letter or retry policy" in caplog.text
 
 

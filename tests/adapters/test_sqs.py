@@ -10,7 +10,7 @@ from adapters import harness, test_s3
 from celeriac import Celeriac, chord
 from celeriac._core.model.errors import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
 from celeriac._core.model.marks.attempts import Cause
-from celeriac._core.model.message import Ack, Bury, Message, Release, Settlement
+from celeriac._core.model.message import Ack, Bury, Message, Requeue, Settlement
 from celeriac._settings.adapters import worker_lease_s
 from celeriac_conformance.proxy import FaultyProxy
 from support.waiting import eventually
@@ -65,7 +65,7 @@ def test_the_lane_is_the_group_on_a_standard_queue_also_after_a_release(system, 
     with opened(system.fresh(tmp_path)) as broker:
         assert broker.facts.lanes == "fair"
         broker.publish([message("a", queue, lane="fair:a", properties=properties)])
-        for verdict in (Release(), Ack()):
+        for verdict in (Requeue(), Ack()):
             (got,) = eventually(lambda: broker.take([queue], 1, 0.1))
             assert (broker._claims[got.receipt.key].received.handle.group, got.message.lane) == (group, "")
             broker.settle([Settlement(got.receipt, verdict)])
@@ -85,7 +85,7 @@ def test_a_fifo_queue_keeps_its_order_and_a_delayed_message_does_not_block_it(sy
         due_at = time.time() + 2
         broker.publish([message("late", "q.fifo", eta_at=due_at), *(message(name, "q.fifo") for name in "abc")])
         seen = []
-        for verdict in (Release(), Ack(), Ack(), Ack(), Ack()):
+        for verdict in (Requeue(), Ack(), Ack(), Ack(), Ack()):
             (got,) = eventually(lambda: broker.take(["q.fifo"], 1, 0.1))
             assert got.message.id != "late" or time.time() >= due_at
             seen.append(got.message.id)
@@ -149,7 +149,7 @@ def test_hand_backs_do_not_count_towards_the_redrive_policy(system, tmp_path, qu
     with opened(system.fresh(tmp_path)) as broker:
         moved = with_redrive(broker, queue, receives=1)
         broker.publish([message("a", queue)])
-        for verdict in (Release(), Release(0.1), Release(crashed=True), Release(), Bury("crashed too often")):
+        for verdict in (Requeue(), Requeue(0.1), Requeue(crashed=True), Requeue(), Bury("crashed too often")):
             (got,) = eventually(lambda: broker.take([queue], 1, 0.1))
             assert not broker.settle([Settlement(got.receipt, verdict)]).stale
         assert [(each.message.id, each.crashes) for each in broker.admin.dead(None, 10)] == [("a", 1)]
@@ -164,7 +164,7 @@ def test_without_a_state_store_failures_under_a_redrive_policy_count_no_crash(sy
         for _ in range(8):
             (got,) = eventually(lambda: broker.take(["q"], 1, 0.1))
             assert got.crashes == 0
-            broker.settle([Settlement(got.receipt, Release(cause=Cause.REQUEUED))])
+            broker.settle([Settlement(got.receipt, Requeue(cause=Cause.REQUEUED))])
 
 
 @pytest.mark.never_rerun

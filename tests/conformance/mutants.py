@@ -8,7 +8,7 @@ import time
 
 from msgspec.structs import replace
 
-from celeriac._core.model.message import Receipt, Release, Settlement, SettleResult
+from celeriac._core.model.message import Receipt, Requeue, Settlement, SettleResult
 from celeriac._core.model.ports import SlotTableFile
 from celeriac._core.system.files import anonymous_file
 from celeriac.adapters.memory.backend import MemoryBackend
@@ -145,7 +145,7 @@ class YoungestFirst(Broker):
 class DeliversWhatIsHeld(Broker):
     def take(self, queues, limit, wait_s):
         got = super().take(queues, limit, wait_s)
-        self.settle([Settlement(each.receipt, Release()) for each in got])
+        self.settle([Settlement(each.receipt, Requeue()) for each in got])
         return got
 
 
@@ -364,7 +364,7 @@ class SettlesBatchesInPart(Broker):
 class ReleasesAtOnce(Broker):
     def settle(self, settlements, then_take=None):
         def hasty(verdict):
-            return replace(verdict, after_s=0.0) if isinstance(verdict, Release) else verdict
+            return replace(verdict, after_s=0.0) if isinstance(verdict, Requeue) else verdict
 
         return super().settle([replace(s, verdict=hasty(s.verdict)) for s in settlements], then_take)
 
@@ -373,7 +373,7 @@ class ReleasesAtOnce(Broker):
 class CountsEveryReleaseAsACrash(Broker):
     def settle(self, settlements, then_take=None):
         def crashed(verdict):
-            return replace(verdict, crashed=True) if isinstance(verdict, Release) else verdict
+            return replace(verdict, crashed=True) if isinstance(verdict, Requeue) else verdict
 
         return super().settle([replace(s, verdict=crashed(s.verdict)) for s in settlements], then_take)
 
@@ -382,7 +382,7 @@ class CountsEveryReleaseAsACrash(Broker):
 class ClaimsInSettleWithoutHolding(Broker):
     def settle(self, settlements, then_take=None):
         settled = super().settle(settlements, then_take)
-        super().settle([Settlement(each.receipt, Release()) for each in settled.deliveries])
+        super().settle([Settlement(each.receipt, Requeue()) for each in settled.deliveries])
         return settled
 
 

@@ -8,7 +8,7 @@ from types import MappingProxyType
 from msgspec.structs import replace
 
 from celeriac._core.model.errors import CeleriacError
-from celeriac._core.model.message import Ack, Bury, Receipt, Release, Settlement, SettleResult
+from celeriac._core.model.message import Ack, Bury, Receipt, Requeue, Settlement, SettleResult
 from celeriac.adapters.sqlite.broker import SqliteBroker
 from celeriac.adapters.sqlite.messages import decode_message
 from conformance.mutants import Admin, Broker, Wakeups, caught_by
@@ -170,12 +170,12 @@ class DeliversSomeTwiceToOthers(OnFile):
 settling(
     "ReleasesWhatIsBuried",
     "test_a_buried_message_is_not_delivered",
-    lambda one: replace(one, verdict=Release()) if isinstance(one.verdict, Bury) else one,
+    lambda one: replace(one, verdict=Requeue()) if isinstance(one.verdict, Bury) else one,
 )
 settling(
     "ReleasesWhatIsAcknowledged",
     "test_an_acknowledged_message_is_gone_and_its_settlement_is_not_stale",
-    lambda one: replace(one, verdict=Release()) if isinstance(one.verdict, Ack) else one,
+    lambda one: replace(one, verdict=Requeue()) if isinstance(one.verdict, Ack) else one,
 )
 settling(
     "ForgetsTheTimeOfFollowUps",
@@ -211,10 +211,10 @@ class SettlesWhatWaits(Broker):
 class PublishesWhatIsReleasedAnew(Broker):
     def settle(self, settlements, then_take=None):
         for each in settlements:
-            if isinstance(each.verdict, Release):
+            if isinstance(each.verdict, Requeue):
                 rows = self.execute("select data from message where key=?", each.receipt.key)
                 self.publish([decode_message(data) for (data,) in rows])
-        acks = [replace(s, verdict=Ack()) if isinstance(s.verdict, Release) else s for s in settlements]
+        acks = [replace(s, verdict=Ack()) if isinstance(s.verdict, Requeue) else s for s in settlements]
         return super().settle(acks, then_take)
 
 
@@ -286,7 +286,7 @@ class ReleasesWhenItCloses(Broker):
     def close(self):
         if self._handle.is_open:
             held = self.execute("select key, attempt from claimed where node=?", self._owner.node)
-            self.settle([Settlement(Receipt(*claim), Release()) for claim in held])
+            self.settle([Settlement(Receipt(*claim), Requeue()) for claim in held])
         super().close()
 
 

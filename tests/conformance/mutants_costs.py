@@ -2,7 +2,7 @@
 
 import time
 
-from celeriac._core.model.message import Release, SettleResult
+from celeriac._core.model.message import Requeue, SettleResult
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.memory.broker import MemoryBroker
 from conformance.mutants import Bus, Waits, caught_by
@@ -41,8 +41,8 @@ class SettlesOneByOne(MemoryBroker):
 @caught_by("test_settling_a_batch_is_one_round_trip_whatever_the_verdicts")
 class SettlesVerdictByVerdict(MemoryBroker):
     def settle(self, settlements, then_take=None):
-        acks = [each for each in settlements if not isinstance(each.verdict, Release)]
-        rest = [each for each in settlements if isinstance(each.verdict, Release)]
+        acks = [each for each in settlements if not isinstance(each.verdict, Requeue)]
+        rest = [each for each in settlements if isinstance(each.verdict, Requeue)]
         stale = super().settle(acks).stale if rest else ()
         settled = super().settle(rest or acks, then_take)
         return SettleResult((*stale, *settled.stale), settled.deliveries)

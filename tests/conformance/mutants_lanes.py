@@ -5,7 +5,7 @@ import itertools
 from msgspec.structs import replace
 
 from celeriac._core.model.marks.attempts import Cause
-from celeriac._core.model.message import Ack, Bury, Release, Settlement
+from celeriac._core.model.message import Ack, Bury, Requeue, Settlement
 from celeriac.adapters.sqlite.lane_views import SqliteLanes
 from celeriac.adapters.sqlite.lanes import LaneTurns
 from conformance.mutants import Admin, Broker, caught_by
@@ -28,8 +28,8 @@ class TakesNoTurns(Broker):
 @caught_by("test_lanes_keep_their_turns_while_a_consumer_looks_ahead_and_hands_back")
 class GivesBackNoTurn(Broker):
     def settle(self, settlements, then_take=None):
-        started = Release(cause=Cause.REQUEUED)
-        changed = [replace(each, verdict=started) if each.verdict == Release() else each for each in settlements]
+        started = Requeue(cause=Cause.REQUEUED)
+        changed = [replace(each, verdict=started) if each.verdict == Requeue() else each for each in settlements]
         return super().settle(changed, then_take)
 
 
@@ -108,7 +108,7 @@ class PutsRetriesLast(Broker):
 class FreesALaneWithEveryVerdict(Broker):
     def settle(self, settlements, then_take=None):
         for each in settlements:
-            if isinstance(each.verdict, (Bury, Release)):
+            if isinstance(each.verdict, (Bury, Requeue)):
                 self.execute("delete from ordered where key=?", each.receipt.key)
         return super().settle(settlements, then_take)
 

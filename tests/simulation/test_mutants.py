@@ -35,7 +35,7 @@ from celeriac._core.engine.events import (
     TasksCancelled,
 )
 from celeriac._core.engine.state import EngineState
-from celeriac._core.model.message import Release
+from celeriac._core.model.message import Requeue
 from simulation.simulator.cluster import simulate
 from simulation.simulator.plan import MIXED_FROM
 
@@ -321,7 +321,7 @@ def puts_off_what_finds_no_room(patch):
     def release(original, state, flight, now, out, *, alone):
         before = len(out.items)
         original(state, flight, now, out, alone=alone)
-        out.items[before:] = [msgspec.structs.replace(item, verdict=Release(0.5)) for item in out.items[before:]]
+        out.items[before:] = [msgspec.structs.replace(item, verdict=Requeue(0.5)) for item in out.items[before:]]
 
     wrap(patch, deferral, "_release", release)
 

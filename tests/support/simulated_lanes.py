@@ -22,7 +22,7 @@ from celeriac._core.engine.pool_use import look_depth
 from celeriac._core.limits.lanes import ORDER, lane_of
 from celeriac._core.model.calls.call import Call
 from celeriac._core.model.calls.policy import EnginePolicy, KeyArgument, LaneRule, PoolPolicy, TaskPolicy
-from celeriac._core.model.message import Ack, Release, Settlement
+from celeriac._core.model.message import Ack, Requeue, Settlement
 from celeriac._core.wire.protocol2 import decode_head, decode_request, encode_call
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.memory.broker import MemoryBroker
@@ -184,7 +184,7 @@ class Cluster:
 
     def note_delays(self, items):
         for item in items:
-            seconds = int(item.verdict.after_s) if isinstance(item.verdict, Release) else 0
+            seconds = int(item.verdict.after_s) if isinstance(item.verdict, Requeue) else 0
             at = self.clock.monotonic()
             for level in reversed(range(seconds.bit_length())):
                 if seconds & 2**level:

@@ -16,7 +16,7 @@ from typing import IO, Any
 import msgspec
 
 from celeriac._core.model.errors import CeleriacError
-from celeriac._core.model.message import Ack, Message, Receipt, Record, Release, Settlement
+from celeriac._core.model.message import Ack, Message, Receipt, Record, Requeue, Settlement
 from celeriac._core.model.ports import SlotTableFile
 from celeriac._core.model.workflows.chords import ChordHeader
 from celeriac._core.pools.slot_table import RECORD_BYTES
@@ -143,7 +143,7 @@ class _CommandHandler:
             for delivery in deliveries:
                 fresh += not delivery.redelivered
                 back = not delivery.redelivered and fresh % _RELEASE_EACH == 0
-                settlements.append(Settlement(delivery.receipt, Release() if back else Ack()))
+                settlements.append(Settlement(delivery.receipt, Requeue() if back else Ack()))
                 if not back:
                     done.append((delivery.message.id, delivery.receipt.attempt))
             stale = self._adapter.settle(settlements).stale

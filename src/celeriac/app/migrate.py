@@ -25,7 +25,7 @@ from msgspec.structs import replace
 
 from celeriac._core.model.errors import CeleriacError, DecodeError
 from celeriac._core.model.marks.cancel_scope import revocable_ids
-from celeriac._core.model.message import Ack, Message, PeekedMessage, Receipt, Release, Settlement, Verdict, confirmed
+from celeriac._core.model.message import Ack, Message, PeekedMessage, Receipt, Requeue, Settlement, Verdict, confirmed
 from celeriac._core.model.ports import Broker
 from celeriac._core.model.stores.entities import DIRECT
 from celeriac._core.runtime.batches import batched
@@ -277,7 +277,7 @@ class _Claims:
         self._broker.stop_consuming(self._queues)
         self._settle(self.finished, Ack())
         self.released.update(self._held.values())
-        self._settle(list(self._held), Release())
+        self._settle(list(self._held), Requeue())
 
 
 def republish(producer: Connection, message: QueuedMessage, exchange: Any = None, routing_key: Any = None) -> None:

@@ -682,8 +682,8 @@ class TaskInternals:
                 value = self._body(*args, **kwargs)
         except self.retried_errors as exc:
             run = get_current_run()
-            # `release_after_s` is positive if an atomic run has ended without an outcome.
-            may_have_committed = run is not None and run.atomic is not None and run.atomic.release_after_s
+            # `requeue_after_s` is positive if an atomic run has ended without an outcome.
+            may_have_committed = run is not None and run.atomic is not None and run.atomic.requeue_after_s
             if may_have_committed:
                 # The run of an atomic task has no outcome, and its message is delivered again. A retry could use up the
                 # task's retries, and fail a task whose transaction has committed.

@@ -11,7 +11,7 @@ import sqlalchemy as sa
 
 from celeriac._core.model.errors import CeleriacError, SchemaTooNew
 from celeriac._core.model.ids import random_id
-from celeriac._core.model.message import Ack, Bury, Message, Release, Settlement
+from celeriac._core.model.message import Ack, Bury, Message, Requeue, Settlement
 from celeriac._core.model.times.clock import SystemClock
 from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.adapters.sql import schema
@@ -649,7 +649,7 @@ def test_a_message_that_a_consumer_returns_to_its_lane_needs_no_probe(store, qui
     (taken,) = other.take(["q4"], 1, 0)
     eventually(quiet.broker.wakeups.woken_queues)
     assert not quiet.has(sent)
-    other.settle([Settlement(taken.receipt, Release())])
+    other.settle([Settlement(taken.receipt, Requeue())])
     eventually(lambda: quiet.has(sent))
 
 

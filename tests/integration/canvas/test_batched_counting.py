@@ -11,7 +11,7 @@ import pytest
 
 from celeriac._core.execution.chords import DeferredParts
 from celeriac._core.model.marks.attempts import Cause
-from celeriac._core.model.message import Ack, Receipt, Release, Settlement
+from celeriac._core.model.message import Ack, Receipt, Requeue, Settlement
 from celeriac._core.model.workflows.chords import ChordHeader, HeaderResult
 from celeriac.canvas import chord
 from celeriac.exceptions import BackendRejected, ChordError
@@ -89,7 +89,7 @@ def test_a_deferred_result_that_turns_out_to_be_the_last_is_run_again(store):
     tally.try_count()
     settlements = [Settlement(Receipt(index, 1), Ack()) for index in range(2)]
     tally.before_commit(settlements)
-    assert [one.verdict for one in settlements] == [Ack(), Release(cause=Cause.NOT_STORED)]
+    assert [one.verdict for one in settlements] == [Ack(), Requeue(cause=Cause.NOT_STORED)]
     assert not tally.is_due
 
 
@@ -115,7 +115,7 @@ def test_a_batch_that_the_store_refuses_is_run_again(flows, store, folder):
     deferred.record(flows.add, "g")
     settlements = [Settlement(Receipt(index, 1), Ack()) for index in range(2)]
     tally.before_commit(settlements)
-    assert [one.verdict for one in settlements] == [Release(cause=Cause.NOT_STORED)] * 2
+    assert [one.verdict for one in settlements] == [Requeue(cause=Cause.NOT_STORED)] * 2
     assert reported == ["chord_not_counted"]
 
 

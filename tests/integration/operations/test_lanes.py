@@ -10,7 +10,7 @@ from contextlib import closing
 import pytest
 
 from celeriac import Celeriac
-from celeriac._core.model.message import Ack, Bury, ErrorSummary, Release, Settlement
+from celeriac._core.model.message import Ack, Bury, ErrorSummary, Requeue, Settlement
 from celeriac.cli import main
 from celeriac.console import console_app
 from celeriac.operations import FailureFilter, InvalidArgument, WaitingFilter
@@ -77,7 +77,7 @@ def test_why_names_the_lane_of_a_fair_or_limited_task(app):
     ("verdict", "kind", "text"),
     [
         (None, "in_order", "is running, or claimed by a worker"),
-        (Release(3600, crashed=True), "in_order", "is delayed until"),
+        (Requeue(3600, crashed=True), "in_order", "is delayed until"),
         (Bury("unknown task", parked=True), "unknown_task", "is parked"),
     ],
 )
@@ -104,7 +104,7 @@ def broker(app):
 
 def delay_first(broker) -> None:
     (held,) = broker.take(["celery"], 10, 0)
-    broker.settle([Settlement(held.receipt, Release(3600))])
+    broker.settle([Settlement(held.receipt, Requeue(3600))])
 
 
 def test_a_revoked_task_does_not_hold_up_its_lane_until_it_is_due(app, broker):

@@ -15,7 +15,7 @@ import pytest
 from msgspec.structs import asdict, replace
 
 from celeriac import Celeriac, chord
-from celeriac._core.model.message import Ack, Bury, Release, Settlement
+from celeriac._core.model.message import Ack, Bury, Requeue, Settlement
 from celeriac._core.monitoring import depths
 from celeriac._core.wire.serialization.registry import enable_insecure_serializers, unregister
 from celeriac.adapters.redis import backlog as redis_backlog
@@ -316,7 +316,7 @@ def test_rates_come_from_two_samples_and_are_unknown_if_tasks_may_have_passed_un
     assert (third.in_per_s, third.out_per_s, third.empty_in_s, third.growth_per_s > 0) == (None, None, None, True)
 
 
-def settle(app: Celeriac, count: int, verdict: Bury | Release) -> None:
+def settle(app: Celeriac, count: int, verdict: Bury | Requeue) -> None:
     """Take the next tasks and give them this verdict, as a worker would."""
     with closing(app._celeriac.make_broker()) as broker:
         broker.open()
@@ -327,10 +327,10 @@ def settle(app: Celeriac, count: int, verdict: Bury | Release) -> None:
 
 def test_an_action_finds_the_tasks_that_a_limit_delays_while_it_runs(app):
     ids = flood(app, ["acme"] * 620)
-    settle(app, 10, Release(3600))
+    settle(app, 10, Requeue(3600))
     action = app.operations.queues.moving("celery", ACME, to="slow")
     report = action.run_page(action.start())
-    settle(app, 10, Release(60))
+    settle(app, 10, Requeue(60))
     while report.cursor:
         report = action.run_page(report.cursor)
     assert (waiting(app), sorted(waiting(app, "slow"))) == ([], sorted(ids))

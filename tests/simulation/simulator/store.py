@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from celeriac._core.engine.effects import SettleItem
 from celeriac._core.model.marks.attempts import Cause, after
-from celeriac._core.model.message import Ack, Bury, Delivery, Message, Receipt, Release
+from celeriac._core.model.message import Ack, Bury, Delivery, Message, Receipt, Requeue
 from celeriac._core.model.states import READY_STATES
 
 RowState = Literal["ready", "claimed", "dead", "parked", "gone"]
@@ -138,7 +138,7 @@ class SimStore:
                 self._tell("aside", node=node, task=task, receipt=item.receipt, number=verdict.after_s)
             self._back(row, verdict, now)
 
-    def _back(self, row: Row, verdict: Release, now: float) -> None:
+    def _back(self, row: Row, verdict: Requeue, now: float) -> None:
         row.state = "ready"
         row.holder = 0
         row.history = after(row.history, verdict.interruption)
@@ -169,12 +169,12 @@ class SimStore:
             if crashed and receipt not in seen:  # it was about to begin, or its outcome was not committed yet
                 self._tell("crashed", node=node, task=row.message.id, receipt=receipt)
             cause = Cause.WORKER_LOST if crashed else Cause.HELD_BY_LOST_WORKER
-            self._back(row, Release(crashed=crashed, cause=cause), now)
+            self._back(row, Requeue(crashed=crashed, cause=cause), now)
 
     def steal(self, row: Row, now: float) -> None:
         """Forget a claim, as a store does that lost a lease without anybody's fault."""
         del self.claims[row.holder][row.key]
-        self._back(row, Release(), now)
+        self._back(row, Requeue(), now)
 
 
 def _outcome(item: SettleItem) -> tuple[str, str]:

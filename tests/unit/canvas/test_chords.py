@@ -6,7 +6,7 @@ import pytest
 
 from celeriac._core.engine.effects import FinalState
 from celeriac._core.execution import chords
-from celeriac._core.model.message import Release, Settlement
+from celeriac._core.model.message import Requeue, Settlement
 from celeriac._core.model.runs.context import RunEnvironment
 from celeriac._core.wire.protocol2 import decode_request
 from celeriac.canvas import chain, chord, group
@@ -241,7 +241,7 @@ def test_a_header_task_is_released_without_records_while_the_chord_store_is_unav
         patch.setattr(app._celeriac.result_consumer.chord_store(), "add_result", away)
         (ended,) = run_next(final=FinalState("REVOKED", "TaskRevokedError", ("expired",)))
     assert (ended.records, ended.follow_ups) == ((), ())
-    assert isinstance(ended.verdict, Release)
+    assert isinstance(ended.verdict, Requeue)
     assert result.state == "PENDING"
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from celeriac._core.model.message import Ack, Message, Record, Release, Settlement
+from celeriac._core.model.message import Ack, Message, Record, Requeue, Settlement
 from celeriac.adapters.sqlite.broker import SqliteBroker
 from celeriac_conformance.chaos.audit.sqlite import SqliteAuditLog
 
@@ -48,7 +48,7 @@ def test_claims_and_their_ends_are_logged_in_order(broker: SqliteBroker, audit_l
     broker.publish([_message(f"{_MARK}a"), _message("another")])
     assert audit_log.waiting() == 1
     first, other = _take(broker, 2)
-    broker.settle([Settlement(first.receipt, Release())])
+    broker.settle([Settlement(first.receipt, Requeue())])
     (again,) = _take(broker)
     broker.settle([Settlement(again.receipt, Ack()), Settlement(other.receipt, Ack())])
     entries = audit_log.claims()
@@ -74,7 +74,7 @@ def test_records_of_a_stale_settlement_are_not_logged(broker: SqliteBroker, audi
     task_id = f"{_MARK}a"
     broker.publish([_message(task_id)])
     (late,) = _take(broker)
-    broker.settle([Settlement(late.receipt, Release())])
+    broker.settle([Settlement(late.receipt, Requeue())])
     (current,) = _take(broker)
     settled = broker.settle([Settlement(late.receipt, Ack(), records=(_success(task_id, b"late"),))])
     assert settled.stale

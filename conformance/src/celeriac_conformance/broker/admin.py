@@ -10,7 +10,7 @@ import pytest
 
 from celeriac._core.model.errors import BrokerRejected
 from celeriac._core.model.marks.attempts import attempt_of
-from celeriac._core.model.message import Bury, CountLimits, Depth, MessageState, Release, Settlement, Verdict
+from celeriac._core.model.message import Bury, CountLimits, Depth, MessageState, Requeue, Settlement, Verdict
 from celeriac_conformance.broker.base import NEVER_S, PROMPT_S, BrokerTestBase, ids_of, record
 from celeriac_conformance.broker.taking import take_as_worker
 from celeriac_conformance.clients import scale, sleep_for
@@ -73,7 +73,7 @@ class BrokerAdminTests(BrokerTestBase):
         by_id = {delivery.message.id: delivery.receipt for delivery in self.take_all(4)}
         assert self.depth_of("q") == Depth("q", claimed=4)
         self.stop_consuming()
-        verdicts: dict[str, Verdict] = {"release": Release(), "later": Release(after_s=NEVER_S), "bury": Bury("why")}
+        verdicts: dict[str, Verdict] = {"release": Requeue(), "later": Requeue(after_s=NEVER_S), "bury": Bury("why")}
         self.settle(by_id["ack"])
         self.broker.settle([Settlement(by_id[name], verdict) for name, verdict in verdicts.items()])
         self.wait_for_returns(1)
@@ -151,7 +151,7 @@ class BrokerAdminTests(BrokerTestBase):
         left = int(self.facts.delays and self._counts_all and waiting == 2)
         assert self.depth_of("q") == Depth("q", delayed=left, claimed=1, dead=1)
         self.assert_none(because="the queue was purged")
-        assert not self.settle(held["held"], Release()).stale
+        assert not self.settle(held["held"], Requeue()).stale
         assert ids_of(self.take_all(1)) == ["held"]
         assert ids_of(self.take_all(1, "other")) == ["elsewhere"]
         assert self.admin.purge("never") == 0
@@ -160,7 +160,7 @@ class BrokerAdminTests(BrokerTestBase):
 
     def test_dead_letters_keep_message_reason_time_and_crashes(self) -> None:
         self.publish("a", headers=b'{"h":1}')
-        self.settle(self.take_one().receipt, Release(crashed=True))
+        self.settle(self.take_one().receipt, Requeue(crashed=True))
         before = time.time()
         self.settle(self.take_one().receipt, Bury("the reäson"))
         (dead_letter,) = self.admin.dead("q", 10)
@@ -188,7 +188,7 @@ class BrokerAdminTests(BrokerTestBase):
 
     def test_a_revived_dead_letter_is_delivered_again_with_its_crashes_forgotten(self) -> None:
         self.publish("a", priority="low")
-        self.settle(self.take_one().receipt, Release(crashed=True))
+        self.settle(self.take_one().receipt, Requeue(crashed=True))
         self.settle(self.take_one().receipt, Bury("why"))
         assert self.admin.revive(["a", "unknown"]) == 1
         again = self.take_one()
@@ -200,7 +200,7 @@ class BrokerAdminTests(BrokerTestBase):
         self.publish("a")
         held = self.take_one()
         self.needs(held.history is not None, "keeps no run history")
-        self.settle(held.receipt, Release(crashed=True))
+        self.settle(held.receipt, Requeue(crashed=True))
         held = self.take_one()
         for parked, attempt in ((True, 2), (False, 1)):
             self.settle(held.receipt, Bury("why", parked))
@@ -286,7 +286,7 @@ class BrokerAdminTests(BrokerTestBase):
         self.admin.pause("q", True)
         assert not self.broker.extend([a, b], 30.0)
         assert not self.settle(a).stale
-        assert not self.settle(b, Release()).stale
+        assert not self.settle(b, Requeue()).stale
         self.assert_none(because="the queue is paused")
 
     def test_a_queue_can_be_paused_before_its_first_message_and_for_every_object(self) -> None:
@@ -303,10 +303,10 @@ class BrokerAdminTests(BrokerTestBase):
         self.publish("before", "ready", "released", "untouched")
         held = {delivery.message.id: delivery.receipt for delivery in self.take_all(4)}
         for name in ("ready", "untouched"):
-            self.settle(held[name], Release())
+            self.settle(held[name], Requeue())
         self.admin.cancel(["ready", "released"])
-        self.settle(held["released"], Release())
-        self.settle(held["before"], Release())
+        self.settle(held["released"], Requeue())
+        self.settle(held["before"], Requeue())
         got = {delivery.message.id: delivery.cancelled for delivery in self.take_all(4)}
         expected = {"before": True, "ready": True, "released": True, "untouched": False}
         assert got == (expected if self.facts.cancels else dict.fromkeys(expected, False))

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from celeriac._core.model.errors import InvalidArgument
 from celeriac._core.model.ids import new_id
 from celeriac._core.model.marks.internal_tasks import ServedTask
-from celeriac._core.model.message import Message, Release, WaitingState
+from celeriac._core.model.message import Message, Requeue, WaitingState
 from celeriac._core.model.ports import Backlog
 from celeriac._core.model.ports.backlog import SEEK_RANGE, Change, ScannedMessage
 from celeriac_conformance.base import prompt_s
@@ -106,7 +106,7 @@ class BrokerBacklogTests(BrokerTestBase):
     def test_a_moved_message_keeps_its_counters(self) -> None:
         assert self.backlog is not None
         self.publish("m1")
-        self.settle(self.take_one().receipt, Release(crashed=True))
+        self.settle(self.take_one().receipt, Requeue(crashed=True))
         self.walk(None, _odd(lambda message: replace(message, queue="to")))
         moved = self.take_one("to")
         assert (moved.crashes, moved.receipt.attempt) == (1, 2)
@@ -189,7 +189,7 @@ class BrokerBacklogTests(BrokerTestBase):
         backlog = self.backlog
         for task, after_s in (("later", NEVER_S), ("due", 0.05)):
             self.publish_calls(task)
-            self.settle(self.take_all(1)[0].receipt, Release(after_s=after_s))
+            self.settle(self.take_all(1)[0].receipt, Requeue(after_s=after_s))
         self.publish_calls("countdown", eta_at=time.time() + NEVER_S)
         wait_until(lambda: backlog.next_tasks(["q"], 10) == {"due"}, prompt_s(), "only the due task is named")
 

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from celeriac._core.model.errors import OperationalError
-from celeriac._core.model.message import Ack, ClaimRequest, Delivery, Release, Settlement
+from celeriac._core.model.message import Ack, ClaimRequest, Delivery, Requeue, Settlement
 from celeriac_conformance.base import prompt_s
 from celeriac_conformance.broker.base import LONG_WAIT_S, BrokerTestBase, ids_of
 from celeriac_conformance.broker.taking import take_as_worker
@@ -56,7 +56,7 @@ class _DeliveryLog:
                 back = not delivery.redelivered and hash(name) % 5 == 0
                 if not back:
                     self._done[name] += 1
-                settlements.append(Settlement(delivery.receipt, Release() if back else Ack()))
+                settlements.append(Settlement(delivery.receipt, Requeue() if back else Ack()))
             if len(self._done) >= self._total:
                 self.complete.set()
         return settlements

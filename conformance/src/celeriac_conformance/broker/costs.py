@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import ClassVar
 
-from celeriac._core.model.message import Ack, Bury, ClaimRequest, Delivery, Release, Settlement, Verdict
+from celeriac._core.model.message import Ack, Bury, ClaimRequest, Delivery, Requeue, Settlement, Verdict
 from celeriac_conformance.base import depends_on_timing
 from celeriac_conformance.broker.base import LONG_WAIT_S, NEVER_S, BrokerTestBase, ids_of, record
 from celeriac_conformance.broker.taking import is_pushed, ways_to_wait
@@ -82,7 +82,7 @@ class BrokerCostTests(BrokerTestBase, CostTestBase):
 
     def test_settling_a_batch_is_one_round_trip_whatever_the_verdicts(self) -> None:
         probe = self.probe()
-        mixed: tuple[Verdict, ...] = (Ack(), Release(), Release(after_s=NEVER_S), Release(crashed=True), Bury("why"))
+        mixed: tuple[Verdict, ...] = (Ack(), Requeue(), Requeue(after_s=NEVER_S), Requeue(crashed=True), Bury("why"))
         for verdicts in ((Ack(),), mixed):
             self._use(verdicts)
             held = self._held(_MANY)
@@ -93,7 +93,7 @@ class BrokerCostTests(BrokerTestBase, CostTestBase):
         """Use each verdict once, so that its one-time setup is not counted."""
         for verdict in verdicts:
             self.settle(self._held(1)[0].receipt, verdict)
-            if isinstance(verdict, Release) and not verdict.after_s:
+            if isinstance(verdict, Requeue) and not verdict.after_s:
                 self.settle(self.take_one().receipt)
 
     def test_records_and_follow_ups_are_in_the_round_trip_of_their_verdicts(self) -> None:

@@ -7,7 +7,7 @@ import time
 from collections.abc import Sequence
 from functools import partial
 
-from celeriac._core.model.message import Ack, Delivery, Release, Settlement
+from celeriac._core.model.message import Ack, Delivery, Requeue, Settlement
 from celeriac._core.pools.slot_table import RECORD_BYTES
 from celeriac._core.system.processes import CAN_FORK
 from celeriac._core.system.signals import signal_number
@@ -152,7 +152,7 @@ class BrokerCrashTests(BrokerTestBase):
         if is_pushed(self.broker):
             # Such a broker may track only tasks that are old or whose start it has recorded before.
             client.call("record_start", list(held.values()))
-            client.call("settle", [Settlement(receipt, Release()) for receipt in held.values()])
+            client.call("settle", [Settlement(receipt, Requeue()) for receipt in held.values()])
             held = {delivery.message.id: delivery.receipt for delivery in self._taken_by(client, 3)}
             client.call("report_running", [])
         client.call("report_running", [held["ran"].key, held["over"].key])

@@ -8,7 +8,7 @@ import time
 import pytest
 
 from celeriac._core.model.errors import BrokerRejected, CeleriacError, OperationalError
-from celeriac._core.model.message import Ack, Message, Release, Settlement, Verdict
+from celeriac._core.model.message import Ack, Message, Requeue, Settlement, Verdict
 from celeriac._core.model.ports import Broker
 from celeriac_conformance.base import prompt_s
 from celeriac_conformance.broker.base import NEVER_S, PROMPT_S, BrokerTestBase, ids_of
@@ -108,15 +108,15 @@ class BrokerDeliveryTests(BrokerTestBase):
         self.publish("a", "b", "c")
         held = self.take_all(2, limit=2)
         for delivery in reversed(held):
-            self.settle(delivery.receipt, Release())
+            self.settle(delivery.receipt, Requeue())
         assert self.order(3) == ["a", "b", "c"]
 
     def test_a_released_message_returns_to_the_declared_position(self) -> None:
-        assert self._order_after(Release()) == _ORDERS[self.facts.requeue_position]
+        assert self._order_after(Requeue()) == _ORDERS[self.facts.requeue_position]
 
     def test_a_crashed_message_returns_to_the_declared_position(self) -> None:
         assert (
-            self._order_after(Release(crashed=True))
+            self._order_after(Requeue(crashed=True))
             == _ORDERS[self.facts.crash_requeue_position or self.facts.requeue_position]
         )
 
@@ -137,7 +137,7 @@ class BrokerDeliveryTests(BrokerTestBase):
         held = self.take_all(3, limit=3)
         self.stop_consuming()
         self.wait_for_returns(1)
-        self.broker.settle([Settlement(delivery.receipt, Release()) for delivery in reversed(held)])
+        self.broker.settle([Settlement(delivery.receipt, Requeue()) for delivery in reversed(held)])
         self.wait_for_returns(4)
         assert self.order(4) == (
             ["d", "a", "b", "c"] if self.facts.requeue_position == "last" else ["a", "b", "c", "d"]
@@ -158,7 +158,7 @@ class BrokerDeliveryTests(BrokerTestBase):
             }
             assert list(held) == list("abcdef")
             for names in releases:
-                held[names[0]][0].settle([Settlement(held[name][1], Release()) for name in names])
+                held[names[0]][0].settle([Settlement(held[name][1], Requeue()) for name in names])
         assert self.order(7) == list("abcdefg")
 
     def test_no_queue_starves_while_another_is_never_empty(self) -> None:
@@ -231,7 +231,7 @@ class BrokerDeliveryTests(BrokerTestBase):
     def test_a_message_that_came_back_keeps_its_priority(self) -> None:
         self.needs(self.facts.priorities >= 3, "has fewer than three levels of priority")
         self.publish("low", priority="low")
-        self.settle(self.take_one().receipt, Release())
+        self.settle(self.take_one().receipt, Requeue())
         self.stop_consuming()
         self.wait_for_returns(1)
         self.publish("high", priority="high")
@@ -245,7 +245,7 @@ class BrokerDeliveryTests(BrokerTestBase):
         self.stop_consuming()
         self.publish("h0", "h1", priority="high")
         self.publish("h2", priority="high")
-        self.settle(held.receipt, Release())
+        self.settle(held.receipt, Requeue())
         self.publish("h3", priority="high")
         self.wait_for_returns(7)
         assert self.order(4) == ["h0", "h1", "h2", "h3"]

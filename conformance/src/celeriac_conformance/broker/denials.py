@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from celeriac._core.model.errors import BrokerRejected
-from celeriac._core.model.message import Ack, Bury, Release, Settlement
+from celeriac._core.model.message import Ack, Bury, Requeue, Settlement
 from celeriac._core.model.ports import Broker
 from celeriac.worker.node.committer import Committer
 from celeriac_conformance.broker.base import BrokerTestBase, ids_of
@@ -33,7 +33,7 @@ class BrokerDenialTests(BrokerTestBase):
         follow_ups = (self.message("allowed"), self.message("refused", "denied"))
         batches = [
             [
-                Settlement(receipts["released"], Release()),
+                Settlement(receipts["released"], Requeue()),
                 Settlement(receipts["parked"], Bury("unknown", parked=True)),
                 Settlement(receipts["dead"], Bury("given up")),
             ],

@@ -12,7 +12,7 @@ import time
 import pytest
 
 from celeriac._core.model.errors import BrokerRejected
-from celeriac._core.model.message import LANE_CHARS_MAX, Bury, Receipt, Release
+from celeriac._core.model.message import LANE_CHARS_MAX, Bury, Receipt, Requeue
 from celeriac_conformance.base import prompt_s
 from celeriac_conformance.broker.base import LONG_WAIT_S, NEVER_S, PROMPT_S, BrokerTestBase, ids_of
 from celeriac_conformance.broker.taking import take_as_worker
@@ -96,7 +96,7 @@ class BrokerFactTests(BrokerTestBase):
         self.needs(self.facts.durability != "none", "is not durable")
         self.publish("a")
         old = self.take_one().receipt
-        self.settle(old, Release())
+        self.settle(old, Requeue())
         self.reopen()
         new = self.take_one().receipt
         assert new.attempt > old.attempt

@@ -21,7 +21,7 @@ from celeriac._core.model.message import (
     Delivery,
     Message,
     Priority,
-    Release,
+    Requeue,
     Settlement,
     Verdict,
 )
@@ -195,7 +195,7 @@ class BrokerLaneTests(BrokerTestBase):
 
     def test_a_released_message_returns_to_its_place_in_its_lane(self) -> None:
         self.fair(*_numbered("a", 4))
-        self.broker.settle([Settlement(each.receipt, Release()) for each in self.take_all(2)])
+        self.broker.settle([Settlement(each.receipt, Requeue()) for each in self.take_all(2)])
         got = self.take_all(4)
         assert (ids_of(got), set(_lanes_of(got))) == (_numbered("a", 4), {"a"})
 
@@ -205,8 +205,8 @@ class BrokerLaneTests(BrokerTestBase):
             started: list[str] = []
             for _ in range(6):
                 first, *others = self.take(limit=size)
-                self.broker.settle([Settlement(each.receipt, Release()) for each in others])
-                self.broker.settle([Settlement(each.receipt, Release()) for each in self.take(limit=size)])
+                self.broker.settle([Settlement(each.receipt, Requeue()) for each in others])
+                self.broker.settle([Settlement(each.receipt, Requeue()) for each in self.take(limit=size)])
                 started.append(first.message.lane)
             assert sorted(started) == ["", "", "", "a", "b", "c"], f"with claims of {size}"
 
@@ -216,7 +216,7 @@ class BrokerLaneTests(BrokerTestBase):
         expected = ["p0", "p1", "p2", "c0", "a0", "c1", "d0", "p3", "p4", "b0", "p5"]
         held = self.take(limit=20)
         assert ids_of(held) == [name for name in expected if name != "c1"]
-        self.broker.settle([Settlement(each.receipt, Release()) for each in held])
+        self.broker.settle([Settlement(each.receipt, Requeue()) for each in held])
         assert self.order(11) == expected
 
     def test_any_number_of_ordered_lanes_take_one_turn_together(self) -> None:
@@ -231,7 +231,7 @@ class BrokerLaneTests(BrokerTestBase):
         buried, released = self.only("a0", "a1")
         self.lanes.skip_lanes(frozenset("a"))
         self.settle(buried.receipt, Bury("why"))
-        self.settle(released.receipt, Release(after_s=0.05))
+        self.settle(released.receipt, Requeue(after_s=0.05))
         self.fair("a2", "b0", eta_at=time.time() + 0.1)
         self.admin.revive(["a0"])
         self.only("b0")
@@ -324,7 +324,7 @@ class BrokerLaneTests(BrokerTestBase):
 
     def test_a_released_message_stays_first(self) -> None:
         self.ordered("a0", "a1")
-        for verdict in (Release(), Release(crashed=True), Release(after_s=0.1)):
+        for verdict in (Requeue(), Requeue(crashed=True), Requeue(after_s=0.1)):
             self.settle(self.only("a0")[0].receipt, verdict)
         self.drain("a0", "a1")
 
@@ -339,7 +339,7 @@ class BrokerLaneTests(BrokerTestBase):
         self.retry(second, due_at := time.time() + 0.2)
         (third,) = self.only("a0")
         assert time.time() >= due_at
-        self.settle(third.receipt, Release())
+        self.settle(third.receipt, Requeue())
         self.drain("a0", "a1")
 
     def test_a_lane_that_is_stuck_retrying_or_parked_delays_no_other(self) -> None:
@@ -347,7 +347,7 @@ class BrokerLaneTests(BrokerTestBase):
         _, retried, parked, released, free = self.only("a0", "b0", "c0", "d0", "e0")
         self.retry(retried, time.time() + NEVER_S)
         self.settle(parked.receipt, _PARK)
-        self.settle(released.receipt, Release(after_s=NEVER_S))
+        self.settle(released.receipt, Requeue(after_s=NEVER_S))
         self.settle(free.receipt)
         self.drain("e1", "e2")
 
@@ -379,7 +379,7 @@ class BrokerLaneTests(BrokerTestBase):
         self.needs(self.facts.lease == "timed", "has no timed leases")
         self.ordered("a0", "a1", "b0", "b1")
         for each in self.only("a0", "b0"):
-            self.retry(each) if each.message.id == "a0" else self.settle(each.receipt, Release())
+            self.retry(each) if each.message.id == "a0" else self.settle(each.receipt, Requeue())
         lost = self.open_broker(SHORT_LEASE_S)
         got = list[Delivery]()
         receipts = [each.receipt for each in take_as_worker(lost, ["q"], 10, prompt_s())]
@@ -603,7 +603,7 @@ class BrokerLaneTests(BrokerTestBase):
         self.fair("b1", priority="high")
         self.lanes.pause_lanes("q", ["a", "b", "d"], "ünïcode label")
         self.settle(first.receipt)
-        self.settle(released.receipt, Release())
+        self.settle(released.receipt, Requeue())
         self.fair("c1", "d0", "p0")
         self.fair("b2", queue="other")
         self.reopen()
@@ -673,7 +673,7 @@ class BrokerLaneTests(BrokerTestBase):
             self.retry(retried)
             self.settle(buried.receipt, Bury("why"))
             self.settle(parked.receipt, _PARK)
-            self.settle(purged.receipt, Release(after_s=NEVER_S))
+            self.settle(purged.receipt, Requeue(after_s=NEVER_S))
             self.drain("1")
             assert (self.admin.drop(["2", "3"]), self.admin.purge("q")) == (2, 1)
             assert [self.lanes.lane("q", name) for name in names] == [None] * 5

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 from msgspec.structs import replace
 
-from celeriac._core.model.message import Ack, Bury, ClaimRequest, Depth, Message, Priority, Release, Settlement, Verdict
+from celeriac._core.model.message import Ack, Bury, ClaimRequest, Depth, Message, Priority, Requeue, Settlement, Verdict
 from celeriac._core.model.ports import Broker, BrokerAdmin
 from celeriac_conformance.base import prompt_s
 from celeriac_conformance.broker.base import NEVER_S, BrokerTestBase, wait_for_ready_count
@@ -22,9 +22,9 @@ _QUEUES = ("alpha", "beta")
 _LANES = ("fair-1", "fair-2", "ordered-1", "ordered-2")
 _VERDICTS: tuple[Verdict, ...] = (
     Ack(),
-    Release(),
-    Release(crashed=True),
-    Release(after_s=NEVER_S),
+    Requeue(),
+    Requeue(crashed=True),
+    Requeue(after_s=NEVER_S),
     Bury("no use"),
     Bury("unknown", parked=True),
 )

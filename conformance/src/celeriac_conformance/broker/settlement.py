@@ -16,7 +16,7 @@ from celeriac._core.model.message import (
     ClaimRequest,
     Delivery,
     Receipt,
-    Release,
+    Requeue,
     Settlement,
     Verdict,
     history_of,
@@ -38,7 +38,7 @@ class BrokerSettlementTests(BrokerTestBase):
     def test_a_batch_of_settlements_settles_each_by_its_own_verdict(self) -> None:
         self.publish("ack", "release", "bury")
         by_id = {delivery.message.id: delivery.receipt for delivery in self.take_all(3)}
-        verdicts: dict[str, Verdict] = {"ack": Ack(), "release": Release(), "bury": Bury("why")}
+        verdicts: dict[str, Verdict] = {"ack": Ack(), "release": Requeue(), "bury": Bury("why")}
         settled = self.broker.settle([Settlement(by_id[name], verdict) for name, verdict in verdicts.items()])
         assert not settled.stale
         assert ids_of(self.take_all(1)) == ["release"]
@@ -50,7 +50,7 @@ class BrokerSettlementTests(BrokerTestBase):
         assert not first.redelivered
         receipt = first.receipt
         for _ in range(3):
-            self.settle(receipt, Release())
+            self.settle(receipt, Requeue())
             again = self.take_one()
             assert again.redelivered
             receipt = again.receipt
@@ -61,24 +61,24 @@ class BrokerSettlementTests(BrokerTestBase):
         self.publish("a")
         receipt = self.take_one().receipt
         released_at = time.monotonic()
-        self.settle(receipt, Release(after_s=0.3))
+        self.settle(receipt, Requeue(after_s=0.3))
         got = self.take(wait_s=0.3 + prompt_s())
         assert ids_of(got) == ["a"]
         assert time.monotonic() - released_at >= 0.29, "the message was redelivered early"
 
     def test_a_release_for_an_hour_is_not_delivered_now(self) -> None:
         self.publish("a")
-        self.settle(self.take_one().receipt, Release(after_s=NEVER_S))
+        self.settle(self.take_one().receipt, Requeue(after_s=NEVER_S))
         self.assert_none(because="it was released for an hour")
 
     def test_crashes_are_counted_by_releases_that_say_so_and_by_no_others(self) -> None:
         self.publish("a")
         counts: list[int] = []
         for crashed in (True, False, True):
-            self.settle(self.take_one().receipt, Release(crashed=crashed))
+            self.settle(self.take_one().receipt, Requeue(crashed=crashed))
             held = self.take_one()
             counts.append(held.crashes)
-            self.settle(held.receipt, Release())
+            self.settle(held.receipt, Requeue())
         assert counts == ([1, 1, 2] if self.facts.counts_crashes else [0, 0, 0])
 
     def test_the_run_history_counts_releases_of_started_tasks_only(self) -> None:
@@ -86,7 +86,7 @@ class BrokerSettlementTests(BrokerTestBase):
         held = self.take_one()
         self.needs(held.history is not None, "keeps no run history")
         seen: list[tuple[int, Cause]] = []
-        for verdict in (Release(), Release(crashed=True), Release(), Release(cause=Cause.SHUTDOWN), Release()):
+        for verdict in (Requeue(), Requeue(crashed=True), Requeue(), Requeue(cause=Cause.SHUTDOWN), Requeue()):
             self.settle(held.receipt, verdict)
             held = self.take_one()
             seen.append((attempt_of(history_of(held)), cause_of(history_of(held))))
@@ -100,17 +100,17 @@ class BrokerSettlementTests(BrokerTestBase):
     # ---------------------------------------------------------------- fencing
 
     def test_settling_twice_is_stale_the_second_time(self) -> None:
-        for verdict in (Ack(), Release(after_s=NEVER_S), Bury("why")):
+        for verdict in (Ack(), Requeue(after_s=NEVER_S), Bury("why")):
             self.publish("a")
             receipt = self.take_one().receipt
             assert not self.settle(receipt, verdict).stale
             assert list(self.settle(receipt, Ack()).stale) == [receipt], f"after {verdict}"
 
     def test_a_late_settlement_of_an_old_attempt_is_reported_and_changes_nothing(self) -> None:
-        for verdict in (Ack(), Release(), Bury("why"), Release(crashed=True)):
+        for verdict in (Ack(), Requeue(), Bury("why"), Requeue(crashed=True)):
             self.publish("a")
             old = self.take_one().receipt
-            self.settle(old, Release())
+            self.settle(old, Requeue())
             new = self.take_one()
             assert list(self.settle(old, verdict).stale) == [old], f"a late {verdict} was not reported"
             self.assert_none(because=f"a late {verdict} must not release the newer delivery")
@@ -120,7 +120,7 @@ class BrokerSettlementTests(BrokerTestBase):
     def test_a_late_settlement_before_the_next_delivery_is_stale_too(self) -> None:
         self.publish("a")
         old = self.take_one().receipt
-        self.settle(old, Release())
+        self.settle(old, Requeue())
         assert list(self.settle(old).stale) == [old]
         assert self.take_one().message.id == "a"
 
@@ -134,7 +134,7 @@ class BrokerSettlementTests(BrokerTestBase):
     def test_a_receipt_twice_in_one_batch_counts_once(self) -> None:
         self.publish("a")
         receipt = self.take_one().receipt
-        settled = self.broker.settle([Settlement(receipt, Ack()), Settlement(receipt, Release())])
+        settled = self.broker.settle([Settlement(receipt, Ack()), Settlement(receipt, Requeue())])
         assert list(settled.stale) == [receipt]
         self.assert_none(because="it was acknowledged first")
 
@@ -153,9 +153,9 @@ class BrokerSettlementTests(BrokerTestBase):
         self.publish("held", "acked", "released", "again")
         by_id = {delivery.message.id: delivery.receipt for delivery in self.take_all(4)}
         self.settle(by_id["acked"])
-        self.settle(by_id["again"], Release())
+        self.settle(by_id["again"], Requeue())
         newer = self.take_one().receipt
-        self.settle(by_id["released"], Release(after_s=NEVER_S))
+        self.settle(by_id["released"], Requeue(after_s=NEVER_S))
         lost = self.broker.extend([*by_id.values(), newer], 30.0)
         assert sorted(lost) == sorted(by_id[name] for name in ("acked", "released", "again"))
 
@@ -282,7 +282,7 @@ class BrokerSettlementTests(BrokerTestBase):
         backend = self.open_backend()
         self.publish("a")
         old = self.take_one().receipt
-        self.settle(old, Release())
+        self.settle(old, Requeue())
         new = self.take_one().receipt
         settled = self.settle(old, records=(record("a"),), follow_ups=(self.message("next"),))
         assert list(settled.stale) == [old]
@@ -341,7 +341,7 @@ class BrokerSettlementTests(BrokerTestBase):
         self.needs(self.facts.claims_in_settle, "does not claim in settle")
         self.publish("a")
         receipt = self.take_one().receipt
-        settled = self.broker.settle([Settlement(receipt, Release())], ClaimRequest(("q",), 5))
+        settled = self.broker.settle([Settlement(receipt, Requeue())], ClaimRequest(("q",), 5))
         assert ids_of(settled.deliveries) == ["a"]
         assert settled.deliveries[0].receipt.attempt > receipt.attempt
         if self.facts.atomic_commit:

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from celeriac._core.model.message import Bury, ErrorSummary, Release
+from celeriac._core.model.message import Bury, ErrorSummary, Requeue
 from celeriac._core.model.ports.transfer import BrokerTransfer, StoredCompletion, StoredKey, StoredMessage
 from celeriac_conformance.broker.base import BrokerTestBase, ids_of
 
@@ -30,7 +30,7 @@ class BrokerTransferTests(BrokerTestBase):
         self.publish("claimed", "parked", "released", queue="other")
         _, parked, released = self.take_all(3, "other")
         self.settle(parked.receipt, Bury("unknown", parked=True))
-        self.settle(released.receipt, Release(after_s=_HOUR_S, crashed=True))
+        self.settle(released.receipt, Requeue(after_s=_HOUR_S, crashed=True))
         later = time.time() + _HOUR_S
         self.publish("o1", "o2", lane="a", ordered=True)
         self.publish("o3", lane="a", ordered=True, eta_at=later)

@@ -9,7 +9,7 @@ from collections.abc import Callable
 import pytest
 
 from celeriac._core.model.errors import OperationalError
-from celeriac._core.model.message import Bury, Delivery, Release, Settlement
+from celeriac._core.model.message import Bury, Delivery, Requeue, Settlement
 from celeriac._core.model.ports import Wakeups
 from celeriac._core.system.sockets import wait_readable
 from celeriac_conformance.base import prompt_s
@@ -62,7 +62,7 @@ class BrokerWaitTests(BrokerTestBase):
         self.publish("a")
         receipt = self.take_one().receipt
         call = self.blocked_take()
-        self.settle(receipt, Release())
+        self.settle(receipt, Requeue())
         self.assert_woken(call, "a")
 
     def test_a_waiting_consumer_is_woken_by_a_follow_up(self) -> None:
@@ -120,7 +120,7 @@ class BrokerWaitTests(BrokerTestBase):
         self.stop_consuming()
         causes: dict[str, Callable[[], object]] = {
             "published": lambda: self.publish("published"),
-            "released": lambda: self.settle(receipts["released"], Release()),
+            "released": lambda: self.settle(receipts["released"], Requeue()),
             "delayed": lambda: self.publish("delayed", eta_at=time.time() + 0.1),
         }
         if self.broker.admin is not None:
@@ -136,7 +136,7 @@ class BrokerWaitTests(BrokerTestBase):
     def test_settle_is_prompt_while_another_thread_is_blocked_in_take(self) -> None:
         self.publish("a")
         receipt = self.take_one().receipt
-        self._is_prompt_during_a_take(lambda: self.settle(receipt, Release(after_s=NEVER_S)))
+        self._is_prompt_during_a_take(lambda: self.settle(receipt, Requeue(after_s=NEVER_S)))
 
     def test_extend_is_prompt_while_another_thread_is_blocked_in_take(self) -> None:
         self.publish("a")
@@ -207,7 +207,7 @@ class BrokerWaitTests(BrokerTestBase):
             admin.pause("q", False)
 
         steps: tuple[tuple[str, Callable[[], object]], ...] = (
-            ("a release", lambda: self.broker.settle([Settlement(receipt, Release())])),
+            ("a release", lambda: self.broker.settle([Settlement(receipt, Requeue())])),
             ("a delayed publish", lambda: self.publish("b", eta_at=time.time() + NEVER_S)),
             ("a pause that ends", resume),
             ("wake_listener", lambda: wakeups.wake_listener("q")),

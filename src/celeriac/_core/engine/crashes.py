@@ -40,7 +40,7 @@ from celeriac._core.engine.state import (
     PendingSpawn,
 )
 from celeriac._core.model.marks.attempts import Cause
-from celeriac._core.model.message import Bury, Release, Verdict
+from celeriac._core.model.message import Bury, Requeue, Verdict
 from celeriac._core.model.states import FAILURE
 
 _NAMED_MAX = 5
@@ -116,7 +116,7 @@ def _sort_out(child: ChildState, event: ChildDied, out: EngineOutput) -> tuple[l
         if has_crashed:
             crashed.append(job)
         elif event.garbled and not job.is_failure_path and job.cancel is None:
-            out.items.append(SettleItem(job.receipt, Release(cause=Cause.UNREADABLE)))
+            out.items.append(SettleItem(job.receipt, Requeue(cause=Cause.UNREADABLE)))
         else:
             unstarted.append(job)
     return crashed, unstarted
@@ -159,7 +159,7 @@ def _crash(
         return "it fails, because it was already acknowledged"
     if is_blameless:
         cause = Cause.SHUTDOWN if state.is_grace_over else Cause.NEIGHBOUR
-        out.items.append(SettleItem(job.receipt, Release(cause=cause), head=job.head))
+        out.items.append(SettleItem(job.receipt, Requeue(cause=cause), head=job.head))
         return "requeued without counting an attempt"
 
     if task.acks_late is True and task.reject_on_worker_lost is False:
@@ -171,7 +171,7 @@ def _crash(
     if is_last_attempt_in_shared_pool and not state.is_suspect(job, pool):
         # One more crash would bury the job, but it shared its process, so a neighbour may be to blame. No crash is
         # counted. The cause in its history makes `is_suspect` true at the next delivery, so that it then runs alone.
-        out.items.append(SettleItem(job.receipt, Release(cause=Cause.PROCESS_DIED), head=job.head))
+        out.items.append(SettleItem(job.receipt, Requeue(cause=Cause.PROCESS_DIED), head=job.head))
         return "requeued without counting an attempt"
 
     return count_crash(state, out, now, job, Bury(str(worker_lost.args[0]), crashed=True), worker_lost)

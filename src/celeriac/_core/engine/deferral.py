@@ -47,7 +47,7 @@ from celeriac._core.engine.state import (
     Skipped,
 )
 from celeriac._core.limits.lanes import FAIR
-from celeriac._core.model.message import Release
+from celeriac._core.model.message import Requeue
 
 _SKIPPED_PERIOD_S = 2.5
 """Within this time a search reaches its full size, if the backlog lasts."""
@@ -340,6 +340,6 @@ def _release(state: EngineState, job: InFlightJob, now: Now, out: EngineOutput, 
     if job.is_failure_path:
         settle_without_child(out, job, pause_s)
     elif pause_s and not job.acked:
-        out.items.append(SettleItem(job.receipt, Release(pause_s)))
+        out.items.append(SettleItem(job.receipt, Requeue(pause_s)))
     else:
         hand_back(out, job)

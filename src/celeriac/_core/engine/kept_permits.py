@@ -36,10 +36,10 @@ from celeriac._core.limits.kept_permits import KEPT_S, KeptPermits, holder_of, s
 from celeriac._core.limits.lanes import LIMIT, is_kept_lane, kept_lane
 from celeriac._core.model.marks.attempts import Cause
 from celeriac._core.model.marks.durable import PAUSE_BYTES
-from celeriac._core.model.message import Message, Release, history_of
+from celeriac._core.model.message import Message, Requeue, history_of
 from celeriac._core.model.states import SKIPPED
 
-UNANSWERED = Release(2.0)
+UNANSWERED = Requeue(2.0)
 """The verdict for a job if the state store does not say whether it has places."""
 _ANSWER_WAIT_S = 10.0
 _SLOT_KEPT_S = 1.0
@@ -103,7 +103,7 @@ def follow_resuming(state: EngineState, now: Now, out: EngineOutput) -> None:
         slot_kept_until = job.held_at + _SLOT_KEPT_S
         if state.stopping or job.release_at <= now_s:
             state.resuming.remove(job)
-            verdict = Release() if state.stopping else UNANSWERED
+            verdict = Requeue() if state.stopping else UNANSWERED
             out.items.append(SettleItem(job.receipt, verdict))
         elif now_s < slot_kept_until:
             state.pool_of(job.task).limited_ready += 1
@@ -129,7 +129,7 @@ def keep_or_free(state: EngineState, job: InFlightJob, event: JobFinished, out: 
         return tuple(moved if each is pause else each for each in event.follow_ups)
 
     # A task that has asked for the requeue is retrying, which is a wait.
-    is_postponed = isinstance(event.verdict, Release) and event.verdict.cause is not Cause.REQUEUED
+    is_postponed = isinstance(event.verdict, Requeue) and event.verdict.cause is not Cause.REQUEUED
     if job.seq in state.limits.holders and not is_postponed:
         # If this message was skipped without a follow-up, another message carries the task on and needs the places.
         # They are then freed only if they were kept for this very message. Its *stamp* tells it from the task's others.
@@ -149,7 +149,7 @@ def keep_if_repeated(state: EngineState, interrupted: Sequence[InFlightJob], now
         return
 
     for item in out.items:
-        if item.receipt is None or item.receipt not in jobs or not isinstance(item.verdict, Release):
+        if item.receipt is None or item.receipt not in jobs or not isinstance(item.verdict, Requeue):
             continue
 
         job = jobs[item.receipt]

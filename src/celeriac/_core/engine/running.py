@@ -90,7 +90,7 @@ from celeriac._core.engine.waits import stop_waiting
 from celeriac._core.model.calls.policy import TaskPolicy
 from celeriac._core.model.marks.cancel_scope import revocable_ids, scope_of
 from celeriac._core.model.marks.equal_calls import WAITING_BYTES
-from celeriac._core.model.message import Bury, Message, Release
+from celeriac._core.model.message import Bury, Message, Requeue
 from celeriac._core.model.states import FAILURE, RETRY, REVOKED, SKIPPED, SUCCESS
 from celeriac._core.model.stores.failures import UNSENT_REASON
 
@@ -210,7 +210,7 @@ def _settle_finished(state: EngineState, job: InFlightJob, event: JobFinished, n
     elif was_stopped and job.final is not None and not job.is_failure_path:
         finish_interrupted(state, out, now, job, job.final)
         keep_if_repeated(state, [job], now, out)
-    elif isinstance(event.verdict, Release) and job.is_failure_path:
+    elif isinstance(event.verdict, Requeue) and job.is_failure_path:
         settle_without_child(out, job, event.verdict.after_s)  # its failure handling cannot run now
     elif event.state == REVOKED and _was_cancelled_in_run(job):
         final = job.final or revocation_of(job.arrival.delivery, job.head, now) or REVOKED_FINAL

@@ -18,7 +18,7 @@ from celeriac._core.model import states
 from celeriac._core.model.calls.dumped import DumpResult
 from celeriac._core.model.calls.result_handle import tuple_if_handle
 from celeriac._core.model.errors import EncodeError, ImproperlyConfigured, OperationalError
-from celeriac._core.model.message import Receipt, Record, Release
+from celeriac._core.model.message import Receipt, Record, Requeue
 from celeriac._core.model.runs.atomic import AtomicCall
 from celeriac._core.model.runs.context import Run, stored_links
 from celeriac._core.model.runs.run import JobResult
@@ -48,7 +48,7 @@ class AtomicRun:
         self.call = AtomicCall(run.task.name, run.context.id or "", receipt)
         self.completion: Record | None = None
         """The record of an earlier run, if `AtomicGuard.admit` has looked it up and found it."""
-        self.release_after_s = 0.0
+        self.requeue_after_s = 0.0
         """The delay of the message, which `transaction.py` sets when it returns the message to its queue."""
         # `run` itself is not kept. It refers to this object, and only a garbage collection could free such a cycle.
         self._env = env
@@ -123,7 +123,7 @@ class AtomicGuard(RunGuard):
             atomic_run.completion = find_completion(self._task.app, atomic_run.call)
         except (OperationalError, ImproperlyConfigured) as error:
             log_tasks.message_postponed(fields.id, fields.task, error)
-            return JobResult(states.REJECTED, Release(UNAVAILABLE_DELAY_S))
+            return JobResult(states.REJECTED, Requeue(UNAVAILABLE_DELAY_S))
         if atomic_run.completion is None:
             return final_state
         return None  # the task has committed, so it succeeds

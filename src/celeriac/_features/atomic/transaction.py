@@ -261,7 +261,7 @@ def _requeue_if_transient(run: Run, control: AtomicControl, transaction: TaskTra
 
 def _requeued(run: Run, control: AtomicControl, error: BaseException, after_s: float) -> Reject:
     """Note the delay in `control`, and return the exception that sends the message back to its queue."""
-    control.release_after_s = after_s
+    control.requeue_after_s = after_s
     text = format_exception(shown_error(run.context, error)).partition("\n")[0]
     return Reject(f"its transaction did not complete ({text})", requeue=True)
 

@@ -21,7 +21,7 @@ from celeriac._core.model.errors import (
     TaskRevokedError,
 )
 from celeriac._core.model.marks.unfit import UNFIT_PROPERTY
-from celeriac._core.model.message import Release
+from celeriac._core.model.message import Requeue
 from celeriac._core.model.runs.context import enter_run, leave_run
 from celeriac._core.model.runs.run import JobResult, Outcome, OutcomeSummary
 from celeriac._core.wire.arguments import restore_result
@@ -56,7 +56,7 @@ class DurableGuard(RunGuard):
                 return _answer_duplicate(delivery, opened)
         except (BackendUnavailable, BrokerUnavailable, ImproperlyConfigured) as error:
             log_tasks.message_postponed(fields.id, fields.task, error)
-            return JobResult(states.SKIPPED, Release(UNAVAILABLE_DELAY_S))
+            return JobResult(states.SKIPPED, Requeue(UNAVAILABLE_DELAY_S))
         finally:
             leave_run(token)
 

@@ -73,7 +73,7 @@ class JournalWriter:
         """The exception that ends this run, whatever the body does next."""
         self.may_write = True
         """False once the run must not change the journal any more, as after it was taken over or has ended."""
-        self.release_after_s = 0.0
+        self.requeue_after_s = 0.0
         """The delay of the message, if `release` has returned it to its queue."""
 
         self._task = task
@@ -245,7 +245,7 @@ class JournalWriter:
         would be lost if it died.
         """
         # The delay keeps two copies of a message from taking the task over from each other for ever.
-        self.release_after_s = max(_RELEASE_S_MIN, 2 * (self.stored.app._celeriac.times.monotonic() - self._began_at))
+        self.requeue_after_s = max(_RELEASE_S_MIN, 2 * (self.stored.app._celeriac.times.monotonic() - self._began_at))
         self.abort(Reject(reason, requeue=True))
         raise Suspended
 

@@ -24,7 +24,7 @@ from celeriac._core.model.calls.result_handle import tuple_if_handle
 from celeriac._core.model.errors import BackendUnavailable, Replaced, TaskError
 from celeriac._core.model.marks.durable import caller_in, describe_shared_member
 from celeriac._core.model.marks.equal_calls import STAMP_PROPERTY, WAITING_PROPERTY
-from celeriac._core.model.message import Bury, Message, Record, Release
+from celeriac._core.model.message import Bury, Message, Record, Requeue
 from celeriac._core.model.runs.context import cleared_links, enter_run, leave_run
 from celeriac._core.model.runs.run import JobResult, Outcome, OutcomeSummary
 from celeriac._core.wire.arguments import restore_result
@@ -104,7 +104,7 @@ class EqualCallGuard(RunGuard):
         if isinstance(result.verdict, Bury) and result.verdict.parked:
             # The arguments do not fit, so the call has not started.
             gate.withdraw()
-        elif isinstance(result.verdict, Release):
+        elif isinstance(result.verdict, Requeue):
             gate.record_queued(builder.fields.queue, builder.env.clock.wall() + result.verdict.after_s)
         elif builder.follow_ups and (run.retry_calls or result.state == states.SUSPENDED):
             continuation = builder.follow_ups[0]
@@ -153,7 +153,7 @@ def _requeue(message: Message, builder: OutcomeBuilder, postponed: Postponed, *,
     if properties != builder.fields.properties:
         message = replace(message, properties=encode_mapping("properties", properties))
     elif builder.policy.acks_late is not False:
-        return JobResult(states.SKIPPED, Release(postponed.delay_s))
+        return JobResult(states.SKIPPED, Requeue(postponed.delay_s))
 
     # Without the exchange, which could route it to other queues again.
     copy = replace(message, eta_at=builder.env.clock.wall() + postponed.delay_s, exchange="", routing_key="")

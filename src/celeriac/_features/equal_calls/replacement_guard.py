@@ -22,7 +22,7 @@ from celeriac._core.model.errors import BackendError, ImproperlyConfigured, Oper
 from celeriac._core.model.ids import new_id
 from celeriac._core.model.marks.cancel_scope import decode_scope
 from celeriac._core.model.marks.replacements import holds_back_others, is_watched
-from celeriac._core.model.message import Message, Record, Release
+from celeriac._core.model.message import Message, Record, Requeue
 from celeriac._core.model.ports import AtomicKvStore
 from celeriac._core.model.runs.context import cleared_links
 from celeriac._core.model.runs.run import JobResult, Outcome
@@ -83,7 +83,7 @@ class ReplacementGuard(RunGuard):
         run = self._builder.run
         # After a hard time limit or a revocation, the node decides the final state, and `record_final_state` follows.
         is_left_to_node = run.ended_by is not None or result.state == states.REVOKED
-        if is_left_to_node or isinstance(result.verdict, Release):
+        if is_left_to_node or isinstance(result.verdict, Requeue):
             return
 
         if isinstance(outcome.raised, Replaced) and not run.retry_calls:

@@ -34,7 +34,7 @@ from msgspec import structs
 
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.marks.attempts import Cause, after
-from celeriac._core.model.message import Bury, Depth, Receipt, Release
+from celeriac._core.model.message import Bury, Depth, Receipt, Requeue
 from celeriac._core.model.stores.requirements import BrokerUsage, Requirements, Resource
 from celeriac._core.model.stores.urls import netloc, parse_url
 from celeriac._core.runtime.batches import batched_by_size
@@ -335,7 +335,7 @@ class SqsBroker(LongPollBroker):
             return super()._bury(claim, verdict)
         return self._leave(claim, self._policy(claim.source).visibility_s)
 
-    def _return(self, claim: UnackedMessage, verdict: Release) -> bool:
+    def _return(self, claim: UnackedMessage, verdict: Requeue) -> bool:
         """Release a message for a further delivery. The first case that applies decides how.
 
         - The task was requeued or reached its time limit, under a redrive policy: SQS delivers the message again, so
@@ -348,7 +348,7 @@ class SqsBroker(LongPollBroker):
             return self._leave(claim, verdict.after_s)
         if not _is_in_order(claim):
             return super()._return(claim, verdict)
-        if verdict == Release() and not self._policy(claim.source).redrives:
+        if verdict == Requeue() and not self._policy(claim.source).redrives:
             return self._leave(claim, 0.0)
 
         # A copy would go to the end of its group, so this process delivers the message again.

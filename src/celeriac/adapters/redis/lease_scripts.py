@@ -75,7 +75,7 @@ class ScriptVerdict(msgspec.Struct, tag_field="kind", gc=False):
     queue: str
 
 
-class ReleaseVerdict(ScriptVerdict, tag="release"):
+class RequeueVerdict(ScriptVerdict, tag="release"):
     """Return the message to its place with these counts, or to the due set if `after_s` is positive."""
 
     step: int

@@ -45,7 +45,7 @@ from celeriac._core.model.message import (
     Delivery,
     Message,
     Receipt,
-    Release,
+    Requeue,
     Settlement,
     SettleResult,
 )
@@ -593,7 +593,7 @@ class SimpleBroker(QueueHooks):
         if self.failures is not None:
             settlements = self.failures.keep(settlements)
 
-        verdicts: dict[Receipt, Ack | Release | Bury] = {}
+        verdicts: dict[Receipt, Ack | Requeue | Bury] = {}
         stale: list[Receipt] = []
         for each in settlements:
             if each.receipt is None:
@@ -608,7 +608,7 @@ class SimpleBroker(QueueHooks):
         stale += [receipt for receipt in verdicts if receipt not in done]
         return SettleResult(tuple(stale))
 
-    def _apply_verdicts(self, verdicts: Mapping[Receipt, Ack | Release | Bury]) -> set[Receipt]:
+    def _apply_verdicts(self, verdicts: Mapping[Receipt, Ack | Requeue | Bury]) -> set[Receipt]:
         """Apply verdicts, and return the receipts that were still held.
 
         Releases and burials replace their messages one at a time, and the acknowledgements follow in batches. Any of
@@ -637,7 +637,7 @@ class SimpleBroker(QueueHooks):
         self._unreported -= replaced
         return replaced | ({claim.receipt for claim in acked} - {claim.receipt for claim in lost})
 
-    def _return(self, claim: UnackedMessage, verdict: Release) -> bool:
+    def _return(self, claim: UnackedMessage, verdict: Requeue) -> bool:
         """Release a message by replacing it with an updated copy. Return False if it was no longer held."""
         old = claim.envelope
         message = replace(old.message, eta_at=time.time() + verdict.after_s) if verdict.after_s > 0 else old.message

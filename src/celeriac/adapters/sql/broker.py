@@ -44,7 +44,7 @@ from celeriac._core.model.message import (
     Delivery,
     Message,
     Receipt,
-    Release,
+    Requeue,
     Settlement,
     SettleResult,
 )
@@ -610,7 +610,7 @@ def _results_in(db: Database, backend: Mapping[str, Any] | None) -> Results | No
 
 def _adds_delayed_message(settlements: Sequence[Settlement], follow_ups: Sequence[list[Row]]) -> bool:
     for settlement, rows in zip(settlements, follow_ups, strict=True):
-        if isinstance(settlement.verdict, Release) and settlement.verdict.after_s:
+        if isinstance(settlement.verdict, Requeue) and settlement.verdict.after_s:
             return True
         if rows and any(row["due_at"] for row in rows):
             return True

@@ -20,13 +20,13 @@ import sqlalchemy as sa
 from sqlalchemy.dialects import postgresql
 
 from celeriac._core.model.marks.attempts import Cause
-from celeriac._core.model.message import Receipt, Release
+from celeriac._core.model.message import Receipt, Requeue
 from celeriac.adapters.sql import atomic, failures
 from celeriac.adapters.sql.bounds import IsClaimed
 from celeriac.adapters.sql.by_key import delete_some
 from celeriac.adapters.sql.database import BATCH_ROWS, Database, put
 from celeriac.adapters.sql.dialects import NOW, POSTGRESQL, SECONDS
-from celeriac.adapters.sql.messages import in_state, m, release_or_bury
+from celeriac.adapters.sql.messages import in_state, m, requeue_or_bury
 from celeriac.adapters.sql.schema import CLAIMED, DEAD, broadcast, cancellation, lease, subscription
 from celeriac.adapters.sql.statements import fetch, submit
 
@@ -38,7 +38,7 @@ _LOCKED_S = 2.0
 """Another worker that is recovering the same claims has them locked for less than this."""
 
 _RETURNED = sa.select(m.id, m.queue, m.crashes, m.history, m.owner)
-"""The columns that `release_or_bury` needs to return a message to its queue, and the owner."""
+"""The columns that `requeue_or_bury` needs to return a message to its queue, and the owner."""
 _IS_LOST = (m.due_at < NOW, ~sa.exists().where(lease.c.owner == m.owner, lease.c.expires_at > NOW))
 """The conditions that a claimed message is lost: its first lease period has ended, and its owner has no live lease."""
 _CANCELLATION_ENDED = cancellation.c.expires_at < NOW
@@ -75,7 +75,7 @@ def renew(
     unknown = [receipt for receipt, is_old in claims.items() if is_old and receipt not in known][:BATCH_ROWS]
     if unknown:
         query = _RETURNED.where(m.owner == owner, sa.tuple_(m.id, m.attempt).in_(unknown))
-        release_or_bury(conn, [(row, Release()) for row in conn.execute(query.with_for_update(skip_locked=True))])
+        requeue_or_bury(conn, [(row, Requeue()) for row in conn.execute(query.with_for_update(skip_locked=True))])
     return set(claims).difference(unknown)
 
 
@@ -118,9 +118,9 @@ def recover(conn: sa.Connection, db: Database, is_claimed: IsClaimed) -> tuple[i
     rows = conn.execute(lost, is_claimed.values).all()
     owners = conn.execute(sa.select(lease.c.owner, lease.c.running).where(lease.c.owner.in_({r.owner for r in rows})))
     running = {(owner, key) for owner, keys in owners for key in json.loads(keys or b"[]")}
-    crashed = Release(crashed=True, cause=Cause.WORKER_LOST)
-    held = Release(cause=Cause.HELD_BY_LOST_WORKER)
-    release_or_bury(conn, [(row, crashed if (row.owner, row.id) in running else held) for row in rows])
+    crashed = Requeue(crashed=True, cause=Cause.WORKER_LOST)
+    held = Requeue(cause=Cause.HELD_BY_LOST_WORKER)
+    requeue_or_bury(conn, [(row, crashed if (row.owner, row.id) in running else held) for row in rows])
     return len(rows), atomic.sessions_running(conn, db, [row.id for row in rows])
 
 

@@ -35,7 +35,7 @@ from celeriac._core.model.message import (
     Message,
     Priority,
     Receipt,
-    Release,
+    Requeue,
     Verdict,
 )
 from celeriac._core.runtime.batches import batched
@@ -459,7 +459,7 @@ class Messages:
 
         were_held: list[bool] = []
         acked: list[Receipt] = []
-        returned: list[tuple[Any, Release | Bury]] = []
+        returned: list[tuple[Any, Requeue | Bury]] = []
         for receipt, verdict in verdicts:
             were_held.append(receipt in held)
             if receipt not in held:
@@ -469,11 +469,11 @@ class Messages:
                 acked.append(receipt)
             else:
                 returned.append((row, verdict))
-            if isinstance(verdict, Release) and verdict.keeps_turn:
+            if isinstance(verdict, Requeue) and verdict.keeps_turn:
                 self.lanes.give_back(row.queue, row.precedence, row.lane or "")
 
         self.acknowledge(conn, owner, acked)
-        release_or_bury(conn, returned)
+        requeue_or_bury(conn, returned)
         return were_held
 
     def _lock_held(self, conn: sa.Connection, owner: str, ids: Sequence[int | str]) -> Sequence[Any]:
@@ -483,7 +483,7 @@ class Messages:
 
 
 _NEW_STATE = sa.bindparam("new_state", type_=sa.Integer)
-_RELEASE_OR_BURY = (
+_REQUEUE_OR_BURY = (
     message.update()
     .where(m.id == sa.bindparam("key"))
     .values(owner=None, due_at=NOW + sa.bindparam("after_s", type_=SECONDS))
@@ -493,7 +493,7 @@ _RELEASE_OR_BURY = (
 )
 
 
-def release_or_bury(conn: sa.Connection, verdicts: Sequence[tuple[Any, Release | Bury]]) -> None:
+def requeue_or_bury(conn: sa.Connection, verdicts: Sequence[tuple[Any, Requeue | Bury]]) -> None:
     """Release or bury locked messages. A burial frees an ordered lane, unless it parks the message.
 
     Each row has ``id``, ``queue``, ``crashes`` and ``history``.
@@ -502,7 +502,7 @@ def release_or_bury(conn: sa.Connection, verdicts: Sequence[tuple[Any, Release |
     released: list[Row] = []
     buried: list[tuple[int, Bury]] = []
     for row, verdict in verdicts:
-        if isinstance(verdict, Release):
+        if isinstance(verdict, Requeue):
             change = _release_parameters(row, verdict)
             released.append({"queue": row.queue, "state": change["new_state"]})
         else:
@@ -512,13 +512,13 @@ def release_or_bury(conn: sa.Connection, verdicts: Sequence[tuple[Any, Release |
         changes.append(change | {"key": row.id, "new_crashes": row.crashes + verdict.crashed})
 
     if changes:
-        submit_each(conn, _RELEASE_OR_BURY, changes)
+        submit_each(conn, _REQUEUE_OR_BURY, changes)
         notify(conn, notifications_of(released))
     if buried:
         failures.index(conn, buried)
 
 
-def _release_parameters(row: Any, verdict: Release) -> Row:
+def _release_parameters(row: Any, verdict: Requeue) -> Row:
     is_delayed = verdict.after_s > 0
     return {
         "new_state": DELAYED if is_delayed else READY,

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from celeriac._core.model.message import Ack, Bury, ClaimRequest, Receipt, Record, Release, Settlement
+from celeriac._core.model.message import Ack, Bury, ClaimRequest, Receipt, Record, Requeue, Settlement
 from celeriac.adapters.base.priorities import QueueOrder
 from celeriac.adapters.sqlite import lanes
 from celeriac.adapters.sqlite.claims import NOTHING_CLAIMED, QueueStatus, claim, queue_status
@@ -155,7 +155,7 @@ class SettleTransaction:
                 self.stale.append(settlement.receipt)
                 continue
             effective.append(index)
-            if isinstance(settlement.verdict, Release):
+            if isinstance(settlement.verdict, Requeue):
                 released.add(queue_name(conn, state.queue))
                 if settlement.verdict.keeps_turn:
                     # The lanes of a queue are served in turn. The task was not started, so its lane goes next again.

@@ -20,7 +20,7 @@ from typing import Any
 
 from celeriac._core.logs.errors import log_server_error
 from celeriac._core.model.errors import CeleriacError, DecodeError
-from celeriac._core.model.message import Ack, Bury, Delivery, Message, Receipt, Release, Settlement, Verdict, routing_of
+from celeriac._core.model.message import Ack, Bury, Delivery, Message, Receipt, Requeue, Settlement, Verdict, routing_of
 from celeriac._core.model.ports import Broker
 from celeriac._core.model.stores.entities import queue_of
 from celeriac._core.runtime.throttle import LogOnce
@@ -102,11 +102,11 @@ class ReceivedMessage:
 
     def reject(self, requeue: bool = False) -> None:
         """Move the message to the dead letters or, with `requeue`, back to its queue."""
-        self.settle(Release() if requeue else Bury("rejected by its consumer", by_task=True))
+        self.settle(Requeue() if requeue else Bury("rejected by its consumer", by_task=True))
 
     def requeue(self) -> None:
         """Return the message to its queue."""
-        self.settle(Release())
+        self.settle(Requeue())
 
     def settle(self, verdict: Verdict) -> None:
         """Commit a verdict, unless the message has one already."""
@@ -273,7 +273,7 @@ class _QueueReader(threading.Thread):
 
         self._broker.stop_consuming(names)
         with suppress(CeleriacError):  # the messages return when their lease ends
-            released = [Settlement(receipt, Release()) for receipt in tuple(self._unsettled)]
+            released = [Settlement(receipt, Requeue()) for receipt in tuple(self._unsettled)]
             self._broker.settle([*self._uncommitted, *released])
         self._broker.close()
 

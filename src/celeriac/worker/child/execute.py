@@ -99,7 +99,7 @@ from celeriac._core.model.errors import (
 from celeriac._core.model.ids import new_seed
 from celeriac._core.model.marks.attempts import Cause, attempt_of, cause_of
 from celeriac._core.model.marks.replacements import is_watched
-from celeriac._core.model.message import Bury, Head, Message, Record, Release
+from celeriac._core.model.message import Bury, Head, Message, Record, Requeue
 from celeriac._core.model.runs.context import (
     LINKS,
     TASK_SCOPED,
@@ -253,7 +253,7 @@ def _end_member(env: ProcessEnv, workflow: Workflow | None, result: JobResult) -
     if workflow is None or workflow.member_end is None:
         return result
 
-    runs_again = bool(workflow.run.retry_calls) or isinstance(result.verdict, Release)
+    runs_again = bool(workflow.run.retry_calls) or isinstance(result.verdict, Requeue)
     is_killed = env.dies_after_body is not None and env.dies_after_body()
     if runs_again or is_killed:
         return result
@@ -918,7 +918,7 @@ def _postpone(
     if is_acknowledged:
         return _unreadable(tasks, message, env, DecodeError(f"its arguments cannot be loaded: {error}"), final_state)
     log_tasks.message_postponed(message.id, message.task, error)
-    return JobResult(states.REJECTED, Release(UNAVAILABLE_DELAY_S))
+    return JobResult(states.REJECTED, Requeue(UNAVAILABLE_DELAY_S))
 
 
 def _run_failure_path(builder: OutcomeBuilder, guards: Sequence[RunGuard], final: FinalState) -> JobResult:
@@ -935,7 +935,7 @@ def _run_failure_path(builder: OutcomeBuilder, guards: Sequence[RunGuard], final
         builder.run.is_over = True
 
     if builder.requeue_after_s:  # nothing of this outcome is committed yet
-        return JobResult(states.REJECTED, Release(builder.requeue_after_s))
+        return JobResult(states.REJECTED, Requeue(builder.requeue_after_s))
 
     for guard in guards:
         guard.record_final_state(outcome)
@@ -957,7 +957,7 @@ def _fail_unsent(tasks: Mapping[str, Runnable], slot: ExecutionSlot, final: Fina
     messages: list[Message] = []
     for message in final.unsent:
         result = perform(tasks, message, slot, final_state=FinalState(final.state, final.error, final.args))
-        if isinstance(result.verdict, Release):
+        if isinstance(result.verdict, Requeue):
             return result
         records += result.records
         messages += result.follow_ups
@@ -998,7 +998,7 @@ def _fail_unknown(
     except BackendError as error:
         log_tasks.chord_update_failed(fields, error)
         if isinstance(error, BackendUnavailable):
-            return JobResult(states.REJECTED, Release(UNAVAILABLE_DELAY_S))
+            return JobResult(states.REJECTED, Requeue(UNAVAILABLE_DELAY_S))
 
     result = JobResult(
         final.state,

@@ -26,7 +26,7 @@ from celeriac._core.execution.coroutines import run_in_thread
 from celeriac._core.execution.workflow import Workflow, fallback_workflow, read_workflow
 from celeriac._core.model import states
 from celeriac._core.model.errors import DecodeError
-from celeriac._core.model.message import Message, Release
+from celeriac._core.model.message import Message, Requeue
 from celeriac._core.model.runs.run import JobResult, Outcome, OutcomeSummary, Runnable
 from celeriac.worker.child.env import ExecutionSlot
 from celeriac.worker.child.outcome import ACK, OutcomeBuilder
@@ -60,7 +60,7 @@ class DeliveredCall(Struct, frozen=True):
         """Return the job's result, once a guard has given the builder an outcome in place of the body's."""
         builder = self.builder
         if builder.requeue_after_s:  # a store was unavailable, so nothing is committed and the message comes again
-            return JobResult(states.SKIPPED, Release(builder.requeue_after_s))
+            return JobResult(states.SKIPPED, Requeue(builder.requeue_after_s))
         return JobResult(state, ACK, records=builder.records(), follow_ups=builder.messages(), summary=summary)
 
 

@@ -21,7 +21,7 @@ from celeriac._core.model import states
 from celeriac._core.model.errors import BackendError, BackendUnavailable, DecodeError, ImproperlyConfigured
 from celeriac._core.model.marks.durable import COPY_BYTES, TIMER_S_MAX
 from celeriac._core.model.marks.ticks import TICK_HEADER, ContinuedRun, continued_key, read_tick_headers, waiting_key
-from celeriac._core.model.message import Ack, Message, Release
+from celeriac._core.model.message import Ack, Message, Requeue
 from celeriac._core.model.ports import AtomicKvStore, Clock
 from celeriac._core.model.runs.run import JobResult, OutcomeSummary, Runnable
 from celeriac._core.model.stores.best_effort import best_effort_writes
@@ -130,7 +130,7 @@ class TickGuard:
             # and could then never finish while this one waits. So this one runs now.
             if message.ordered:
                 return None
-            return JobResult(states.REJECTED, Release(_WAIT_S))
+            return JobResult(states.REJECTED, Requeue(_WAIT_S))
 
         log_tasks.tick_left_out(message, "its previous run has not finished")
         return _OVERLAPPED
@@ -166,7 +166,7 @@ class TickGuard:
         if not can_wait:
             return None  # better twice than never
         log_tasks.message_postponed(self._message.id, self._message.task, error)
-        return JobResult(states.REJECTED, Release(_WAIT_S))
+        return JobResult(states.REJECTED, Requeue(_WAIT_S))
 
     def release(self, result: JobResult | None) -> None:
         """Let the next run start, unless this one goes on in a retry, a replacement or a durable continuation."""
@@ -205,7 +205,7 @@ class TickGuard:
         """
         if task._celeriac.policy.is_durable:  # its continuations run without the lock
             is_skipped = result.state == states.SKIPPED and COPY_BYTES in self._message.properties
-            is_early = is_skipped and isinstance(result.verdict, Release)
+            is_early = is_skipped and isinstance(result.verdict, Requeue)
             goes_on = is_early or result.state in (states.SUSPENDED, states.RETRY)
             return 2 * TIMER_S_MAX if goes_on else 0.0
 

@@ -22,7 +22,7 @@ import threading
 import time
 from collections.abc import Sequence
 
-from celeriac._core.model.message import ClaimRequest, Delivery, Release, Settlement
+from celeriac._core.model.message import ClaimRequest, Delivery, Requeue, Settlement
 from celeriac._core.model.ports import Broker, Clock, Wakeups
 from celeriac._core.system.sockets import Wakeup
 from celeriac.worker.node.committer import UNAVAILABLE_ERRORS, Committer, ErrorReporter
@@ -181,7 +181,7 @@ class WakeupAdapter(Wakeups):
             return
 
         try:
-            self._broker.settle([Settlement(delivery.receipt, Release()) for delivery in unwanted])
+            self._broker.settle([Settlement(delivery.receipt, Requeue()) for delivery in unwanted])
         except UNAVAILABLE_ERRORS:
             if self._closed:
                 return  # its lease ends with this process

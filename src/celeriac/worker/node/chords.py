@@ -10,7 +10,7 @@ from contextlib import suppress
 
 from celeriac._core.model.errors import BackendError, BackendUnavailable
 from celeriac._core.model.marks.attempts import Cause
-from celeriac._core.model.message import Receipt, Release, Settlement
+from celeriac._core.model.message import Receipt, Requeue, Settlement
 from celeriac._core.model.ports import ChordStore
 from celeriac._core.model.workflows.chords import HeaderResult
 
@@ -54,7 +54,7 @@ class PendingHeaderResults:
             for position, settlement in enumerate(settlements):
                 if settlement.receipt is not None and settlement.receipt in self._refused:
                     self._refused.remove(settlement.receipt)
-                    settlements[position] = Settlement(settlement.receipt, Release(cause=Cause.NOT_STORED))
+                    settlements[position] = Settlement(settlement.receipt, Requeue(cause=Cause.NOT_STORED))
         self.is_due = bool(self._refused)
 
     def _count(self) -> None:

@@ -53,7 +53,7 @@ from celeriac._core.model.message import (
     Message,
     Receipt,
     Record,
-    Release,
+    Requeue,
     Settlement,
     SettleResult,
     Verdict,
@@ -433,7 +433,7 @@ class Committer:
             is_taken_over = self._refusals.final_state(settlement, refusal.failure)
             if is_taken_over:
                 return None
-            return Release(cause=Cause.NOT_STORED)
+            return Requeue(cause=Cause.NOT_STORED)
         if isinstance(settlement.verdict, Ack):
             return Bury(refusal.failure.args[0])
         return settlement.verdict

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Container, Sequence
 
 from celeriac._core.model.calls.policy import TaskPolicy
-from celeriac._core.model.message import Bury, Delivery, Head, Receipt, Release, Settlement
+from celeriac._core.model.message import Bury, Delivery, Head, Receipt, Requeue, Settlement
 from celeriac._core.model.stores.facts import BrokerFacts
 from celeriac.worker.node.committer import ErrorReporter
 
@@ -61,7 +61,7 @@ class DeferredOutcomes:
         deliveries = self._unstarted
         self._unstarted = []
         self._size_bytes -= sum(len(delivery.message.body) for delivery in deliveries)
-        return [Settlement(delivery.receipt, Release()) for delivery in deliveries]
+        return [Settlement(delivery.receipt, Requeue()) for delivery in deliveries]
 
     def _report_if_full(self, was_full: bool) -> None:
         if self.is_full and not was_full:

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Mapping
 
 from celeriac._core.engine.state import InFlightJob
-from celeriac._core.model.message import Release
+from celeriac._core.model.message import Requeue
 from celeriac._core.model.states import FAILURE, REJECTED, RETRY, SKIPPED
 from celeriac._core.monitoring.recent_runs import RecentRuns, RunCounts
 from celeriac._core.wire.ipc import DoneFrame
@@ -44,7 +44,7 @@ class RunCounter:
 
         state = FAILURE if done is None else done.state
         is_expected = done is not None and done.summary is not None and done.summary.is_expected
-        is_postponed = done is not None and type(done.verdict) is Release and not done.verdict.interruption
+        is_postponed = done is not None and type(done.verdict) is Requeue and not done.verdict.interruption
 
         with self._lock:
             if done is None:

@@ -21,7 +21,7 @@ from celeriac._core.engine.events import Arrival, StopRequested
 from celeriac._core.engine.settle import SUPERSEDED_FINAL
 from celeriac._core.engine.state import InFlightJob
 from celeriac._core.model.marks.durable import COPY_BYTES
-from celeriac._core.model.message import Delivery, Head, Release
+from celeriac._core.model.message import Delivery, Head, Requeue
 from celeriac._core.model.runs.run import DiscardReason
 from celeriac._core.model.states import FAILURE, RETRY, REVOKED, SKIPPED, SUCCESS
 from celeriac._core.pools.pool import ChildExit
@@ -245,7 +245,7 @@ class Observers:
         # A failure path succeeds if it finds that an atomic task had committed. That is reported as a real run.
         if job.is_failure_path and done.state != SUCCESS:
             # The child ran only the failure path. If it could not, the message is delivered again.
-            if job.final is not None and type(done.verdict) is not Release:
+            if job.final is not None and type(done.verdict) is not Requeue:
                 self._report_end(job.head, job.arrival.delivery, job.final)
             return
         if done.summary is not None and done.summary.discard_reason == "superseded":
@@ -288,7 +288,7 @@ class Observers:
 
     def maybe_discarded(self, job: InFlightJob, done: DoneFrame) -> None:
         """Report a job if it has ended without running."""
-        if job.message_state == "lost" or type(done.verdict) is Release:
+        if job.message_state == "lost" or type(done.verdict) is Requeue:
             return
         if job.final_state is not None and done.state != SUCCESS:
             self.decided(job.head.task, job.final_state)
@@ -320,7 +320,7 @@ class Observers:
         rows = [(item, None if item.receipt is None else deliveries.get(item.receipt)) for item in items]
         for item, delivery in rows:
             if delivery is not None:
-                is_given_back = item.is_move or (type(item.verdict) is Release and not item.verdict.crashed)
+                is_given_back = item.is_move or (type(item.verdict) is Requeue and not item.verdict.crashed)
                 if is_given_back:
                     if len(self._set_aside) >= _SET_ASIDE_MAX:
                         self._set_aside.clear()

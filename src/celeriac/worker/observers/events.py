@@ -12,7 +12,7 @@ from celeriac._core.engine.effects import FinalState, InterruptJob, SettleItem
 from celeriac._core.engine.state import InFlightJob
 from celeriac._core.execution.failures import exception_of
 from celeriac._core.model.marks.attempts import Cause
-from celeriac._core.model.message import Bury, Delivery, Head, Release
+from celeriac._core.model.message import Bury, Delivery, Head, Requeue
 from celeriac._core.model.runs.run import OutcomeSummary
 from celeriac._core.model.states import FAILURE, RETRY, REVOKED, SUCCESS
 from celeriac._core.model.times.iso import utc_iso
@@ -128,14 +128,14 @@ class EventObserver(NodeObserver):
             if why is None and isinstance(verdict, Bury):
                 why = verdict.reason
             self._note("task-failed", now, {"uuid": task_id, "exception": why, "traceback": summary.traceback})
-        elif isinstance(verdict, Release):
+        elif isinstance(verdict, Requeue):
             self._note("task-rejected", now, {"uuid": task_id, "requeue": True})
 
     def on_settled(self, item: SettleItem, delivery: Delivery | None) -> None:
         """Queue ``task-cancelled`` for a run that a shutdown has requeued."""
         head = item.head
         verdict = item.verdict
-        is_cancelled = type(verdict) is Release and verdict.cause is Cause.SHUTDOWN and item.ended is None
+        is_cancelled = type(verdict) is Requeue and verdict.cause is Cause.SHUTDOWN and item.ended is None
         if is_cancelled and head is not None and self._sends_events(head.task):
             self._note("task-cancelled", self._clock.wall(), {"uuid": head.id})
 

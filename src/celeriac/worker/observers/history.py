@@ -29,7 +29,7 @@ from celeriac._core.logs.errors import log_server_error
 from celeriac._core.model.calls.call import RequestFields
 from celeriac._core.model.errors import CeleriacError, ImproperlyConfigured
 from celeriac._core.model.marks.durable import COPY_BYTES
-from celeriac._core.model.message import Bury, Delivery, Head, Message, Release
+from celeriac._core.model.message import Bury, Delivery, Head, Message, Requeue
 from celeriac._core.model.ports import StateBackend
 from celeriac._core.model.runs.inspection import decode_log
 from celeriac._core.model.runs.run import OutcomeSummary, Runnable, Usage
@@ -153,7 +153,7 @@ class HistoryRecorder(NodeObserver):
         state = done.state
         delivery = job.arrival.delivery
         summary = done.summary or _NO_SUMMARY
-        if type(done.verdict) is Release:
+        if type(done.verdict) is Requeue:
             self._started.pop(job.head.id, None)
             return
 
@@ -172,8 +172,8 @@ class HistoryRecorder(NodeObserver):
 
     def on_settled(self, item: SettleItem, delivery: Delivery | None) -> None:
         """Record a run that was interrupted and will start again."""
-        verdict = Release() if item.is_move else item.verdict
-        if type(verdict) is not Release or delivery is None:
+        verdict = Requeue() if item.is_move else item.verdict
+        if type(verdict) is not Requeue or delivery is None:
             return
 
         # A message that returns without a delay gets no step event from this node, because another worker may finish

@@ -21,7 +21,7 @@ from celeriac._core.engine.effects import FinalState
 from celeriac._core.engine.state import InFlightJob
 from celeriac._core.execution.failures import exception_of
 from celeriac._core.logs.format import on_one_line
-from celeriac._core.model.message import Bury, Delivery, Head, Release
+from celeriac._core.model.message import Bury, Delivery, Head, Requeue
 from celeriac._core.model.runs.run import OutcomeSummary, Runnable
 from celeriac._core.model.states import FAILURE
 from celeriac._core.runtime.mail import failure_mail_options, send_mail
@@ -102,7 +102,7 @@ class FailureMailer(NodeObserver):
     def on_finished(self, job: InFlightJob, done: DoneFrame) -> None:
         """Report a job that has finished in its child, if it has failed for good."""
         summary = done.summary or OutcomeSummary()
-        if done.state == FAILURE and not summary.is_expected and not isinstance(done.verdict, Release):
+        if done.state == FAILURE and not summary.is_expected and not isinstance(done.verdict, Requeue):
             reason = done.verdict.reason if isinstance(done.verdict, Bury) else "see the worker's log"
             self._report(job.head, summary.text or reason, summary.traceback or "")
 

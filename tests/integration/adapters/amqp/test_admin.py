@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from celeriac import Celeriac
-from celeriac._core.model.message import Ack, Bury, Delivery, Message, Release, Settlement, Verdict
+from celeriac._core.model.message import Ack, Bury, Delivery, Message, Requeue, Settlement, Verdict
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.extra.filesystem.backend import FileBackend
@@ -313,7 +313,7 @@ def test_a_redelivered_original_and_its_copy_are_delivered_only_once(opened: Ope
 
     dying._table.remove = die  # type: ignore[method-assign]
     with pytest.raises(Dies):
-        dying.settle([Settlement(receipt, Release(crashed=True))])
+        dying.settle([Settlement(receipt, Requeue(crashed=True))])
     dying.consume_connection.close()
     first = taken(other)
     assert first.message.id == "a"

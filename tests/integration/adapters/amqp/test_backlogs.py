@@ -9,7 +9,7 @@ from functools import partial
 
 import pytest
 
-from celeriac._core.model.message import Ack, Bury, Delivery, Message, Release, Settlement
+from celeriac._core.model.message import Ack, Bury, Delivery, Message, Requeue, Settlement
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Outgoing
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
@@ -92,7 +92,7 @@ def die(node: AmqpBroker) -> None:
 def test_the_task_of_a_dead_child_passes_the_backlog(opened: Opened, after_s: float) -> None:
     node, delivery = busy_with_a_backlog(opened)
     due_at = time.time() + after_s
-    node.settle([Settlement(delivery.receipt, Release(after_s, crashed=True))])
+    node.settle([Settlement(delivery.receipt, Requeue(after_s, crashed=True))])
     assert found_before_the_end(node, "first").crashes == 1
     assert time.time() >= due_at
 
@@ -114,7 +114,7 @@ def test_a_crashed_message_is_not_lost_when_the_front_queue_is_unconsumed_or_del
     assert FRONT in rabbit_vhost.names()
     if is_deleted:
         rabbit_vhost.delete(FRONT)
-    assert not node.settle([Settlement(delivery.receipt, Release(crashed=True))]).stale
+    assert not node.settle([Settlement(delivery.receipt, Requeue(crashed=True))]).stale
     node.close()
     other = opened()
     eventually(lambda: other.admin.depth(["q"])[0].ready == 1 + len(BACKLOG), 15)
@@ -144,7 +144,7 @@ def test_a_released_suspect_still_needs_a_start_record(opened: Opened) -> None:
     send(first, "a")
     taken(first)
     die(first)
-    second.settle([Settlement(delivery.receipt, Release()) for delivery in taken(second)])
+    second.settle([Settlement(delivery.receipt, Requeue()) for delivery in taken(second)])
     eventually(lambda: second.admin.depth(["q"])[0].ready == 1, 15)
     assert [(delivery.needs_start_record, delivery.crashes) for delivery in taken(second)] == [(True, 0)]
 
@@ -155,7 +155,7 @@ def test_released_surplus_messages_stay_on_the_node_only_while_the_queue_has_a_b
     monkeypatch.setattr("celeriac.adapters.amqp.consumer.prefetch.BACKLOG_WAIT_S", 600.0)
     node, _ = busy_with_a_backlog(opened)
     surplus = taken(node, 5)
-    node.settle([Settlement(delivery.receipt, Release()) for delivery in surplus])
+    node.settle([Settlement(delivery.receipt, Requeue()) for delivery in surplus])
     time.sleep(0.5)
     assert all(delivery.receipt.key in node._table.held for delivery in surplus)
     assert {delivery.message.id for delivery in taken(opened(), len(BACKLOG))} == set(BACKLOG)
@@ -167,14 +167,14 @@ def test_a_node_that_stays_busy_returns_its_surplus_messages_despite_a_backlog(
     monkeypatch.setattr("celeriac.adapters.amqp.consumer.prefetch.LAST_PLACE_WAIT_S", 1.0)
     node, running = busy_with_a_backlog(opened)
     add_busy_consumer(opened())
-    node.settle([Settlement(delivery.receipt, Release()) for delivery in taken(node, 5)])
+    node.settle([Settlement(delivery.receipt, Requeue()) for delivery in taken(node, 5)])
     eventually(lambda: list(node._table.held) == [running.receipt.key], 15)
 
 
 def test_surplus_messages_of_a_priority_queue_are_requeued(rabbit_vhost: Vhost, open_broker: Opened) -> None:
     rabbit_vhost.declare("q", x_max_priority=10)
     node, running = busy_with_a_backlog(partial(open_broker, rabbit_vhost.url()))
-    node.settle([Settlement(delivery.receipt, Release()) for delivery in taken(node, 5)])
+    node.settle([Settlement(delivery.receipt, Requeue()) for delivery in taken(node, 5)])
     eventually(lambda: list(node._table.held) == [running.receipt.key], 15)
 
 
@@ -187,7 +187,7 @@ def test_an_unusable_front_queue_is_logged_and_crashed_messages_are_still_redeli
     send(node, ["first", *BACKLOG[:20]])
     (running,) = taken(node)
     eventually(lambda: f"{FRONT} cannot be used" in caplog.text, 15)
-    node.settle([Settlement(running.receipt, Release(crashed=True))])
+    node.settle([Settlement(running.receipt, Requeue(crashed=True))])
     assert {delivery.message.id for delivery in taken(node, 21) if delivery.crashes} == {"first"}
 
 

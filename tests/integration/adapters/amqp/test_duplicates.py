@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from celeriac._core.model.errors import BrokerUnavailable
 from celeriac._core.model.marks.attempts import attempt_of
-from celeriac._core.model.message import Ack, Bury, Message, Release, Settlement
+from celeriac._core.model.message import Ack, Bury, Message, Requeue, Settlement
 from celeriac.adapters.amqp import delays
 from celeriac.adapters.amqp.browse import QueueBrowser
 from celeriac.adapters.amqp.dedupe import original_copy
@@ -80,7 +80,7 @@ def die_between_copy_and_acknowledgement(broker):
     delivery = take(broker)
     broker.stop_consuming(["q"])
     broker._settler._acknowledge = len
-    broker.settle([Settlement(delivery.receipt, Release(0.001))])
+    broker.settle([Settlement(delivery.receipt, Requeue(0.001))])
     broker.close()
 
 
@@ -105,7 +105,7 @@ def test_a_message_that_is_returned_while_its_relay_waits_for_the_server_still_r
     ensure_queue = broker._relay.holds.ensure_queue
 
     def crash_meanwhile(held):
-        broker.settle([Settlement(delivery.receipt, Release(crashed=True))])
+        broker.settle([Settlement(delivery.receipt, Requeue(crashed=True))])
         return ensure_queue(held)
 
     broker._relay.holds.ensure_queue = crash_meanwhile
@@ -121,7 +121,7 @@ def test_every_call_that_reuses_an_id_runs(node, send, caplog, has_copy_id, inte
         broker = node()
         delivery = take(broker)
         if wait == "a limit":
-            broker.settle([Settlement(delivery.receipt, Release(0.001))])
+            broker.settle([Settlement(delivery.receipt, Requeue(0.001))])
         else:
             broker.close()
             broker = node()

@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 
 from celeriac._core.model.errors import BrokerUnavailable
-from celeriac._core.model.message import Ack, Message, Release, Settlement
+from celeriac._core.model.message import Ack, Message, Requeue, Settlement
 from celeriac._core.model.stores.entities import Entities, Exchange, Queue
 from celeriac._core.model.times.clock import SystemClock
 from celeriac.adapters.memory.backend import MemoryBackend
@@ -172,14 +172,14 @@ def test_a_message_that_is_sent_twice_is_not_dropped_as_a_duplicate(
     same = message("report", "q", confirm_publish=confirm_publish)
     broker = open_broker(rabbit_url, state=make_state())
     broker.publish([same])
-    for action in (Release(0.01), Ack()):  # the release makes a copy, whose claim stays in the state store
+    for action in (Requeue(0.01), Ack()):  # the release makes a copy, whose claim stays in the state store
         (first,) = take(broker, "q", bool)
         broker.settle([Settlement(first.receipt, action)])
 
     broker.publish([same])
     (second,) = take(broker, "q", bool)
     if interruption == "release":
-        broker.settle([Settlement(second.receipt, Release(0.01))])
+        broker.settle([Settlement(second.receipt, Requeue(0.01))])
     else:
         broker.close()
         broker = open_broker(rabbit_url, state=make_state())

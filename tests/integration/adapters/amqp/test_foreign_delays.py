@@ -6,7 +6,7 @@ import uuid
 
 import pytest
 
-from celeriac._core.model.message import Ack, Message, Release, Settlement
+from celeriac._core.model.message import Ack, Message, Requeue, Settlement
 from celeriac_conformance.clients import scale, wait_until
 
 pytestmark = pytest.mark.slow
@@ -116,7 +116,7 @@ def test_a_message_with_a_user_id_and_a_high_priority_can_be_released_with_a_del
     )
     (early,) = (delivery for delivery in deliveries if delivery.message.id == "early")
     due_at = time.time() + DUE_IN_S
-    assert not broker.settle([Settlement(early.receipt, Release(after_s=DUE_IN_S))]).stale
+    assert not broker.settle([Settlement(early.receipt, Requeue(after_s=DUE_IN_S))]).stale
     arrivals = taken(broker, True, 1)
     assert arrivals["early"] >= due_at - 1.0
     assert early.message.priority == 50

@@ -16,7 +16,7 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac._core.model.errors import BrokerMisconfigured, BrokerRejected, ImproperlyConfigured, OperationalError
-from celeriac._core.model.message import Ack, Message, Release, Settlement
+from celeriac._core.model.message import Ack, Message, Requeue, Settlement
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.amqp.celery_delays import level_declarations
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Outgoing
@@ -378,7 +378,7 @@ def test_a_message_released_more_often_than_the_delivery_limit_is_not_lost(rabbi
     for _ in range(6):
         (delivery,) = wait_until(lambda: broker.take(["q"], 1, 1.0), BOUND_S * scale(), "it comes back")
         assert (delivery.message.id, delivery.crashes) == ("m", 0)
-        broker.settle([Settlement(delivery.receipt, Release())])
+        broker.settle([Settlement(delivery.receipt, Requeue())])
     broker.close()
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from celeriac._core.model.errors import BrokerUnavailable
 from celeriac._core.model.marks.attempts import Cause, after
-from celeriac._core.model.message import Ack, Bury, Message, Release, Settlement
+from celeriac._core.model.message import Ack, Bury, Message, Requeue, Settlement
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.url import AmqpAddress
@@ -163,7 +163,7 @@ def test_crashed_messages_are_delivered_together(opened, crashes):
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message("a"), message("b")])
     for _ in range(crashes):
-        broker.settle([Settlement(delivery.receipt, Release(crashed=True)) for delivery in heard(broker, 2)])
+        broker.settle([Settlement(delivery.receipt, Requeue(crashed=True)) for delivery in heard(broker, 2)])
     assert [delivery.crashes for delivery in heard(broker, 2)] == [crashes] * 2
 
 
@@ -175,7 +175,7 @@ def test_a_crashed_message_is_requeued_behind_a_short_backlog(opened, rabbit_vho
     # An active consumer would prefetch the next messages, and a quorum queue would requeue them at the back.
     broker.stop_consuming(["q"])
     broker.publish([message("b"), message("c")])
-    broker.settle([Settlement(delivery.receipt, Release(crashed=True))])
+    broker.settle([Settlement(delivery.receipt, Requeue(crashed=True))])
     seen = []
 
     def all_wait():
@@ -191,10 +191,10 @@ def test_releasing_a_crashed_message_unstarted_adds_no_crash_or_run(opened):
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message("a")])
     (delivery,) = heard(broker, 1)
-    broker.settle([Settlement(delivery.receipt, Release(crashed=True))])
+    broker.settle([Settlement(delivery.receipt, Requeue(crashed=True))])
     (delivery,) = heard(broker, 1)
     broker.wakeups.listen([])
-    broker.settle([Settlement(delivery.receipt, Release())])
+    broker.settle([Settlement(delivery.receipt, Requeue())])
     (again,) = heard(opened(amqp_relay_s=60.0), 1)
     assert (again.crashes, again.history) == (1, after(0, Cause.PROCESS_DIED))
 
@@ -203,7 +203,7 @@ def test_a_message_released_by_its_own_node_does_not_go_through_a_hold_queue(ope
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message("a")])
     (delivery,) = heard(broker, 1)
-    broker.settle([Settlement(delivery.receipt, Release())])
+    broker.settle([Settlement(delivery.receipt, Requeue())])
     (again,) = heard(broker, 1)
     assert again.receipt.attempt > delivery.receipt.attempt
     assert not holds(rabbit_vhost)

@@ -9,7 +9,7 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac._core.model.errors import BrokerMisconfigured
-from celeriac._core.model.message import Ack, Bury, Message, Release, Routing, Settlement
+from celeriac._core.model.message import Ack, Bury, Message, Requeue, Routing, Settlement
 from celeriac._core.model.stores.entities import Broadcast, Entities, Exchange, Queue
 from celeriac.adapters.redis.backend import RedisBackend
 from celeriac.adapters.sqlite.backend import SqliteBackend
@@ -73,7 +73,7 @@ def test_the_routing_survives_a_copy_and_a_dead_letter(rabbit_vhost, open_broker
     broker = open_broker(rabbit_vhost.url(), entities=orders())
     broker.publish([message("a", exchange="shop", routing_key="order.paid")])
     first = take_one(broker)
-    broker.settle([Settlement(first.receipt, Release(crashed=True))])
+    broker.settle([Settlement(first.receipt, Requeue(crashed=True))])
     copy = take_one(broker)
     broker.settle([Settlement(copy.receipt, Bury("why"))])
     assert broker.admin.revive(["a"]) == 1
@@ -128,7 +128,7 @@ def test_a_crashed_task_of_a_full_queue_runs_again_with_its_crash_counted(rabbit
     broker.publish([message("a")])
     crashed = take_one(broker)
     broker.publish([message("filler")])
-    broker.settle([Settlement(crashed.receipt, Release(crashed=True))])
+    broker.settle([Settlement(crashed.receipt, Requeue(crashed=True))])
     again = take_one(broker)
     assert (again.message.id, again.crashes) == ("a", 1)
     broker.settle([Settlement(again.receipt, Ack())])

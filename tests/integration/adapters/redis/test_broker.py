@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from celeriac._core.model.calls.call import Call
 from celeriac._core.model.errors import BrokerUnavailable
 from celeriac._core.model.marks import attempts
-from celeriac._core.model.message import Ack, ClaimRequest, Delivery, Message, Record, Release, Settlement
+from celeriac._core.model.message import Ack, ClaimRequest, Delivery, Message, Record, Requeue, Settlement
 from celeriac._core.model.times.clock import SystemClock
 from celeriac._core.wire.protocol2 import decode_head, encode_call
 from celeriac._core.wire.records import RecordHead, encode_state, encode_success
@@ -143,12 +143,12 @@ def test_a_claim_of_large_messages_stops_early_and_reports_that_more_are_due(bro
 def test_a_message_that_became_due_stays_ahead_of_the_backlog_when_it_is_released_with_it(broker):
     broker.publish([message(name) for name in "abcd"])
     a, b, c = take(broker, 3)
-    broker.settle([Settlement(a.receipt, Release()), Settlement(c.receipt, Release(0.001))])
+    broker.settle([Settlement(a.receipt, Requeue()), Settlement(c.receipt, Requeue(0.001))])
     wait_until(lambda: not broker.admin.depth(["q"])[0].delayed, SOON_S, "c is due")
     held = [b, *take(broker, 2)]
     assert ids(held) == ["b", "c", "a"]
     for one in held:
-        broker.settle([Settlement(one.receipt, Release())])
+        broker.settle([Settlement(one.receipt, Requeue())])
     assert ids(take(broker, 4)) == ["c", "a", "b", "d"]
 
 
@@ -174,7 +174,7 @@ class TestClaims:
     def test_counts_travel_in_the_envelope_and_a_foreign_one_is_otherwise_unchanged(self, broker, outside):
         raw = foreign("a", extra={"any": ["thing"]})
         outside.lpush("q", raw)
-        broker.settle([Settlement(take(broker, 1)[0].receipt, Release(crashed=True))])
+        broker.settle([Settlement(take(broker, 1)[0].receipt, Requeue(crashed=True))])
         (back,) = outside.lrange("q", 0, -1)
         told = json.loads(back)
         assert told.pop("celeriac") == [1, None, 1, 1, attempts.after(0, attempts.Cause.PROCESS_DIED)]
@@ -259,7 +259,7 @@ class TestClaims:
             assert outside.exists(key) == (each is not lost)
             assert round(outside.ttl(key) / 3600) == hours[each]
 
-    @pytest.mark.parametrize("verdict", [Ack(), Release()], ids=["ack", "release"])
+    @pytest.mark.parametrize("verdict", [Ack(), Requeue()], ids=["ack", "release"])
     def test_a_settlement_that_only_the_server_knows_to_be_stale_writes_nothing(self, broker, outside, verdict):
         broker.publish([message("a")])
         (got,) = take(broker, 1)

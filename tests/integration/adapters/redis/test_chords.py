@@ -12,7 +12,7 @@ from celeriac import Celeriac, chord
 from celeriac._core.engine.effects import FinalState
 from celeriac._core.execution import chords
 from celeriac._core.model.errors import BackendUnavailable, ChordError
-from celeriac._core.model.message import Ack, Release
+from celeriac._core.model.message import Ack, Requeue
 from celeriac._core.model.runs.context import RunEnvironment
 from celeriac._core.model.workflows.chords import ChordHeader, HeaderResult
 from celeriac._core.wire.chords import encode_part
@@ -397,7 +397,7 @@ def test_a_header_task_is_released_with_a_delay_while_the_chord_store_is_unavail
     with monkeypatch.context() as patch:
         patch.setattr(app._celeriac.result_consumer.chord_store(), "add_result", away)
         (ended,) = perform_next()
-    assert isinstance(ended.verdict, Release)
+    assert isinstance(ended.verdict, Requeue)
     assert ended.verdict.after_s > 0
     assert (ended.records, ended.follow_ups) == ((), ())
     assert not outsider.exists(f"{BASE}g.j")

@@ -9,7 +9,7 @@ import time
 import pytest
 
 from celeriac._core.model.errors import BrokerMisconfigured, BrokerRejected, ImproperlyConfigured, OperationalError
-from celeriac._core.model.message import Ack, Bury, ClaimRequest, Message, Release, Settlement
+from celeriac._core.model.message import Ack, Bury, ClaimRequest, Message, Requeue, Settlement
 from celeriac._core.model.workflows.chords import HeaderResult
 from celeriac._core.wire.envelope import encode_envelope
 from celeriac.adapters.base.errors import StoreRejected
@@ -144,7 +144,7 @@ def test_a_released_message_is_deferred_while_its_queue_key_has_the_wrong_type(b
     broker.publish([message("m")])
     (taken,) = broker.take(["q"], 1, 0.0)
     client.set("q", "x")
-    broker.settle([Settlement(taken.receipt, Release())])
+    broker.settle([Settlement(taken.receipt, Requeue())])
     assert (client.hlen("unacked"), client.zcard(OURS + "due:q")) == (0, 1)
     client.delete("q")
     (member,) = client.zrange(OURS + "due:q", 0, -1)
@@ -239,7 +239,7 @@ def test_buried_and_released_messages_survive_an_internal_key_of_the_wrong_type(
     broker.publish([message("a"), message("a"), message("later"), message("back")])
     taken = broker.take(["q"], 4, 0.0)
     client.set(OURS + key, "x")
-    verdicts = [Bury("why"), Bury("why"), Release(60.0), Release()]
+    verdicts = [Bury("why"), Bury("why"), Requeue(60.0), Requeue()]
     broker.settle([Settlement(each.receipt, verdict) for each, verdict in zip(taken, verdicts, strict=True)])
     assert client.hlen("unacked") == 0
     assert [each.message.id for each in broker.admin.dead("q", 10)] == ["a", "a"]
@@ -295,7 +295,7 @@ def test_a_forged_marker_neither_hides_a_message_nor_spoils_it(broker, client, m
         taken = broker.take(["q"], 10, 0.0)
         assert len(taken) == 2
         assert all(each.receipt.attempt < 2**32 and each.crashes < 2**32 for each in taken)
-        broker.settle([Settlement(each.receipt, Release()) for each in taken])
+        broker.settle([Settlement(each.receipt, Requeue()) for each in taken])
     (depth,) = [each for each in broker.admin.depth() if each.queue == "q"]
     assert (depth.ready, depth.delayed) == (2, 0)
 

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from celeriac import Exchange, Queue
 from celeriac._core.model.errors import BrokerRejected, BrokerUnavailable
-from celeriac._core.model.message import Ack, Bury, ClaimRequest, Delivery, Message, Release, Settlement, Verdict
+from celeriac._core.model.message import Ack, Bury, ClaimRequest, Delivery, Message, Requeue, Settlement, Verdict
 from celeriac._core.model.ports.backlog import Change
 from celeriac._core.model.stores.entities import Entities
 from celeriac._core.wire.envelope import decode_envelope, encode_envelope
@@ -273,7 +273,7 @@ def take_away(broker: RedisBroker, client: Any, state: str) -> bytes:
     (first,) = broker.take(Q, 1, 0.0)
     (value,) = client.hvals("unacked")
     if state != "claimed":
-        settle(broker, first, Release(after_s=3600) if state == "delayed" else Bury("unknown", parked=True))
+        settle(broker, first, Requeue(after_s=3600) if state == "delayed" else Bury("unknown", parked=True))
     client.delete("unacked", "unacked_index", OWN + "due:q", OWN + "dead-letters")
     return value[1 : -len(b',"","q"]')]
 

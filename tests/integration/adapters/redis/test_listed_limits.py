@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from celeriac._core.limits.lanes import keyed_lane, lane_within, limit_lane
-from celeriac._core.model.message import Ack, Message, Release, Settlement
+from celeriac._core.model.message import Ack, Message, Requeue, Settlement
 from celeriac._core.wire.envelope import decode_envelope
 from celeriac.adapters.redis import consumer
 from support.waiting import eventually
@@ -54,7 +54,7 @@ def test_the_oldest_message_is_in_the_list_and_keeps_its_place_in_the_lane(held_
     broker.lanes.reopen_lanes(frozenset([LANE]))
     first, second = broker.take(Q, 2, 0.0)
     assert (first.message.id, second.message.id, listed(outside)) == ("m0", "m1", ["m2"])
-    broker.settle([Settlement(first.receipt, Ack()), Settlement(second.receipt, Release())])
+    broker.settle([Settlement(first.receipt, Ack()), Settlement(second.receipt, Requeue())])
     assert listed(outside) == ["m1"]
     outside.rpop("q")  # as a Celery worker does
     assert [take(broker) for _ in range(4)] == [["m2"], ["m3"], ["m4"], []]

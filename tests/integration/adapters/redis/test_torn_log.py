@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from celeriac._core.model.message import Message, Release, Settlement
+from celeriac._core.model.message import Message, Requeue, Settlement
 from celeriac.adapters.redis.broker import RedisBroker
 from support.brokers import opener
 from support.servers.redis import RedisServer
@@ -61,14 +61,14 @@ def _waits(broker: RedisBroker) -> None:
 
 def _takes_what_is_due(broker: RedisBroker) -> None:
     taken = broker.take(_QUEUE, 12, 0.0)
-    broker.settle([Settlement(one.receipt, Release(0.01)) for one in taken], None)
+    broker.settle([Settlement(one.receipt, Requeue(0.01)) for one in taken], None)
     eventually(lambda: broker.take(_QUEUE, 2, 0.0), 20)
 
 
 def _releases_behind_others(broker: RedisBroker) -> None:
     taken = broker.take(_QUEUE, 3, 0.0)
-    broker.settle([Settlement(one.receipt, Release()) for one in taken[:2]], None)
-    broker.settle([Settlement(taken[2].receipt, Release())], None)
+    broker.settle([Settlement(one.receipt, Requeue()) for one in taken[:2]], None)
+    broker.settle([Settlement(taken[2].receipt, Requeue())], None)
 
 
 def _takes_from_lanes(broker: RedisBroker) -> None:
@@ -116,7 +116,7 @@ def test_a_claim_truncated_in_the_append_only_file_loses_no_message(
         with opener(make) as opened:
             broker = opened()
             (taken,) = broker.take(_QUEUE, 1, 0.0)
-            broker.settle([Settlement(taken.receipt, Release())], None)
+            broker.settle([Settlement(taken.receipt, Requeue())], None)
         server.restart(kill=True)
         if gone := sent - _ids(server):
             lost[f"in {found[1].decode()} at {found.start()}"] = gone

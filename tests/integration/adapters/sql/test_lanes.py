@@ -10,7 +10,7 @@ import pytest
 import sqlalchemy as sa
 from msgspec.structs import replace
 
-from celeriac._core.model.message import Ack, Bury, ClaimRequest, Message, Release, Settlement
+from celeriac._core.model.message import Ack, Bury, ClaimRequest, Message, Requeue, Settlement
 from celeriac.adapters.sql import bounds, shortlists
 from celeriac.exceptions import BrokerRejected
 from support.databases import new_url, variants
@@ -78,7 +78,7 @@ def test_an_open_transaction_blocks_no_consumer_and_its_late_commit_causes_no_ov
         assert names(first) == ["a1", "b1"]
         (second,) = broker.settle(acks(first), ClaimRequest(("q",), 10)).deliveries
     assert sorted(names(take(opened(url)))) == ["b0", "p0"]
-    broker.settle([Settlement(second.receipt, Release())])
+    broker.settle([Settlement(second.receipt, Requeue())])
     got = take(broker)
     for name in ("a2", "a0", "a3"):
         assert names(got) == [name]
@@ -337,9 +337,9 @@ def test_a_message_that_becomes_ready_beside_waiting_lanes_is_found_by_the_next_
     assert take_cheaply(broker) == []
 
     if cause == "released":
-        other.settle([Settlement(held.receipt, Release())])
+        other.settle([Settlement(held.receipt, Requeue())])
     elif cause == "delayed":
-        other.settle([Settlement(held.receipt, Release(0.001))])
+        other.settle([Settlement(held.receipt, Requeue(0.001))])
         eventually(lambda: other.wakeups.delays.promote_if_due(is_notified=False))
     elif cause == "lease ended":
         eventually(other.sweep)

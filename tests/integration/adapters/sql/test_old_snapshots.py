@@ -9,7 +9,7 @@ import psycopg
 import pytest
 import sqlalchemy as sa
 
-from celeriac._core.model.message import Ack, Bury, ClaimRequest, Message, Record, Release, Settlement
+from celeriac._core.model.message import Ack, Bury, ClaimRequest, Message, Record, Requeue, Settlement
 from celeriac.adapters.sql import bounds
 from celeriac.adapters.sql.broker import SqlBroker
 from support.databases import clean_url, variants
@@ -133,7 +133,7 @@ def test_messages_that_appear_behind_the_deleted_rows_are_delivered_in_order(sit
         churn(site, 1)
         assert consumer.sweep() == 0
         prepared.tpc_commit()
-    other.settle([Settlement(released.receipt, Release()), Settlement(retried.receipt, Release(after_s=1e-6))])
+    other.settle([Settlement(released.receipt, Requeue()), Settlement(retried.receipt, Requeue(after_s=1e-6))])
     other.admin.revive(["revived"])
     other.extend([], 1e-6)
     assert consumer.sweep() == 1

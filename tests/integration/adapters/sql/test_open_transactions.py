@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from celeriac import group
-from celeriac._core.model.message import Ack, Bury, Message, Release, Settlement
+from celeriac._core.model.message import Ack, Bury, Message, Requeue, Settlement
 from celeriac._core.model.ports.backlog import Change
 from celeriac._core.model.stores.failures import FailureLimits
 from celeriac.adapters.sql import atomic, kv
@@ -57,8 +57,8 @@ def trim(broker, _ids):
 # The verdict that the messages get first, the operation, and whether they are ready afterwards or have left the queue.
 OPERATIONS = {
     "acknowledge": (None, lambda broker, ids: settle(broker, ids, Ack()), False),
-    "release": (None, lambda broker, ids: settle(broker, ids, Release()), True),
-    "promote": (Release(after_s=0.001), lambda broker, ids: settle(broker, ids, Ack()), False),
+    "release": (None, lambda broker, ids: settle(broker, ids, Requeue()), True),
+    "promote": (Requeue(after_s=0.001), lambda broker, ids: settle(broker, ids, Ack()), False),
     "purge": (None, lambda broker, _: broker.admin.purge("q"), False),
     "clear": (None, lambda broker, _: broker.transfer().clear("broker"), False),
     "delete": (None, delete_waiting, False),

@@ -9,7 +9,7 @@ import sqlalchemy as sa
 from msgspec.structs import replace
 
 from celeriac._core.model.ids import random_id
-from celeriac._core.model.message import ClaimRequest, Release, Settlement
+from celeriac._core.model.message import ClaimRequest, Requeue, Settlement
 from celeriac._core.model.workflows.chords import ChordHeader, HeaderResult
 from celeriac.adapters.sql import schema
 from celeriac.adapters.sql.backend import SqlBackend
@@ -37,7 +37,7 @@ def work(broker, backend):
         broker.publish([replace(message(random_id()), eta_at=time.time() + 0.01, **fields)])
         (taken,) = broker.take(queues, 1, WAIT_S)
         assert not broker.extend([taken.receipt], 600)
-        (taken,) = broker.settle([Settlement(taken.receipt, Release())], ClaimRequest(queues, 1)).deliveries
+        (taken,) = broker.settle([Settlement(taken.receipt, Requeue())], ClaimRequest(queues, 1)).deliveries
         broker.settle([finished(taken)])
     broker.wakeups.probe()
     key = random_id()

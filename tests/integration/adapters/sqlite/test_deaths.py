@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from celeriac._core.model.message import Ack, Delivery, Message, Release, Settlement
+from celeriac._core.model.message import Ack, Delivery, Message, Requeue, Settlement
 from celeriac.adapters.sqlite.broker import SqliteBroker
 from support.waiting import SCALE, eventually
 
@@ -173,7 +173,7 @@ def test_a_swept_owner_registers_again_and_its_old_receipts_are_stale(broker: Sq
     again = broker.take(["q"], 9, 0)
     assert [one.message.id for one in again] == ["a", "b"]
     assert broker.extend([one.receipt for one in again] + [lost.receipt], 6.0) == [lost.receipt]
-    assert broker.settle([Settlement(again[0].receipt, Release()), Settlement(again[1].receipt, Ack())]).stale == ()
+    assert broker.settle([Settlement(again[0].receipt, Requeue()), Settlement(again[1].receipt, Ack())]).stale == ()
 
 
 def test_one_process_sweeps_at_a_time(broker: SqliteBroker, program: Program) -> None:

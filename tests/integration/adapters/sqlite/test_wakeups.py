@@ -337,9 +337,9 @@ def test_a_keyboard_interrupt_anywhere_in_a_publish_leaves_no_lock_behind(
 def test_a_delayed_release_is_promoted_in_time_for_a_waiting_take(broker: SqliteBroker) -> None:
     broker.publish([message("a")])
     (one,) = broker.take(["q"], 1, 0)
-    from celeriac._core.model.message import Release
+    from celeriac._core.model.message import Requeue
 
-    broker.settle([Settlement(one.receipt, Release(0.2))])
+    broker.settle([Settlement(one.receipt, Requeue(0.2))])
     assert broker.wakeups.next_due_at(["q"]) is not None
     assert [again.message.id for again in broker.take(["q"], 1, 20)] == ["a"]
 

@@ -9,7 +9,7 @@ import uuid
 import pytest
 
 from celeriac._core.model.errors import BackendUnavailable, BrokerRejected, BrokerUnavailable
-from celeriac._core.model.message import Ack, Bury, ClaimRequest, Message, Record, Release, Settlement, SettleResult
+from celeriac._core.model.message import Ack, Bury, ClaimRequest, Message, Record, Requeue, Settlement, SettleResult
 from celeriac._core.model.ports import Backend, Broker
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.memory.broker import MemoryBroker
@@ -115,7 +115,7 @@ def test_a_bad_follow_up_leaves_everything_as_it_was(broker: MemoryBroker, backe
 def test_release_later_waits_for_its_time_and_counts_the_crash(broker: MemoryBroker, clock: ManualClock) -> None:
     broker.publish([message("a")])
     (held,) = broker.take(["q"], 1, 0)
-    broker.settle([Settlement(held.receipt, Release(10.0, crashed=True))])
+    broker.settle([Settlement(held.receipt, Requeue(10.0, crashed=True))])
     assert list(broker.take(["q"], 1, 0)) == []
     clock.advance(10.1)
     assert [d.crashes for d in broker.take(["q"], 1, 0)] == [1]

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from celeriac._core.model.message import Ack, ClaimRequest, Message, Release, Settlement
+from celeriac._core.model.message import Ack, ClaimRequest, Message, Requeue, Settlement
 from celeriac.adapters.sqlite import lane_views, lanes
 from celeriac.adapters.sqlite.broker import SqliteBroker
 
@@ -107,7 +107,7 @@ def test_skipped_lanes_cost_a_claim_nothing_and_hide_no_lane_that_becomes_ready(
         (held,) = other.take(["q"], 1, 0.0)
         broker.lanes.reopen_lanes(frozenset({held.message.lane, "l7"}))
         assert {each.message.lane for each in broker.take(["q"], 8, 0.0)} == {"l7"} - {held.message.lane}
-        other.settle([Settlement(held.receipt, Release())])
+        other.settle([Settlement(held.receipt, Requeue())])
         assert [each.message.lane for each in broker.take(["q"], 8, 0.0)] == [held.message.lane]
         other.publish([in_lane("missed", ordered)])
         other.publish([Message("m", "t", "other", b"{}", b"[]", lane=f"o{n}") for n in range(lanes.ENTRIES_KEPT + 1)])

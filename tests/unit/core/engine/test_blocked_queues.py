@@ -5,7 +5,7 @@ import pytest
 from celeriac._core.engine.effects import RequestMessages
 from celeriac._core.engine.events import JobWaiting, PausesChanged, StopRequested
 from celeriac._core.model.calls.policy import PoolPolicy
-from celeriac._core.model.message import Release
+from celeriac._core.model.message import Requeue
 
 POOLS = (PoolPolicy("prefork", 1, 1), PoolPolicy("asyncio", 1, 100, kills=False, on_demand=True))
 NONE = frozenset()
@@ -48,7 +48,7 @@ def test_a_message_for_a_full_pool_blocks_its_queue_until_that_has_room(engine, 
     engine.deliver("late")
     assert open_request(engine) == RequestMessages(1, BLOCKED)
     engine.tick(0.1)
-    assert engine.item().verdict == Release()
+    assert engine.item().verdict == Requeue()
     assert open_request(engine) == RequestMessages(1, BLOCKED)
     engine.finished(function)
     assert open_request(engine) == RequestMessages(1, NONE)

@@ -32,7 +32,7 @@ from celeriac._core.engine.events import (
 )
 from celeriac._core.engine.handling import wake_at
 from celeriac._core.engine.state import FAILURE_PATH_TRIES_MAX, FAILURE_PATH_WAIT_S
-from celeriac._core.model.message import Ack, Bury, Receipt, Release
+from celeriac._core.model.message import Ack, Bury, Receipt, Requeue
 from celeriac._core.model.states import FAILURE
 
 KILLED = "signal 9 (SIGKILL)"
@@ -59,7 +59,7 @@ def pinned(driver, **policy):
 def test_a_crash_is_counted_and_retried_after_a_pause(node, crashes, delay_s):
     (job,) = node.deliver("late", crashes=crashes)
     node.handle_events(ChildDied(1, (job.seq,), KILLED))
-    assert node.item().verdict == Release(delay_s, crashed=True)
+    assert node.item().verdict == Requeue(delay_s, crashed=True)
     assert [note.action for note in node.of(LogMessage)] == ["child_died"]
 
 
@@ -282,7 +282,7 @@ def test_all_jobs_are_released_when_no_child_is_left(driver):
     node.handle_events(JobsReturned(1, tuple(job.seq for job in jobs)))
     node.handle_events(ChildDied(1, (), "exit code 0"))
     assert len(node.items()) == 4
-    assert {item.verdict for item in node.items()} == {Release()}
+    assert {item.verdict for item in node.items()} == {Requeue()}
 
 
 # ---------------------------------------------------------------- the end
@@ -296,13 +296,13 @@ def test_a_stop_withdraws_the_demand_and_recalls_unstarted_jobs(driver):
     assert node.of(RecallJobs)[0].seqs == (jobs[2].seq, jobs[3].seq)
     assert node.asked() == 0
     node.handle_events(JobsReturned(1, (jobs[2].seq, jobs[3].seq)))
-    assert [item.verdict for item in node.items()] == [Release(), Release()]
+    assert [item.verdict for item in node.items()] == [Requeue(), Requeue()]
 
 
 def test_messages_delivered_during_shutdown_are_released_at_once(node):
     node.handle_events(StopRequested(10.0))
     node.handle_events(Delivered((node.arrival(), node.arrival("once"))))
-    assert [item.verdict for item in node.items()] == [Release(), Release()]
+    assert [item.verdict for item in node.items()] == [Requeue(), Requeue()]
     assert not node.jobs()
 
 
@@ -380,7 +380,7 @@ def test_no_child_is_replaced_while_it_stops(node):
     node.handle_events(StopRequested(10.0))
     node.handle_events(ChildDied(1, (job.seq,), KILLED))
     assert not node.of(SpawnChild)
-    assert node.item().verdict == Release(0.0, crashed=True)
+    assert node.item().verdict == Requeue(0.0, crashed=True)
 
 
 def test_an_at_most_once_task_that_was_acknowledged_but_never_began_is_published_anew(node):
@@ -426,7 +426,7 @@ def test_after_the_exit_late_deliveries_go_back(node):
     node.handle_events(ChildDied(1, (), KILLED), ChildDied(2, (), KILLED))
     assert node.of(ExitNode)
     node.handle_events(Delivered((node.arrival(),)), TasksCancelled(("id1",)))
-    assert node.item().verdict == Release()
+    assert node.item().verdict == Requeue()
     assert not node.of(RequestMessages)
     assert len(node.of(Settle)) == 1
 

@@ -19,7 +19,7 @@ from celeriac._core.engine.events import (
 from celeriac._core.engine.state import FAILURE_PATH_TRIES_MAX
 from celeriac._core.model.calls.policy import PoolPolicy
 from celeriac._core.model.marks.attempts import Cause
-from celeriac._core.model.message import Ack, Bury, ErrorSummary, Receipt, Release
+from celeriac._core.model.message import Ack, Bury, ErrorSummary, Receipt, Requeue
 from celeriac._core.model.states import FAILURE, RETRY, REVOKED, SUCCESS
 
 KILLED = "signal 9 (SIGKILL)"
@@ -72,8 +72,8 @@ def test_a_run_that_succeeds_as_it_is_interrupted_is_a_success(node):
 @pytest.mark.parametrize(
     ("crashes", "verdict"),
     [
-        (0, Release(0.0, crashed=True, cause=Cause.TIME_LIMIT)),
-        (1, Release(1.0, crashed=True, cause=Cause.TIME_LIMIT)),
+        (0, Requeue(0.0, crashed=True, cause=Cause.TIME_LIMIT)),
+        (1, Requeue(1.0, crashed=True, cause=Cause.TIME_LIMIT)),
         (
             2,
             Bury(
@@ -204,8 +204,8 @@ def test_the_end_of_a_linked_message_that_never_ran_is_finalized_in_a_child(node
 
 def test_a_linked_failure_path_that_asks_for_a_release_is_released_without_a_final_state(node):
     (conclusion,) = node.deliver("late", linked=True, cancelled=True)
-    node.handle_events(JobFinished(1, conclusion.seq, "REJECTED", Release(5.0), 0.0))
-    assert (node.item().verdict, node.item().final) == (Release(5.0), None)
+    node.handle_events(JobFinished(1, conclusion.seq, "REJECTED", Requeue(5.0), 0.0))
+    assert (node.item().verdict, node.item().final) == (Requeue(5.0), None)
 
 
 def test_an_unknown_linked_task_that_fails_is_finalized_in_a_child(driver):
@@ -250,7 +250,7 @@ def test_a_cancelled_linked_message_is_released_if_no_child_is_free_soon(driver)
     node.started(job)
     node.deliver("late", cancelled=True, linked=True)
     node.tick(5.1)
-    assert node.item().verdict == Release()
+    assert node.item().verdict == Requeue()
 
 
 def test_a_linked_job_that_crashes_during_shutdown_is_released_with_its_crash(driver):
@@ -259,7 +259,7 @@ def test_a_linked_job_that_crashes_during_shutdown_is_released_with_its_crash(dr
     (job,) = node.deliver("late", crashes=2, linked=True)
     node.handle_events(StopRequested(10.0))
     node.handle_events(ChildDied(1, (job.seq,), KILLED))
-    assert node.item().verdict == Release(crashed=True)
+    assert node.item().verdict == Requeue(crashed=True)
     assert node.item().final is None
 
 
@@ -269,7 +269,7 @@ def test_a_crashed_linked_job_is_released_when_the_pool_has_no_children(driver):
     (job,) = node.deliver("late", crashes=2, linked=True)
     node.handle_events(ResizeRequested(0))
     node.handle_events(ChildDied(1, (job.seq,), KILLED))
-    assert node.item().verdict == Release(crashed=True)
+    assert node.item().verdict == Requeue(crashed=True)
 
 
 def test_a_linked_failure_path_that_keeps_killing_children_is_skipped_after_some_tries(driver):
@@ -293,7 +293,7 @@ def test_a_linked_failure_path_that_keeps_killing_children_is_skipped_after_some
 def test_a_linked_message_delivered_during_shutdown_is_released(node):
     node.handle_events(StopRequested(None))
     node.handle_events(Delivered((node.arrival("late", linked=True, cancelled=True),)))
-    assert node.item().verdict == Release()
+    assert node.item().verdict == Requeue()
 
 
 def test_a_finished_failure_path_is_settled_by_the_verdict_that_was_reached_before(node):

@@ -16,7 +16,7 @@ from celeriac._core.engine.events import (
     TasksCancelled,
 )
 from celeriac._core.engine.handling import handle_events, wake_at
-from celeriac._core.model.message import Ack, Receipt, Record, Release
+from celeriac._core.model.message import Ack, Receipt, Record, Requeue
 from celeriac._core.model.states import REVOKED
 
 
@@ -171,7 +171,7 @@ def test_recalled_jobs_without_a_slot_are_released_in_time_without_a_crash(drive
     assert not node.of(Settle)
     node.tick_when_due()
     assert node.t == pytest.approx(began_at + 0.08)
-    assert {item.verdict for item in node.items()} == {Release()}
+    assert {item.verdict for item in node.items()} == {Requeue()}
     assert len(node.items()) == len(jobs) - 1
 
 
@@ -192,7 +192,7 @@ def test_surplus_deliveries_are_run_or_released(driver):
     node.up()
     (first,) = node.deliver("late", "late", "late")
     node.tick(0.031)
-    assert [item.verdict for item in node.items()] == [Release(), Release()]
+    assert [item.verdict for item in node.items()] == [Requeue(), Requeue()]
     node.finished(first)
     assert node.item().verdict == Ack()
 
@@ -286,7 +286,7 @@ def test_an_at_most_once_task_that_finds_no_empty_slot_goes_back(driver):
     node.tick(0.129)
     assert not node.items()
     node.tick(0.002)
-    assert [item.verdict for item in node.items()] == [Release()]
+    assert [item.verdict for item in node.items()] == [Requeue()]
 
 
 def test_nothing_is_reserved_when_all_tasks_are_at_most_once(driver):

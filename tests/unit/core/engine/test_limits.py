@@ -33,7 +33,7 @@ from celeriac._core.engine.events import (
 from celeriac._core.limits.definitions import NO_KEY
 from celeriac._core.limits.keys import key_of
 from celeriac._core.model.calls.policy import KeyArgument, PoolPolicy, SharedLimit, TaskLimits, TaskPolicy
-from celeriac._core.model.message import Ack, Release
+from celeriac._core.model.message import Ack, Requeue
 
 GLOBAL = SharedLimit("global", interval_s=0.5)
 TWO = SharedLimit("two", concurrency_max=2)
@@ -96,7 +96,7 @@ class Queue:
         node = self.node
         self.held_max = max(self.held_max, len(node.state.limited))
         for item in node.items():
-            if isinstance(item.verdict, Release):
+            if isinstance(item.verdict, Requeue):
                 arrival = self.arrivals[item.receipt.key - 1]
                 heapq.heappush(self.waiting, (node.t + item.verdict.after_s, next(self.order), arrival))
         for job in node.jobs():
@@ -183,7 +183,7 @@ def test_expired_revoked_and_lost_jobs_use_no_turn(make):
     assert node.item().final.state == "REVOKED"
     node.tick(0.5)
     assert [job.arrival.head.id for job in node.jobs()] == ["id5"]
-    assert node.item().verdict == Release()
+    assert node.item().verdict == Requeue()
 
 
 def test_an_at_most_once_job_is_acknowledged_only_when_its_turn_has_come(make):
@@ -212,7 +212,7 @@ def test_held_jobs_are_handed_back_at_shutdown(make):
     (job,) = node.deliver("2/s", "2/s")
     node.finished(job)
     node.handle_events(StopRequested(5.0))
-    assert node.item().verdict == Release()
+    assert node.item().verdict == Requeue()
     assert node.of(RetireChild)
     node.handle_events(ChildDied(1, (), "exit code 0"))
     assert node.of(ExitNode)
@@ -381,10 +381,10 @@ def test_a_pause_hands_back_the_prefetched_and_the_held_jobs(tenants):
     node.started(running)
     node.deliver("2/s")
     node.handle_events(PausesChanged(frozenset({"late", "2/s"})))
-    assert node.item().verdict == Release()
+    assert node.item().verdict == Requeue()
     assert node.of(RecallJobs) == [RecallJobs(1, (prefetched.seq,))]
     node.handle_events(JobsReturned(1, (prefetched.seq,)))
-    assert (node.item().receipt, node.item().verdict) == (prefetched.arrival.delivery.receipt, Release())
+    assert (node.item().receipt, node.item().verdict) == (prefetched.arrival.delivery.receipt, Requeue())
     assert not node.jobs()
 
 

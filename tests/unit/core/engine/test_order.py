@@ -10,7 +10,7 @@ import pytest
 from celeriac._core.engine.effects import RecallJobs
 from celeriac._core.engine.events import Delivered, JobFinished, JobsReturned, Tick
 from celeriac._core.model.calls.policy import PoolPolicy
-from celeriac._core.model.message import Ack, Release
+from celeriac._core.model.message import Ack, Requeue
 
 BACKLOG = 150
 PREFORK = PoolPolicy("prefork", 1, 1, kills=True)
@@ -34,7 +34,7 @@ class Surroundings:
         self.node.handle_events(*events)
         self.waiting += self.node.jobs()
         self.recalls += self.node.of(RecallJobs)
-        self.queue += [item.receipt.key for item in self.node.items() if isinstance(item.verdict, Release)]
+        self.queue += [item.receipt.key for item in self.node.items() if isinstance(item.verdict, Requeue)]
         self.queue.sort()
 
     def read_child(self):

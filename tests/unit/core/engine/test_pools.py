@@ -18,7 +18,7 @@ from celeriac._core.engine.events import (
 from celeriac._core.engine.handling import wake_at
 from celeriac._core.model.calls.policy import PoolPolicy
 from celeriac._core.model.marks.attempts import Cause, after
-from celeriac._core.model.message import Receipt, Release
+from celeriac._core.model.message import Receipt, Requeue
 
 BOTH = (PoolPolicy("prefork", 2), PoolPolicy("asyncio", 1, 20, kills=False))
 ON_DEMAND = (PoolPolicy("prefork"), PoolPolicy("asyncio", 1, 20, kills=False, on_demand=True))
@@ -50,7 +50,7 @@ def fill_prefork(node, count=2):
 
 
 def released(node):
-    return [item.verdict for item in node.items() if isinstance(item.verdict, Release)]
+    return [item.verdict for item in node.items() if isinstance(item.verdict, Requeue)]
 
 
 def test_each_pool_is_started_with_its_children(driver):
@@ -110,7 +110,7 @@ def test_a_job_that_started_a_pool_is_released_if_no_child_is_ready_in_time(slee
     sleeping.tick(0.9)
     assert not sleeping.items()
     sleeping.tick(0.2)
-    assert released(sleeping) == [Release()]
+    assert released(sleeping) == [Requeue()]
 
 
 def test_messages_are_requested_for_an_unstarted_pool_although_the_others_are_full(sleeping):
@@ -125,7 +125,7 @@ def test_a_stopping_node_does_not_start_a_pool(sleeping):
     sleeping.handle_events(StopRequested(10.0))
     sleeping.handle_events(Delivered((sleeping.arrival("await"),)))
     assert not sleeping.of(SpawnChild)
-    assert released(sleeping) == [Release()]
+    assert released(sleeping) == [Requeue()]
 
 
 def test_resizing_an_unstarted_pool_does_not_start_it(sleeping):
@@ -185,7 +185,7 @@ def test_jobs_for_a_full_pool_are_released_while_other_pools_get_their_work(node
     while not node.items():
         node.tick_when_due()
     assert [item.receipt.key for item in node.items()] == [3, 5]
-    assert set(released(node)) == {Release()}, "in its place, where others find it at once"
+    assert set(released(node)) == {Requeue()}, "in its place, where others find it at once"
     assert node.t < 1000.1, "it was not kept for long"
 
 
@@ -226,7 +226,7 @@ def test_jobs_behind_a_deferred_job_are_released_with_it_and_not_reclaimed_at_on
     node.deliver("late")
     while not node.items():
         node.tick_when_due()
-    assert released(node) == [Release(), Release()]
+    assert released(node) == [Requeue(), Requeue()]
     assert node.state.asked == 0
     at = node.t
     while not node.state.asked:
@@ -315,7 +315,7 @@ def test_a_node_with_one_pool_releases_surplus_jobs_without_a_delay(driver):
     node.deliver("late", "late")
     while not node.items():
         node.tick_when_due()
-    assert released(node) == [Release()]
+    assert released(node) == [Requeue()]
 
 
 def test_an_at_most_once_job_reserves_a_slot_only_in_its_own_pool(node):
@@ -342,7 +342,7 @@ def test_a_job_for_a_pool_without_children_is_released(node):
     assert [retire.child for retire in node.of(RetireChild)] == [3]
     node.handle_events(ChildDied(3, (), "exit code 0"))
     node.deliver("await")
-    assert released(node) == [Release()]
+    assert released(node) == [Requeue()]
 
 
 # ---------------------------------------------------------------- tasks that must run alone
@@ -360,8 +360,8 @@ def test_each_job_that_ran_counts_a_crash_when_a_shared_child_dies_by_itself(sha
     jobs = shared.deliver("late", "late", "late")
     shared.handle_events(ChildDied(1, (jobs[0].seq, jobs[1].seq), "signal 11 (SIGSEGV)"))
     assert {(item.receipt.key, item.verdict) for item in shared.items()} == {
-        (1, Release(0.0, crashed=True)),
-        (2, Release(0.0, crashed=True)),
+        (1, Requeue(0.0, crashed=True)),
+        (2, Requeue(0.0, crashed=True)),
     }
 
 
@@ -389,7 +389,7 @@ def test_a_last_attempt_after_a_deploy_is_isolated_only_when_its_child_has_crash
     (job,) = shared.jobs(1)
 
     shared.handle_events(ChildDied(1, (job.seq,), "signal 11 (SIGSEGV)"))
-    assert shared.item().verdict == Release(cause=Cause.PROCESS_DIED)
+    assert shared.item().verdict == Requeue(cause=Cause.PROCESS_DIED)
 
     deliver_last_attempt(shared, Cause.PROCESS_DIED)
     assert [spawn.alone for spawn in shared.of(SpawnChild)] == [True]
@@ -430,7 +430,7 @@ def test_a_waiting_suspect_lets_another_child_start_for_other_suspects(shared):
 def test_a_suspect_that_finds_no_child_in_time_is_released_with_a_delay(shared):
     shared.deliver("late", crashes=2)
     shared.tick(1.1)
-    assert released(shared) == [Release(1.0)]
+    assert released(shared) == [Requeue(1.0)]
 
 
 def test_an_idle_child_for_suspects_is_retired(shared):
@@ -470,7 +470,7 @@ def test_neighbours_of_an_interrupted_job_count_no_crash_when_the_child_dies(dri
     node.started(good)
     node.tick(2.0)
     node.handle_events(ChildDied(1, (bad.seq, good.seq), "signal 11 (SIGSEGV)"))
-    assert node.item().verdict == Release(cause=Cause.NEIGHBOUR)
+    assert node.item().verdict == Requeue(cause=Cause.NEIGHBOUR)
 
 
 def test_a_child_death_after_the_interrupted_job_has_ended_counts_as_a_crash(driver):
@@ -482,7 +482,7 @@ def test_a_child_death_after_the_interrupted_job_has_ended_counts_as_a_crash(dri
     node.tick(2.0)
     node.finished(bad, state="FAILURE")
     node.handle_events(ChildDied(1, (good.seq,), "signal 11 (SIGSEGV)"))
-    assert [item.verdict for item in node.items() if item.receipt.key == 2] == [Release(0.0, crashed=True)]
+    assert [item.verdict for item in node.items() if item.receipt.key == 2] == [Requeue(0.0, crashed=True)]
 
 
 def test_the_log_of_a_child_death_names_its_tasks(shared):
@@ -512,7 +512,7 @@ class Line:
             wake = wake_at(node.state, node.now())
             node.tick(0.02 if wake is None else min(0.02, max(0.001, wake - node.t)))
         for item in node.items():
-            if isinstance(item.verdict, Release) and item.receipt in self._all:
+            if isinstance(item.verdict, Requeue) and item.receipt in self._all:
                 self._here.add(item.receipt)
                 self.back += 1
 

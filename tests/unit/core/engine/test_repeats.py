@@ -5,7 +5,7 @@ from __future__ import annotations
 from celeriac._core.engine.effects import LogMessage, OutcomeDropped
 from celeriac._core.engine.events import ChildDied, LeaseLost
 from celeriac._core.model.marks.attempts import Cause
-from celeriac._core.model.message import Release
+from celeriac._core.model.message import Requeue
 
 
 def test_the_outcome_of_a_run_that_lost_its_lease_is_reported_as_dropped(driver):
@@ -39,4 +39,4 @@ def test_jobs_whose_outcomes_may_be_in_corrupt_output_are_counted_as_started(dri
     first, second = node.deliver("late", "late")
     node.handle_events(ChildDied(1, (second.seq,), "signal 9", garbled=True))
     verdicts = {item.receipt: item.verdict for item in node.items()}
-    assert verdicts[first.arrival.delivery.receipt] == Release(cause=Cause.UNREADABLE)
+    assert verdicts[first.arrival.delivery.receipt] == Requeue(cause=Cause.UNREADABLE)

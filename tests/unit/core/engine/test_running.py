@@ -26,7 +26,7 @@ from celeriac._core.engine.events import (
 )
 from celeriac._core.engine.handling import wake_at
 from celeriac._core.model.marks.attempts import Cause
-from celeriac._core.model.message import Ack, Receipt, Release
+from celeriac._core.model.message import Ack, Receipt, Requeue
 from celeriac._core.model.states import FAILURE, REVOKED
 
 
@@ -131,7 +131,7 @@ def test_a_task_whose_timeouts_are_not_acknowledged_goes_back(node):
     node.started(job)
     node.tick(1.0)
     node.handle_events(ChildDied(1, (job.seq,), "signal 9 (SIGKILL)"))
-    assert node.item().verdict == Release(crashed=True, cause=Cause.TIME_LIMIT)
+    assert node.item().verdict == Requeue(crashed=True, cause=Cause.TIME_LIMIT)
     assert node.item().final is None
 
 
@@ -153,7 +153,7 @@ def test_neighbours_of_a_stuck_job_may_finish_while_a_replacement_child_starts(d
     assert [kill.child for kill in node.of(KillChild)] == [1]
     node.up(2, slots=3)
     node.handle_events(ChildDied(1, (bad.seq, slow.seq), "signal 9 (SIGKILL)"))
-    assert node.item().verdict == Release(cause=Cause.NEIGHBOUR), "an innocent neighbour is not penalised"
+    assert node.item().verdict == Requeue(cause=Cause.NEIGHBOUR), "an innocent neighbour is not penalised"
     assert [job.final_state.error for job in node.jobs(2)] == ["TimeLimitExceeded"]
     assert not node.of(SpawnChild)
 

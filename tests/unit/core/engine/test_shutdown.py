@@ -8,7 +8,7 @@ from celeriac._core.engine.effects import ExitNode, InterruptJob, KillChild, Log
 from celeriac._core.engine.events import ChildDied, Confirmed, JobsReturned, StopRequested
 from celeriac._core.engine.state import EXIT_WAIT_S, FAILURE_PATH_TRIES_MAX, UNWIND_WAIT_S
 from celeriac._core.model.marks.attempts import Cause
-from celeriac._core.model.message import Ack, Receipt, Release
+from celeriac._core.model.message import Ack, Receipt, Requeue
 from celeriac._core.model.states import FAILURE, RETRY, SUCCESS
 
 KILLED = "signal 9 (SIGKILL)"
@@ -58,7 +58,7 @@ def interrupted(driver, task, slots, end):
 @pytest.mark.parametrize(("slots", "end"), ENDS)
 def test_an_interrupted_job_returns_to_its_queue_without_a_crash_or_a_record(driver, slots, end):
     node = interrupted(driver, "late", slots, end)
-    assert (node.item().verdict, node.item().records, node.item().final) == (Release(cause=Cause.SHUTDOWN), (), None)
+    assert (node.item().verdict, node.item().records, node.item().final) == (Requeue(cause=Cause.SHUTDOWN), (), None)
     assert not node.of(SpawnChild)
 
 
@@ -127,4 +127,4 @@ def test_a_job_that_was_not_seen_to_start_is_interrupted_once_its_child_keeps_it
     assert (node.of(RecallJobs), node.of(InterruptJob)) == ([RecallJobs(1, (first.seq, second.seq))], [])
     node.handle_events(JobsReturned(1, (second.seq,)))
     assert node.of(InterruptJob) == [InterruptJob(1, first.seq, "shutdown")]
-    assert node.item().verdict == Release()
+    assert node.item().verdict == Requeue()

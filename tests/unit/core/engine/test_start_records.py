@@ -4,7 +4,7 @@ import pytest
 
 from celeriac._core.engine.effects import RecordStart, RunJobs
 from celeriac._core.engine.events import ChildDied, Confirmed, StopRequested
-from celeriac._core.model.message import Ack, Release
+from celeriac._core.model.message import Ack, Requeue
 
 
 @pytest.mark.parametrize("crashes", [0, 1])
@@ -52,7 +52,7 @@ def test_a_job_that_loses_its_slot_during_the_start_record_is_released_without_a
     (asked,) = node.of(RecordStart)
     node.handle_events(meanwhile, Confirmed((asked.receipt,), ()))
     assert not node.jobs()
-    assert (node.item().receipt, node.item().verdict) == (asked.receipt, Release())
+    assert (node.item().receipt, node.item().verdict) == (asked.receipt, Requeue())
 
 
 def test_an_at_most_once_job_is_acknowledged_after_its_start_record_and_only_then_runs(driver):

@@ -5,7 +5,7 @@ import itertools
 import pytest
 
 from celeriac import durable
-from celeriac._core.model.message import Release
+from celeriac._core.model.message import Requeue
 from celeriac._core.wire.ipc import JobFrame
 from celeriac._core.wire.serialization.registry import enable_insecure_serializers, unregister
 from celeriac.adapters.sqlite.kv import SqliteKv
@@ -99,7 +99,7 @@ def test_a_run_that_is_taken_over_starts_no_further_step_and_releases_its_messag
         result = task.delay()
         sandbox.drain()
         assert [run.state for run in sandbox.ran] == ["REJECTED"]
-        assert not isinstance(outcomes[0].verdict, Release)
+        assert not isinstance(outcomes[0].verdict, Requeue)
         assert (result.get(), sandbox.clock.monotonic()) == (7, pytest.approx(90, abs=0.1))
     assert did == ["slow", "slow", "next"]
 

@@ -28,7 +28,7 @@ from celeriac._core.model.errors import (
     WorkerLostError,
 )
 from celeriac._core.model.marks.attempts import Cause
-from celeriac._core.model.message import Ack, Bury, ErrorSummary, Message, Release
+from celeriac._core.model.message import Ack, Bury, ErrorSummary, Message, Requeue
 from celeriac._core.model.runs.context import get_current_run
 from celeriac._core.wire.protocol2 import decode_request
 from celeriac._core.wire.records import decode_record
@@ -205,7 +205,7 @@ def test_failures_of_ignored_tasks_are_recorded_only_on_request():
             Bury("rejected: bad", by_task=True, error=ErrorSummary("Reject", "bad", ANY)),
             "FAILURE",
         ),
-        (raising(Reject("bad", requeue=True)), {}, "REJECTED", Release(cause=Cause.REQUEUED), None),
+        (raising(Reject("bad", requeue=True)), {}, "REJECTED", Requeue(cause=Cause.REQUEUED), None),
         (raising(Reject("bad", requeue=True)), {"acks_late": False}, "FAILURE", Ack(), "FAILURE"),
         (raising(Reject("bad")), {"acks_late": False}, "FAILURE", Ack(), "FAILURE"),
         (retrying(), {}, "RETRY", Ack(), "RETRY"),

@@ -60,7 +60,7 @@ class Lanes(ABC):
 
     The *keyed* side has the lanes that are not ordered, which take turns. A lane that is alone can fill a whole claim. A
     claim interleaves the lanes that it takes from. Within a lane, messages keep their publishing order, and a released
-    one returns to its place. With `Release.keeps_turn`, its side and its lane also get back their turns.
+    one returns to its place. With `Requeue.keeps_turn`, its side and its lane also get back their turns.
 
     The *plain* side has the messages without a lane and the first ones of all ordered lanes, of which the
     oldest goes first. Of many ordered lanes, a claim may compare only some. Ordered lanes have the priority in the

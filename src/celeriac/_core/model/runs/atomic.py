@@ -24,7 +24,7 @@ class AtomicControl(Protocol):
     call: AtomicCall
     completion: Record | None
     """The record that an earlier run has committed, if it was looked up before this run."""
-    release_after_s: float
+    requeue_after_s: float
     """Positive if the run has no outcome, so that its message must be delivered again after this delay."""
 
     def encode(self, value: Any, dump: DumpResult | None) -> Record:

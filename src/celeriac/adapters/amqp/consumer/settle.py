@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from celeriac._core.model.errors import BackendUnavailable, BrokerUnavailable
 from celeriac._core.model.marks.attempts import after
-from celeriac._core.model.message import Ack, Bury, Receipt, Release, Settlement, SettleResult, Verdict
+from celeriac._core.model.message import Ack, Bury, Receipt, Requeue, Settlement, SettleResult, Verdict
 from celeriac.adapters.amqp.client.errors import ChannelRefused, is_not_permitted
 from celeriac.adapters.amqp.client.publisher import Unroutable
 from celeriac.adapters.amqp.consumer.dispatch import DeliveryDispatcher, Disposition
@@ -104,7 +104,7 @@ class AmqpSettler:
                     others.append((held, verdict))
 
         if others:
-            acked += self._release_or_bury(others, acked)
+            acked += self._requeue_or_bury(others, acked)
         if back:
             # This makes their receipts stale. It comes after the copies, because the caller repeats the whole call with
             # the same receipts if those fail.
@@ -116,7 +116,7 @@ class AmqpSettler:
             self._acknowledge(acked)
         return SettleResult(tuple(stale))
 
-    def _release_or_bury(
+    def _requeue_or_bury(
         self, verdicts: list[tuple[UnackedDelivery, Verdict]], acked: Sequence[UnackedDelivery]
     ) -> list[UnackedDelivery]:
         """Apply verdicts in the order of delivery, and return the deliveries to acknowledge.
@@ -142,7 +142,7 @@ class AmqpSettler:
 
     def release_unwanted(self, held: Sequence[UnackedDelivery]) -> None:
         """Requeue deliveries that were never taken, without counting a crash. Raises as `settle`."""
-        self._end([(one, Release()) for one in held])
+        self._end([(one, Requeue()) for one in held])
 
     def delay(self, held: Sequence[UnackedDelivery]) -> None:
         """Move deliveries that are not due yet to the delay queues. Raises as `settle`."""
@@ -298,9 +298,9 @@ class AmqpSettler:
 
 
 _NOT_COPIED = {"action": "amqp_not_copied"}
-_UNSTARTED = Release()
+_UNSTARTED = Requeue()
 """Equal to any release without a delay, a crash or an interrupted run. `_LATER` is equal to it too."""
-_LATER = Release()
+_LATER = Requeue()
 """A sentinel, compared by identity: release the delivery when it is due instead of at once."""
 
 
@@ -314,7 +314,7 @@ def _may_have_stored(error: BaseException, count: int) -> bool:
 
 def _is_plain_release(verdict: Verdict) -> bool:
     """Return whether the verdict allows immediate redelivery without counting a crash."""
-    return isinstance(verdict, Release) and not verdict.crashed and verdict.after_s <= 0
+    return isinstance(verdict, Requeue) and not verdict.crashed and verdict.after_s <= 0
 
 
 def _is_unchanged(held: UnackedDelivery, verdict: Verdict) -> bool:
@@ -333,7 +333,7 @@ def _keeps_place(held: UnackedDelivery) -> bool:
 
 def _count_start(held: UnackedDelivery, verdict: Verdict) -> None:
     """Update the run history of a delivery that stays in this process."""
-    if isinstance(verdict, Release) and verdict.interruption:
+    if isinstance(verdict, Requeue) and verdict.interruption:
         held.history = after(held.history, verdict.interruption)
         held.needs_copy = True
 
@@ -370,7 +370,7 @@ def _copy_request(held: UnackedDelivery, verdict: Verdict, has_backlog: bool) ->
         )
         return CopyRequest(held, crashes, death_info=death_info)
 
-    if isinstance(verdict, Release):
+    if isinstance(verdict, Requeue):
         # A task that was or may have been interrupted goes through the front queue, to bypass the backlog.
         is_urgent = has_backlog and (held.is_suspect or held.needs_copy or bool(verdict.interruption))
         return CopyRequest(

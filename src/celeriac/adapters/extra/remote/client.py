@@ -30,7 +30,7 @@ from celeriac._core.model.message import (
     PeekedMessage,
     Receipt,
     Record,
-    Release,
+    Requeue,
     Settlement,
     SettleResult,
 )
@@ -250,7 +250,7 @@ class RemoteBroker(RemoteStore, Broker):
                 self._awaited = set(self._claiming)
 
         if orphans:
-            self.call("settle", [Settlement(receipt, Release()) for receipt in sorted(orphans)], None)
+            self.call("settle", [Settlement(receipt, Requeue()) for receipt in sorted(orphans)], None)
         return [receipt for receipt in receipts if receipt not in claims]
 
     def report_running(self, keys: Sequence[int]) -> None:
